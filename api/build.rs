@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 const FILES: &[&str] = &[
     "authpb/auth.proto",
+    "daymark/v1/bookmarks.proto",
     "etcdserverpb/rpc.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",

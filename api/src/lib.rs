@@ -33,6 +33,14 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
+/// Daymark's own services.
+pub mod daymark {
+    /// Named bookmarks.
+    pub mod v1 {
+        tonic::include_proto!("daymark.v1");
+    }
+}
+
 /// All of `proto/` as an encoded `FileDescriptorSet`, without comments.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 

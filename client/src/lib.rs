@@ -16,6 +16,7 @@
 //! ```
 
 pub mod auth;
+pub mod bookmark;
 pub mod channel;
 pub mod cluster;
 pub mod config;
@@ -72,6 +73,11 @@ impl Client {
     /// Watches.
     pub fn watch(&self) -> watch::Watch {
         watch::Watch::new(self.pool.clone())
+    }
+
+    /// Named bookmarks.
+    pub fn bookmarks(&self) -> bookmark::Bookmarks {
+        bookmark::Bookmarks::new(self.pool.clone())
     }
 
     /// Leases.

@@ -1,0 +1,250 @@
+//! Named bookmarks, which only Daymark has. The cluster keeps the events that a consumer has not acknowledged, so the
+//! consumer resumes by name after a restart or a compaction.
+
+use daymark_api::{
+    daymark::v1::{
+        AdvanceRequest, CreateRequest, DeleteRequest, ListRequest, WatchRequest, WatchStart,
+        bookmarks_client::BookmarksClient, watch_request::Request,
+    },
+    etcdserverpb::WatchResponse,
+};
+use futures_util::{StreamExt, stream};
+use tokio::sync::watch;
+use tonic::{Code, Status, Streaming, metadata::MetadataValue, transport::Channel};
+
+pub use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
+
+use crate::{
+    channel::{ANSWER_BYTES_MAX, Pool},
+    error::{ClientError, Result},
+    key_range::KeyRange,
+    retry,
+    watch::Update,
+};
+
+/// Named bookmarks.
+///
+/// ```no_run
+/// # async fn example(client: daymark_client::Client) -> daymark_client::Result<()> {
+/// use daymark_client::{KeyRange, watch::Update};
+///
+/// let bookmark = client.bookmarks().create("scheduler", KeyRange::prefix("jobs/"), Default::default()).await?;
+/// let mut watcher = client.bookmarks().watch(&bookmark);
+/// loop {
+///     if let Update::Events(events) = watcher.next().await? {
+///         println!("{events:?}");
+///     }
+///     watcher.acknowledge();
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Bookmarks {
+    pool: Pool,
+}
+
+/// What a bookmark keeps, and for how long.
+#[derive(Clone, Debug, Default)]
+pub struct BookmarkOptions {
+    /// Each event also has the previous key-value pair.
+    pub prev_kv: bool,
+    /// The bookmark is deleted when this lease ends; 0 for no lease.
+    pub lease: i64,
+    /// The bookmark is lost when it exceeds one of these bounds. 0 means no bound, and 256 MiB for bytes.
+    pub max_lag: Lag,
+}
+
+impl Bookmarks {
+    pub(crate) fn new(pool: Pool) -> Self {
+        Self { pool }
+    }
+
+    /// Creates a bookmark at the current revision, or returns the existing one with these options. A lost bookmark is
+    /// replaced. If the state is [`State::New`], a consumer lists the range and then advances the bookmark.
+    pub async fn create(&self, name: &str, range: impl Into<KeyRange>, options: BookmarkOptions) -> Result<Bookmark> {
+        let ((key, range_end), BookmarkOptions { prev_kv, lease, max_lag }) = (range.into().into_wire(), options);
+        let message = CreateRequest { name: name.to_owned(), key, range_end, prev_kv, lease, max_lag: Some(max_lag) };
+        // A repetition has no further effect.
+        let answer = retry::read(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).create(request).await }
+        });
+        answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
+    }
+
+    /// Acknowledges the events up to `revision`. The cluster has stored that when this returns.
+    pub async fn advance(&self, bookmark: &Bookmark, revision: i64) -> Result<Bookmark> {
+        let message = AdvanceRequest { name: bookmark.name.clone(), id: bookmark.id, revision };
+        // A repetition has no further effect.
+        let answer = retry::read(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).advance(request).await }
+        });
+        answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
+    }
+
+    /// The bookmark with this name. It is an error if there is none.
+    pub async fn get(&self, name: &str) -> Result<Bookmark> {
+        let found = self.find(name).await?.into_iter().find(|bookmark| bookmark.name == name);
+        found.ok_or_else(|| ClientError::Config("a bookmark needs a name".to_owned()))
+    }
+
+    /// All bookmarks that the user may use, ordered by name.
+    pub async fn list(&self) -> Result<Vec<Bookmark>> {
+        self.find("").await
+    }
+
+    async fn find(&self, name: &str) -> Result<Vec<Bookmark>> {
+        let answer = retry::read(&self.pool, |channel| {
+            let request = self.pool.request(ListRequest { name: name.to_owned() });
+            async move { client(channel).list(request).await }
+        });
+        Ok(answer.await?.bookmarks)
+    }
+
+    /// Deletes a bookmark.
+    pub async fn delete(&self, name: &str) -> Result<()> {
+        let answer = retry::write(&self.pool, |channel| {
+            let request = self.pool.request(DeleteRequest { name: name.to_owned() });
+            async move { client(channel).delete(request).await }
+        });
+        answer.await.map(drop)
+    }
+
+    /// Watches the events that are not acknowledged. The stream is opened by the first [`BookmarkWatcher::next`].
+    pub fn watch(&self, bookmark: &Bookmark) -> BookmarkWatcher {
+        self.watch_from(bookmark, 0)
+    }
+
+    /// As [`Bookmarks::watch`], for a consumer that stores its own position. `start_revision` must be above the
+    /// revision of the bookmark.
+    pub fn watch_from(&self, bookmark: &Bookmark, start_revision: i64) -> BookmarkWatcher {
+        let start = WatchStart { name: bookmark.name.clone(), id: bookmark.id, start_revision };
+        BookmarkWatcher { pool: self.pool.clone(), start, acknowledged: watch::Sender::new(0), open: None, attempts: 0 }
+    }
+}
+
+/// Whether an error says that the events which the consumer needs are gone: the bookmark is lost, deleted, or ahead of
+/// the consumer. The consumer then creates the bookmark again and lists the range.
+pub fn must_list_again(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused { code: Code::NotFound | Code::OutOfRange, .. })
+}
+
+/// The events of one bookmark. If its stream breaks, it continues at any member, without a gap or a repetition.
+#[derive(Debug)]
+pub struct BookmarkWatcher {
+    pool: Pool,
+    /// Its start revision is the first one that was not returned, or 0 before the first stream.
+    start: WatchStart,
+    /// The revision that the caller has acknowledged; 0 for none. Each stream sends its changes.
+    acknowledged: watch::Sender<i64>,
+    open: Option<Streaming<WatchResponse>>,
+    /// Attempts to open a stream since the last update.
+    attempts: u32,
+}
+
+impl BookmarkWatcher {
+    /// Waits for the next events, also while no member is reachable. [`Update::Progress`] says that the watcher has
+    /// caught up. The future may be dropped: the next call continues without loss.
+    ///
+    /// # Errors
+    /// The server's refusal, see [`must_list_again`].
+    pub async fn next(&mut self) -> Result<Update> {
+        loop {
+            match self.receive().await {
+                Ok(Some(update)) => return Ok(update),
+                Ok(None) => {}
+                Err(error) => {
+                    let was_open = self.open.take().is_some();
+                    // The token of a running stream may have expired. A new stream logs in again.
+                    if !(error.is_transient() || was_open && crate::login::is_token_refused(&error)) {
+                        return Err(error);
+                    }
+                    self.attempts = self.attempts.saturating_add(1);
+                    tokio::time::sleep(self.pool.backoff(self.attempts)).await;
+                }
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Option<Update>> {
+        let response = match &mut self.open {
+            Some(open) => next_response(open).await?,
+            None => {
+                let (pool, start, acknowledged) = (&self.pool, &self.start, &self.acknowledged);
+                let open = || retry::reach(pool, |route| open(route.channel, pool, start, acknowledged.subscribe()));
+                let (open, created) = retry::in_time(pool, retry::with_token(pool, open)).await?;
+                self.open = Some(open);
+                created
+            }
+        };
+        let revision = response.header.ok_or(ClientError::Protocol("no header"))?.revision;
+        self.start.start_revision = revision + 1;
+        if response.created {
+            return Ok(None);
+        }
+        self.attempts = 0;
+        Ok(Some(if response.events.is_empty() { Update::Progress(revision) } else { Update::Events(response.events) }))
+    }
+
+    /// The revision up to which all events have been returned; 0 if that is not known yet.
+    pub fn revision(&self) -> i64 {
+        (self.start.start_revision - 1).max(0)
+    }
+
+    /// Acknowledges all events that have been returned. It does not wait, so a consumer that stops right afterwards may
+    /// get these events again. [`Bookmarks::advance`] waits.
+    pub fn acknowledge(&self) {
+        self.acknowledged.send_replace(self.revision());
+    }
+}
+
+/// Opens a stream, and returns it with its first response.
+async fn open(
+    channel: Channel,
+    pool: &Pool,
+    start: &WatchStart,
+    mut acknowledged: watch::Receiver<i64>,
+) -> Result<(Streaming<WatchResponse>, WatchResponse)> {
+    // The previous stream may have lost the last acknowledgement.
+    acknowledged.mark_changed();
+    let acknowledgements = stream::unfold(acknowledged, |mut acknowledged| async move {
+        loop {
+            acknowledged.changed().await.ok()?;
+            let revision = *acknowledged.borrow_and_update();
+            if revision > 0 {
+                return Some((Request::Acknowledge(revision), acknowledged));
+            }
+        }
+    });
+    let requests = stream::iter([Request::Start(start.clone())]).chain(acknowledgements);
+    let mut request = pool.request(requests.map(watch_request));
+    // A member without a leader ends the stream, so that the watcher goes on at another one.
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    let mut responses = client(channel).watch(request).await.map_err(end_of_stream)?.into_inner();
+    let created = next_response(&mut responses).await?;
+    Ok((responses, created))
+}
+
+fn watch_request(request: Request) -> WatchRequest {
+    WatchRequest { request: Some(request) }
+}
+
+async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse> {
+    let response = responses.message().await.map_err(end_of_stream)?;
+    response.ok_or_else(|| ClientError::Unavailable("the stream has ended".to_owned()))
+}
+
+/// The error of a stream that has ended. It is transient if a new stream may succeed.
+fn end_of_stream(status: Status) -> ClientError {
+    match ClientError::from(status) {
+        ClientError::Refused { code: Code::Unknown | Code::Internal | Code::Cancelled, message } => {
+            ClientError::Unavailable(message)
+        }
+        error => error,
+    }
+}
+
+fn client(channel: Channel) -> BookmarksClient<Channel> {
+    BookmarksClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
