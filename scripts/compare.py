@@ -17,8 +17,14 @@ generator, `benchmark`, if they are missing. Without LOAD, all of these run:
   lists                  a list of all keys in pages of 500, and their count
   leases                 the memory that idle leases take
   keepalives             renewals of 10,000 leases
+  events                 puts to 10,000 watchers, their latency with 1,000, and one change that 100,000 see
+  idle-watchers          the memory of 100,000 watchers of different prefixes
+  resume                 1,000 watchers of different prefixes catch up with 100 events each, among many other changes
+  progress               progress requests beside puts at full load
+  slow-readers           puts and a watcher, without and with 100 watchers that never read
 """
 import argparse
+import concurrent.futures
 import contextlib
 import os
 import pathlib
@@ -33,6 +39,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from members import (
+    Report,
     Results,
     Server,
     bench,
@@ -64,6 +71,9 @@ class Size(NamedTuple):
     leases: int = 1_000_000
     keepalives: int = 100_000
     idle_seconds: int = 20
+    watchers: int = 100_000
+    missed_puts: int = 1_000_000
+    watch_seconds: int = 60
     rounds: int = 3
     # Every load runs once. It runs again only if that is expected to end within this time.
     minutes: int = 60
@@ -72,9 +82,9 @@ class Size(NamedTuple):
 SIZES = {
     "full": Size(),
     "quick": Size(reads=100_000, one_client_puts=10_000, update_seconds=10, listed_keys=200_000, leases=200_000,
-                  idle_seconds=10, minutes=11),
+                  idle_seconds=10, watch_seconds=20, minutes=11),
     # Shows that the script works, and nothing about speed.
-    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, rounds=1),
+    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, rounds=1),
 }
 
 
@@ -83,7 +93,7 @@ class Row(NamedTuple):
     load: str
     figure: str
     what: str
-    # None for the floor.
+    # None if there is no aim beside etcd.
     ratio_max: float | None
     # What is compared with etcd.
     side: str = "daymark"
@@ -124,6 +134,15 @@ ROWS = (
     Row("counts", "p50_us", "count of {listed_keys:,} keys: p50, us", 0.002),
     Row("leases", "growth_mb", "memory of {leases:,} idle leases, MB", 0.25),
     Row("keepalives", "cpu_us", "server CPU of a lease renewal, us", 0.25),
+    Row("events", "cpu_us", "10,000 watchers of one prefix on 100 streams: server CPU of an event, us", 0.08),
+    Row("event-latency", "p50_us", "1,000 watchers, 1,000 puts a second: p50 from put to event, us", 0.4),
+    Row("event-latency", "p99_us", "p99, us", 0.4),
+    Row("fan-out", "seconds", "one change until the last of {watchers:,} watchers has it, s", None),
+    Row("idle-watchers", "bytes", "{watchers:,} idle watchers, 100 a stream: memory of one, bytes", 0.18),
+    Row("resume", "seconds", "1,000 watchers resume after {missed_puts:,} other changes, s", 0.05),
+    Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None),
+    Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None),
+    Row("slow-readers", "growth_mb", "memory that they add, MB", None),
 )
 
 
@@ -248,6 +267,63 @@ def keepalives(side: Side) -> None:
                                           "--total", side.size.keepalives))
 
 
+def events(side: Side) -> None:
+    size = side.size
+    with side.cluster() as cluster:
+        def watch(watchers: int, streams: int, *flags: object) -> Report:
+            seen: Report = bench(side.options, cluster, "watch", "--watchers", watchers, "--streams", streams,
+                                 "--watch-conns", 10, "--settle-timeout", 60, *flags)["watch"]
+            return seen
+
+        seen = watch(size.watchers // 10, size.watchers // 1000, "--prefixes", 1, "--total", size.watchers // 500, "--clients", 10)
+        side.add("events", {"cpu_us": seen["server_cpu_micros_per_event"]})
+        seen = watch(1000, 100, "--prefixes", 100, "--rate", 1000, "--clients", 100, "--total", 1000 * size.update_seconds)
+        side.add("event-latency", {"p50_us": seen["latency_micros"]["p50"], "p99_us": seen["latency_micros"]["p99"]})
+        seen = watch(size.watchers, size.watchers // 100, "--prefixes", 1, "--total", 1)
+        side.add("fan-out", {"seconds": seen["latency_micros"]["max"] / 1e6})
+
+
+def idle_watchers(side: Side) -> None:
+    watchers = side.size.watchers
+    with side.cluster() as cluster:
+        [server] = cluster
+        side.bench(cluster, "watch", "--total", 10)
+        time.sleep(2)
+        before = server.resident_bytes()
+        # A few slow puts keep the watchers open until freed memory has been returned.
+        values = side.bench(cluster, "watch", "--watchers", watchers, "--streams", watchers // 100, "--watch-conns", 10,
+                            "--prefixes", watchers, "--rate", 1, "--total", min(5, side.size.idle_seconds))
+        side.add("idle-watchers", {"bytes": (values["resident_mb"] * 1e6 - before) / watchers})
+
+
+def resume(side: Side) -> None:
+    size = side.size
+    with side.cluster() as cluster:
+        report = bench(side.options, cluster, "watch-resume", *MANY_CLIENTS, "--total", size.missed_puts,
+                       "--events", size.watchers // 1000, "--stall-timeout", 600)
+        side.add("resume", {"seconds": report["watch"]["caught_up_in_seconds"]})
+
+
+def progress(side: Side) -> None:
+    seconds = side.size.update_seconds
+    with side.cluster() as cluster, concurrent.futures.ThreadPoolExecutor() as beside:
+        writes = beside.submit(side.bench, cluster, "put", *MANY_CLIENTS, "--total", 0, "--duration", seconds)
+        side.add("progress", side.bench(cluster, "watch-progress", "--rate", 100, "--clients", 10, "--total", 100 * seconds))
+        writes.result()
+
+
+def slow_readers(side: Side) -> None:
+    def run_with(never_reading: int) -> dict[str, float]:
+        with side.cluster() as cluster:
+            return side.bench(cluster, "watch", *CONTROL_PLANE, "--rate", 5000, "--total", 0, "--duration", side.size.watch_seconds,
+                              "--val-size", 1024, "--watchers", 1, "--streams", 1, "--prefixes", 1,
+                              "--never-reading", never_reading, "--settle-timeout", 120)
+
+    without, beside = run_with(0), run_with(100)
+    side.add("slow-readers", {"p99_times": beside["p99_us"] / without["p99_us"],
+                              "growth_mb": beside["resident_mb"] - without["resident_mb"]})
+
+
 LOADS: dict[str, Callable[[Side], None]] = {
     "updates": updates,
     "three-members-updates": three_members_updates,
@@ -259,6 +335,11 @@ LOADS: dict[str, Callable[[Side], None]] = {
     "lists": lists,
     "leases": leases,
     "keepalives": keepalives,
+    "events": events,
+    "idle-watchers": idle_watchers,
+    "resume": resume,
+    "progress": progress,
+    "slow-readers": slow_readers,
 }
 
 

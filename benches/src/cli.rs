@@ -8,7 +8,10 @@ use serde::Serialize;
 
 use crate::{
     floor,
-    loads::{lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency},
+    loads::{
+        lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency, watch_progress,
+        watch_resume,
+    },
 };
 
 /// `daymark bench`: load a server and report throughput, latency and the server's cost per operation.
@@ -40,6 +43,10 @@ enum Command {
     WatchGet(watch_get::WatchGetArgs),
     /// Put one key at a steady rate and time its events.
     WatchLatency(watch_latency::WatchLatencyArgs),
+    /// Ask watch streams for progress.
+    WatchProgress(watch_progress::WatchProgressArgs),
+    /// Let watchers of many prefixes catch up with their few events among many others.
+    WatchResume(watch_resume::WatchResumeArgs),
     /// Put keys under watched prefixes and time their events.
     Watch(watch::WatchArgs),
     /// Measure what the syncs, packets and events of `updates` cost this machine without a server.
@@ -163,6 +170,8 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
         Command::LeaseKeepalive(args) => lease::keepalive(args),
         Command::WatchGet(args) => watch_get::run(args),
         Command::WatchLatency(args) => watch_latency::run(args),
+        Command::WatchProgress(args) => watch_progress::run(args),
+        Command::WatchResume(args) => watch_resume::run(args),
         Command::Watch(args) => watch::run(args),
         Command::Floor(args) => floor::run(args),
         Command::Report(_) => {

@@ -166,6 +166,39 @@ impl Watchers {
             latency_micros: received.recorder.latency(),
         }
     }
+
+    /// As [`Watchers::report`], for watchers that began at an old revision at the time `begin` and need `events` each.
+    pub fn report_catch_up(&self, outcome: &mut Outcome, begin: Instant, events: u64) -> WatchReport {
+        let caught_up_in = (self.received().last - begin).as_secs_f64();
+        let watch = self.report(outcome, |_| events);
+        WatchReport {
+            created_in_seconds: None,
+            caught_up_in_seconds: Some(caught_up_in),
+            events_per_second: watch.events as f64 / caught_up_in.max(1e-9),
+            latency_is: "caught up",
+            ..watch
+        }
+    }
+}
+
+/// Opens `count` connections with one watch each, whose events nobody reads. They end when the result is dropped.
+pub fn never_read(args: &CommonArgs, count: u32, create: WatchCreateRequest) -> Result<oneshot::Sender<()>> {
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let streams = runtime.block_on(async {
+        let mut streams = Vec::new();
+        for address in target::addresses(args)?.iter().cycle().take(count as usize) {
+            let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
+            let mut stream = connection.client(None).await.stream(&request).await?;
+            ensure!(!stream.next().await?.canceled, "the watch is refused");
+            streams.push((connection, stream));
+        }
+        anyhow::Ok(streams)
+    })?;
+    let (stop, stopped) = oneshot::channel();
+    // The connections still answer pings.
+    thread::Builder::new().name("never read".to_owned()).spawn(move || drop((runtime.block_on(stopped), streams)))?;
+    Ok(stop)
 }
 
 /// One watch stream.

@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_storage::mvcc::KeyRange;
 use hashbrown::HashSet;
 use prost::Message;
 
@@ -25,6 +27,7 @@ pub fn request(request: &Request, txn_ops_max: usize) -> Result<(), Error> {
         Request::DeleteRange(request) => delete_range(request),
         Request::MemberAdd(request) => member_add(request),
         Request::Txn(request) => txn(request, txn_ops_max),
+        Request::BookmarkCreate(request) => bookmark_create(request),
         _ => Ok(()),
     }
 }
@@ -51,7 +54,7 @@ pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error
 /// Whether the request may add data.
 fn adds_data(request: &Request) -> bool {
     match request {
-        Request::Put(_) | Request::LeaseGrant(_) => true,
+        Request::Put(_) | Request::LeaseGrant(_) | Request::BookmarkCreate(_) => true,
         Request::Txn(txn) => contains_put(txn),
         _ => false,
     }
@@ -127,6 +130,24 @@ fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
+/// Checks the name, the range and the maximum lag of a bookmark. Each member keeps name and range in memory.
+fn bookmark_create(request: &v1::CreateRequest) -> Result<(), Error> {
+    const NAME_BYTES_MAX: usize = 256;
+    const KEY_BYTES_MAX: usize = 4096;
+    let v1::CreateRequest { name, key, range_end, max_lag, .. } = request;
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+        return Err(Error::BookmarkNameInvalid);
+    }
+    if key.is_empty() {
+        return Err(Error::EmptyKey);
+    }
+    if key.len().max(range_end.len()) > KEY_BYTES_MAX || KeyRange::from_wire(key, range_end).is_empty() {
+        return Err(Error::BookmarkRangeInvalid);
+    }
+    let is_negative = max_lag.is_some_and(|lag| lag.revisions.min(lag.bytes).min(lag.seconds) < 0);
+    if is_negative { Err(Error::BookmarkLagInvalid) } else { Ok(()) }
+}
+
 /// Checks the peer URLs of a new member.
 fn member_add(request: &pb::MemberAddRequest) -> Result<(), Error> {
     let urls = &request.peer_ur_ls;
@@ -173,7 +194,7 @@ pub fn needs_read_barrier(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
         Request::Txn(txn) => is_read_only(txn) && !is_serializable(txn),
-        Request::Authenticate(_) | Request::AuthStatus(_) => true,
+        Request::Authenticate(_) | Request::AuthStatus(_) | Request::BookmarkList(_) => true,
         Request::UserGet(_) | Request::UserList(_) | Request::RoleGet(_) | Request::RoleList(_) => true,
         Request::LeaseTimeToLive(request) => request.keys,
         _ => false,
@@ -203,7 +224,8 @@ pub fn is_decided_later(request: &Request) -> bool {
     is_write_to_keys(request)
         || matches!(
             request,
-            Request::MemberAdd(_)
+            Request::BookmarkCreate(_)
+                | Request::MemberAdd(_)
                 | Request::MemberRemove(_)
                 | Request::MemberUpdate(_)
                 | Request::MemberPromote(_)

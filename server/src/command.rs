@@ -11,6 +11,7 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use prost::encoding::encoded_len_varint;
 
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 
 use crate::error::Error;
@@ -52,6 +53,11 @@ pub enum Kind {
     RoleDelete = 29,
     RoleGrantPermission = 30,
     RoleRevokePermission = 31,
+    BookmarkCreate = 40,
+    BookmarkAdvance = 41,
+    BookmarkDelete = 42,
+    /// Tells bookmarks the time, and deletes events that they no longer need.
+    BookmarkTick = 43,
 }
 
 /// Ends expired leases.
@@ -151,6 +157,14 @@ impl std::fmt::Debug for AssignToken {
     }
 }
 
+/// The time on the leader's clock.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct BookmarkTick {
+    /// Seconds since 1970.
+    #[prost(int64, tag = "1")]
+    pub unix_secs: i64,
+}
+
 /// A decoded command.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant)] // Only the commands of one batch exist at a time.
@@ -167,6 +181,28 @@ pub enum Command {
     MemberAttributes(MemberAttributes),
     MemberUpdate(MemberPeerUrls),
     Auth(AuthCommand),
+    Bookmark(BookmarkCommand),
+}
+
+/// A command about named bookmarks.
+#[derive(Clone, Debug)]
+pub enum BookmarkCommand {
+    Create(v1::CreateRequest),
+    Advance(v1::AdvanceRequest),
+    Delete(v1::DeleteRequest),
+    Tick(BookmarkTick),
+}
+
+impl BookmarkCommand {
+    /// The name of its bookmark. A tick has the empty name, which no bookmark has.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Create(create) => &create.name,
+            Self::Advance(advance) => &advance.name,
+            Self::Delete(delete) => &delete.name,
+            Self::Tick(_) => "",
+        }
+    }
 }
 
 /// A command about users, roles and tokens. It contains hashes instead of passwords.
@@ -321,6 +357,10 @@ fn decode_one(batch: &mut Bytes) -> Result<(Option<Identity>, Command), Error> {
         10 => Command::LeaseCheckpoint(parse(message)?),
         13 => Command::MemberUpdate(parse(message)?),
         20..=31 => Command::Auth(parse_auth(kind, message)?),
+        40 => Command::Bookmark(BookmarkCommand::Create(parse(message)?)),
+        41 => Command::Bookmark(BookmarkCommand::Advance(parse(message)?)),
+        42 => Command::Bookmark(BookmarkCommand::Delete(parse(message)?)),
+        43 => Command::Bookmark(BookmarkCommand::Tick(parse(message)?)),
         other => return Err(broken(format!("command of unknown kind {other}"))),
     };
     Ok((identity, command))

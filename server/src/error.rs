@@ -231,6 +231,17 @@ errors! {
     DowngradeImpossible, FailedPrecondition, "daymark: no earlier version of Daymark can read this data: to go back to etcd, restore a snapshot with etcdutl";
     /// The reads of a writing transaction take too long. Apply would run them while all other writes wait.
     ReadTooLong, ResourceExhausted, "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before";
+    BookmarkNotFound, NotFound, "daymark: bookmark not found";
+    BookmarkLost, OutOfRange, "daymark: the bookmark is lost, because it exceeded its maximum lag: create it again and list its range";
+    BookmarkAhead, OutOfRange, "daymark: the bookmark has advanced beyond the start revision";
+    BookmarkExists, FailedPrecondition, "daymark: a bookmark with this name has another range or prev_kv: delete it first";
+    BookmarkNameInvalid, InvalidArgument, "daymark: the name of a bookmark has 1 to 256 bytes and no control characters";
+    BookmarkRangeInvalid, InvalidArgument, "daymark: the range of a bookmark is not empty, and its keys have at most 4096 bytes";
+    BookmarkLagInvalid, InvalidArgument, "daymark: the maximum lag of a bookmark is not negative";
+    BookmarkWatchOrder, InvalidArgument, "daymark: the first request of a watch names the bookmark, and all others acknowledge";
+    TooManyBookmarks, ResourceExhausted, "daymark: there are 10000 bookmarks: delete some";
+    BookmarksOverlap, ResourceExhausted, "daymark: a key of this range is in 8 other ranges of bookmarks: use one of these ranges";
+    BookmarksNotEverywhere, FailedPrecondition, "daymark: the first bookmark needs all members to run, in a version that has bookmarks";
     /// A snapshot would fill the disk.
     NoSpaceForSnapshot, ResourceExhausted, "daymark: the disk has not enough room to make a snapshot: free some, or back up with less history after a compaction";
     /// A defragmentation would fill the disk.

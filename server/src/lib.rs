@@ -7,6 +7,8 @@
 
 pub mod budget;
 pub mod check;
+#[allow(clippy::disallowed_methods, reason = "it reads certificates")]
+pub mod client_flags;
 pub mod command;
 #[allow(clippy::disallowed_methods, reason = "it reads its file")]
 pub mod config;
@@ -16,6 +18,7 @@ pub mod limits;
 pub mod logging;
 #[allow(clippy::disallowed_methods, reason = "what the system says of limits is in files")]
 pub mod machine;
+pub mod matcher;
 #[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]
 pub mod metrics;
 pub mod published;
@@ -24,6 +27,7 @@ pub mod request;
 pub mod rpc;
 pub mod version;
 
+pub mod bookmark_cli;
 pub mod etcd_snapshot;
 
 pub mod auth;

@@ -23,7 +23,7 @@ pub const QUOTA_BYTES: u64 = 2 << 30;
 
 // Connections.
 
-/// Net threads of one member.
+/// Net threads of one member. One thread applies all writes, so more would not serve more.
 pub const NET_THREADS_MAX: usize = 64;
 /// The memory of an idle client connection with TLS and a watch. All connections together may take a quarter of the
 /// machine's memory.
@@ -35,12 +35,14 @@ pub const FILES_RESERVED: u64 = BACKEND_FILES_MIN + 256 + PENDING_PEERS_MAX as u
 /// tables of 64 MiB are a store of 128 GiB.
 pub const BACKEND_FILES_MIN: u64 = 512;
 pub const BACKEND_FILES_MAX: u64 = 2048;
-/// The most streams of one connection, even if `--max-concurrent-streams` is higher.
+/// The most streams of one connection, even if `--max-concurrent-streams` is higher. A proxy for 5,000 nodes with two
+/// dozen watches each needs this many.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 131_072;
-/// Streaming calls of one net thread, some 5 kB each; more are refused.
+/// Streaming calls of one net thread, some 5 kB each; more are refused. It is enough for the largest connection.
 pub const STREAMS_OF_THREAD_MAX: usize = 131_072;
 /// Received bytes on the connections of one net thread that no call takes, because its client does not read the
-/// answers. Above this bound, connections close the streams that hold most of these bytes.
+/// answers. Above this bound, connections close the streams that hold most of these bytes. A million renewals of leases
+/// take a quarter of it.
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
 /// How long one connection may run before the net thread serves others. The requests of a thousand clients take less.
 /// The same bound holds for passing applied batches to watchers.
@@ -52,17 +54,19 @@ pub const REVISIONS_AT_ONCE_MAX: i64 = 4096;
 /// their HTTP/2 flow-control windows stay closed.
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 64 << 20;
 /// Memory for small requests of one net thread that have not arrived completely. Above this bound, the requests that
-/// have waited longest for their clients are evicted.
+/// have waited longest for their clients are evicted. It is enough for 10,000 clients that are each halfway through a
+/// request of 4 KiB.
 pub const PARTIAL_REQUESTS_BYTES_MAX: usize = 64 << 20;
-/// Memory for large decompressed messages of one net thread; others wait.
+/// Memory for large decompressed messages of one net thread: 40 of 1.5 MB at a time. Others wait.
 pub const INFLATED_BYTES_MAX: usize = 64 << 20;
 
 // Streams.
 
-/// Encoded messages that wait for the client of one stream. Above this bound, the service waits.
+/// Encoded messages that wait for the client of one stream. Above this bound, the service waits. It is about
+/// what a connection sends in one turn.
 pub const STREAM_QUEUE_BYTES_MAX: usize = 256 * 1024;
 /// Encoded events that wait in all watch streams of a net thread together. Above it, a stream gets its next message
-/// only when its queue is empty.
+/// only when its queue is empty. So 256 clients may stop reading before the others get smaller responses.
 pub const WATCH_BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// Encoded events that wait for a lock, campaign or observer. One message may exceed it.
 pub const INNER_WATCH_BYTES_MAX: usize = 64 * 1024;
@@ -104,7 +108,8 @@ pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// woken it.
 pub const NET_TICK: Duration = Duration::from_millis(100);
 
-/// Applied batches that wait for one net thread. The events of further ones are read from history.
+/// Applied batches that wait for one net thread: three seconds of 5,000 updates of 1 KiB a second. The events of further
+/// ones are read from history.
 pub const APPLIED_BYTES_MAX: usize = 32 << 20;
 
 /// Bytes of key-value pairs that a range reads on the net thread. Longer ranges are read on the pool.
@@ -121,7 +126,8 @@ pub const TXN_READ_STEPS_MAX: usize = 1 << 20;
 pub const TXN_READ_BYTES_PER_STEP: usize = 512;
 pub const TXN_READ_STEPS_EACH: usize = 16;
 /// Bytes of pairs in the response of a writing transaction, including previous pairs, because all other writes wait
-/// while apply builds it. All members must have the same bound, see `docs/formats/commands.md`.
+/// while apply builds it. It is enough for 40 values of 1.5 MB. All members must have the same bound, see
+/// `docs/formats/commands.md`.
 pub const TXN_ANSWER_BYTES_MAX: usize = 64 << 20;
 /// The memory of a pair in addition to its key and value, while a response is built.
 pub const PAIR_OVERHEAD_BYTES: usize = 256;
@@ -234,7 +240,7 @@ pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 pub const LEASE_KEYS_INLINE_BYTES_MAX: usize = 64 << 10;
 /// Leases and keys that are counted on the net thread before leases end, which takes at most a millisecond.
 pub const LEASE_KEYS_COUNTED_INLINE_MAX: usize = 256;
-/// Bytes of keys in the response about one lease.
+/// Bytes of keys in the response about one lease: some 500,000 usual keys. Kubernetes attaches at most a thousand.
 pub const LEASE_KEYS_BYTES_MAX: usize = 64 << 20;
 
 /// How often a login is repeated if users or roles change while its password is checked.
@@ -252,7 +258,7 @@ pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
 /// the token is valid when the wait ends.
 pub const TOKEN_USES_IN_LIFE: u32 = 3;
 /// Calls of one net thread that wait because this member may not have applied the login that created their token yet.
-/// Further ones are refused at once.
+/// Further ones are refused at once. A valid token never waits here, because a read barrier finds its login.
 pub const TOKEN_WAITS_MAX: usize = 64;
 /// How long a call waits until the login of its token is applied. Clients wait longer, mostly five seconds, and log in
 /// again after the refusal. They must do so after a restore, which makes all tokens invalid.
@@ -260,7 +266,7 @@ pub const TOKEN_WAIT: Duration = Duration::from_secs(1);
 
 // Snapshots.
 
-/// Snapshots that are exported or sent at the same time; others wait.
+/// Snapshots that are exported or sent at the same time, such as a scheduled backup and one by hand. Others wait.
 pub const SNAPSHOTS_MAX: usize = 2;
 /// A snapshot that is being sent is given up after the disk space was low for this time.
 pub const SNAPSHOT_LOW_SPACE_MAX: Duration = Duration::from_secs(60);
@@ -274,7 +280,8 @@ pub const EXPORT_SPACE_PARTS: u64 = 4;
 
 // Members.
 
-/// Connections on the peer listeners that have not identified themselves. One more closes the oldest.
+/// Connections on the peer listeners that have not identified themselves. One more closes the oldest. The other
+/// six members of the largest usual cluster open at most 30 at a time.
 pub const PENDING_PEERS_MAX: usize = 256;
 /// How long a member must have been reachable to count for a membership change, as in etcd.
 pub const STEADY_MEMBER_TIME: Duration = Duration::from_secs(5);
@@ -296,7 +303,8 @@ pub const HASH_AGAIN_PAUSE: Duration = Duration::from_secs(2);
 pub const HASH_RECORDS_WAIT: Duration = Duration::from_secs(3600);
 /// The interval at which a waiting caller checks whether there is a leader.
 pub const LEADER_POLL: Duration = Duration::from_millis(20);
-/// Requests of other members that are being answered. Further ones are dropped.
+/// Requests of other members that are being answered. Further ones are dropped, and asked again. Most are forwarded
+/// renewals, which take a millisecond: 100,000 a second need a hundred.
 pub const PEER_QUESTIONS_MAX: usize = 4096;
 /// The pause before a member repeats the publication of its name and client URLs.
 pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -310,9 +318,9 @@ pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(5);
 /// The pause between two requests for the member list.
 pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Peer URLs of one member.
+/// Peer URLs of one member. It has one for each network and scheme.
 pub const PEER_URLS_MAX: usize = 64;
-/// The length of a peer URL.
+/// The length of a peer URL. A host name has at most 253 bytes.
 pub const PEER_URL_BYTES_MAX: usize = 1024;
 
 // Watch.
@@ -324,10 +332,10 @@ pub const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Memory for the watchers of one stream. Each needs [`WATCHER_BYTES`] and its key range, so there is enough for some
 /// 240,000 with usual keys. Further ones are refused.
 pub const WATCHERS_OF_STREAM_BYTES_MAX: usize = 256 << 20;
-/// Memory for the watchers of all streams of one net thread.
+/// Memory for the watchers of all streams of one net thread: some million, or 200 for each of 5,000 nodes.
 pub const WATCHERS_OF_THREAD_BYTES_MAX: usize = 1 << 30;
 /// The most memory of a watcher without its key range, including its entries in tables that have just grown. It is some
-/// 500 bytes before they grow, and some 130 if many watchers have the same range.
+/// 200 bytes before they grow, and some 100 if many watchers have the same range.
 pub const WATCHER_BYTES: usize = 1024;
 
 /// The parts of the memory budget. Their sum is [`CACHED_FIFTHS`] of it. The rest is for the program, its connections,

@@ -15,6 +15,7 @@ use clap::error::ErrorKind;
 use tikv_jemallocator::Jemalloc;
 use tokio::signal::unix::{SignalKind, signal};
 
+use daymark_server::bookmark_cli::BookmarkArgs;
 use daymark_server::bootstrap::discovery;
 use daymark_server::bootstrap::start_error::remedy_of_stop;
 use daymark_server::config::flags::{self, ParseError, Parsed};
@@ -40,6 +41,9 @@ fn main() -> ExitCode {
     let given: Vec<_> = std::env::args_os().skip(1).collect();
     if given.first().is_some_and(|first| first == "bench") {
         return bench(&given[1..]);
+    }
+    if given.first().is_some_and(|first| first == "bookmark") {
+        return exit_code(BookmarkArgs::read(&given[1..], std::env::vars_os()).run());
     }
     if let Some(arguments) = cli::arguments(&given, std::env::vars_os()) {
         return snapshot(&arguments);
@@ -115,7 +119,12 @@ struct Snapshot {
 
 fn snapshot(arguments: &[OsString]) -> ExitCode {
     let Snapshot { command } = parse(arguments);
-    match cli::run(command) {
+    exit_code(cli::run(command))
+}
+
+/// Prints the error of a sub-command.
+fn exit_code(done: anyhow::Result<()>) -> ExitCode {
+    match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("Error: {error:#}");

@@ -6,7 +6,9 @@ use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use daymark_storage::mvcc::{KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, WriteTxn};
+use daymark_storage::mvcc::{
+    Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, WriteTxn,
+};
 use prost::Message;
 use prost::encoding::encoded_len_varint;
 use smallvec::{SmallVec, smallvec};
@@ -376,6 +378,17 @@ pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
         }
         _ => Vec::new(),
     }
+}
+
+/// Encodes a watch response that has only this event. Concatenated messages are one message with the fields of all.
+pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
+    let kind = match event.kind {
+        EventKind::Put => mvccpb::event::EventType::Put,
+        EventKind::Delete => mvccpb::event::EventType::Delete,
+    };
+    let (kv, prev_kv) = (Some(pair(event.kv.clone())), prev.cloned().map(pair));
+    let events = vec![mvccpb::Event { r#type: kind as i32, kv, prev_kv }];
+    pb::WatchResponse { events, ..Default::default() }.encode_to_vec()
 }
 
 /// A key-value pair as a message.

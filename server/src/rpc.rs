@@ -2,6 +2,7 @@
 //! its answer. This module does not know what the methods do.
 
 use bytes::Buf;
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::{v3electionpb, v3lockpb};
 use prost::{DecodeError, Message};
@@ -151,6 +152,10 @@ rpcs! {
         Proclaim "v3electionpb.Election" "Proclaim" (v3electionpb::ProclaimRequest) -> v3electionpb::ProclaimResponse;
         Leader "v3electionpb.Election" "Leader" (v3electionpb::LeaderRequest) -> v3electionpb::LeaderResponse;
         Resign "v3electionpb.Election" "Resign" (v3electionpb::ResignRequest) -> v3electionpb::ResignResponse;
+        BookmarkCreate "daymark.v1.Bookmarks" "Create" (v1::CreateRequest) -> v1::CreateResponse;
+        BookmarkAdvance "daymark.v1.Bookmarks" "Advance" (v1::AdvanceRequest) -> v1::AdvanceResponse;
+        BookmarkList "daymark.v1.Bookmarks" "List" (v1::ListRequest) -> v1::ListResponse;
+        BookmarkDelete "daymark.v1.Bookmarks" "Delete" (v1::DeleteRequest) -> v1::DeleteResponse;
     }
     others {
         RangeStream ServerStream "etcdserverpb.KV" "RangeStream";
@@ -158,6 +163,7 @@ rpcs! {
         LeaseKeepAlive BidiStream "etcdserverpb.Lease" "LeaseKeepAlive";
         Snapshot ServerStream "etcdserverpb.Maintenance" "Snapshot";
         Observe ServerStream "v3electionpb.Election" "Observe";
+        BookmarkWatch BidiStream "daymark.v1.Bookmarks" "Watch";
         HealthCheck Unary "grpc.health.v1.Health" "Check";
         HealthList Unary "grpc.health.v1.Health" "List";
         HealthWatch ServerStream "grpc.health.v1.Health" "Watch";

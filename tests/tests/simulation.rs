@@ -8,6 +8,7 @@
 mod simulation {
     pub mod clients;
     pub mod cluster;
+    pub mod consumers;
     pub mod journal;
     pub mod machine;
     pub mod net;

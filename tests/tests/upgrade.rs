@@ -228,6 +228,34 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     upgrade("a_cluster_with_tls_is_upgraded_under_load_leader_last", false, &extra);
 }
 
+/// A released member would stop at a command of bookmarks, and would not keep their events.
+#[test]
+fn bookmarks_wait_for_the_end_of_an_upgrade() {
+    let Some(released) = released_or_skip("bookmarks_wait_for_the_end_of_an_upgrade") else { return };
+    let mut cluster = Cluster::start(&released, 3, &[]);
+    let endpoint = cluster.endpoint(0);
+    let create = || {
+        let client = Client::new(Config::new([&endpoint])).expect("an endpoint");
+        async move { client.bookmarks().create("one", "a", Default::default()).await }
+    };
+    let create = || runtime().block_on(async { create().await });
+    cluster.set_program(&Program::daymark());
+    for member in 0..3 {
+        if member > 0 {
+            eventually("the bookmark is refused", || {
+                create().expect_err("one member is old").to_string().contains("in a version that has bookmarks")
+            });
+        }
+        cluster.terminate(member);
+        cluster.restart(member);
+    }
+    eventually("the bookmark is created", || create().is_ok());
+    cluster.terminate(0);
+    cluster.set_program(&released);
+    let refused = cluster.refuse(0);
+    assert!(refused.stderr.contains("format version is 2"), "{}", refused.stderr);
+}
+
 /// As where a lost member is replaced in the middle of an upgrade.
 #[test]
 fn each_version_catches_up_by_a_snapshot_of_the_other() {

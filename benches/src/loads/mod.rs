@@ -10,3 +10,5 @@ pub mod updates;
 pub mod watch;
 pub mod watch_get;
 pub mod watch_latency;
+pub mod watch_progress;
+pub mod watch_resume;

@@ -20,7 +20,7 @@ use crate::{
     driver::{self, Load, OpResult},
     grpc::{CallError, Client},
     report::{Report, WatchReport},
-    watchers::{MarkedValues, Watchers},
+    watchers::{self, MarkedValues, Watchers},
 };
 
 /// Flags of `bench watch`.
@@ -48,6 +48,9 @@ pub struct WatchArgs {
     /// What all keys begin with. Nobody else may write there during the run.
     #[arg(long, default_value = "bench-watch/")]
     pub key_prefix: String,
+    /// Further clients that watch all prefixes and never read, each on a connection of its own.
+    #[arg(long, default_value_t = 0)]
+    pub never_reading: u32,
     /// Ask for the previous pair with each event.
     #[arg(long)]
     pub prev_kv: bool,
@@ -64,7 +67,8 @@ impl WatchArgs {
     /// The prefix of watcher number `watcher`; every stream has watchers of several.
     fn prefix_of(&self, watcher: usize) -> usize {
         let streams = self.streams as usize;
-        (watcher / streams + watcher % streams) % self.prefixes as usize
+        let place = if self.prefixes < self.watchers { watcher / streams + watcher % streams } else { watcher };
+        place % self.prefixes as usize
     }
 
     fn prefix(&self, number: usize) -> String {
@@ -125,6 +129,9 @@ pub fn load(command: &'static str, args: &WatchArgs) -> Result<()> {
         }
     };
     let watches: Vec<_> = watches.collect();
+    let (key, range_end) = KeyRange::prefix(args.key_prefix.clone()).into_wire();
+    let everything = WatchCreateRequest { key, range_end, ..Default::default() };
+    let _never_reading = watchers::never_read(&args.common, args.never_reading, everything)?;
     let load = Arc::new(WatchedPuts {
         watchers: Watchers::start(&args.common, args.watch_conns, args.streams, &watches, latency)?,
         args: args.clone(),

@@ -20,7 +20,7 @@ use crate::{
     cli::CommonArgs,
     driver::{self, Load, OpResult},
     grpc::{CallError, Client, Connection},
-    report::{Report, WatchReport},
+    report::Report,
     target,
     watchers::Watchers,
 };
@@ -97,16 +97,7 @@ pub fn run(args: &WatchGetArgs) -> Result<()> {
     }
     gets.are_over.store(true, Ordering::Relaxed);
     let mut outcome = reads.join().map_err(|_| anyhow!("the reads panicked"))??;
-    let watchers = watchers?;
-    let caught_up_in = (watchers.received().last - begin).as_secs_f64();
-    let watch = watchers.report(&mut outcome, |_| events);
-    let watch = WatchReport {
-        created_in_seconds: None,
-        caught_up_in_seconds: Some(caught_up_in),
-        events_per_second: watch.events as f64 / caught_up_in.max(1e-9),
-        latency_is: "caught up",
-        ..watch
-    };
+    let watch = watchers?.report_catch_up(&mut outcome, begin, events);
     Report { watch: Some(watch), ..Report::new("watch-get", &common, args, outcome) }.publish(&common)
 }
 

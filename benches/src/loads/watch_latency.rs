@@ -54,6 +54,7 @@ pub fn run(args: &WatchLatencyArgs) -> Result<()> {
             prefixes: 1,
             keys_per_prefix: 1,
             key_prefix: "w".repeat((args.key_size - KEY_SUFFIX_BYTES) as usize),
+            never_reading: 0,
             prev_kv: args.prevkv,
             val_size: args.val_size,
             settle_timeout: Duration::from_secs(10),

@@ -281,6 +281,9 @@ impl Applier {
         if let Some(members) = effects.members {
             self.published.publish_members(members);
         }
+        if effects.has_bookmark_ended {
+            self.published.bookmark_ended.send_replace(());
+        }
         for change in effects.leases {
             let counters = &self.published.counters;
             match change {
@@ -323,6 +326,7 @@ impl Applier {
         self.published.alarms.store(self.state.alarms().list());
         self.published.publish_members(self.state.members().list());
         self.published.leases.begin();
+        self.published.bookmark_ended.send_replace(());
         self.publish_applied();
     }
 

@@ -2,17 +2,18 @@
 //! the code does not compile. Each rule depends on the auth table, the caller's identity and the message only, and
 //! returns etcd's error.
 //!
-//! Two checks need more than that, so the code that serves a request makes them with functions of this file: whether
-//! the caller may access the keys attached to a lease ([`leases_of`], [`write_key`], [`read_key`]), and whether the
-//! auth revision is still the same after a read ([`confirm`]).
+//! Three checks need more than that, so the code that serves a request makes them with functions of this file: whether
+//! the caller may access the keys attached to a lease ([`leases_of`], [`write_key`], [`read_key`]), whether it may use a
+//! [`bookmark`], and whether the auth revision is still the same after a read ([`confirm`]).
 
+use daymark_api::daymark::v1::Bookmark;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use smallvec::SmallVec;
 
 use super::table::{AuthTable, User};
-use crate::command::{AuthCommand, Command, Identity};
+use crate::command::{AuthCommand, BookmarkCommand, Command, Identity};
 use crate::error::Error;
 use crate::request::{Request, StreamRequest};
 
@@ -48,6 +49,9 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         // Apply or the service checks the keys of the lease.
         Request::LeaseGrant(_) | Request::LeaseRevoke(_) => rules.any_user(),
         Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => rules.any_user(),
+        // Apply or the service checks the existing bookmark.
+        Request::BookmarkCreate(create) => rules.read(&create.key, &create.range_end),
+        Request::BookmarkAdvance(_) | Request::BookmarkDelete(_) | Request::BookmarkList(_) => rules.any_user(),
         Request::MemberList(_) | Request::Status(_) => rules.any_user(),
         Request::Alarm(alarm) if alarm.action == AlarmAction::Get as i32 => rules.any_user(),
         Request::Alarm(_) | Request::Compact(_) | Request::Defragment(_) => rules.root(),
@@ -106,7 +110,23 @@ pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) 
         // The password has been checked.
         Command::Auth(AuthCommand::AssignToken(_)) => Ok(()),
         Command::Auth(_) => rules.root(),
+        Command::Bookmark(BookmarkCommand::Create(create)) => rules.read(&create.key, &create.range_end),
+        Command::Bookmark(BookmarkCommand::Advance(_) | BookmarkCommand::Delete(_)) => rules.any_user(),
+        Command::Bookmark(BookmarkCommand::Tick(_)) => Ok(()),
     }
+}
+
+/// Whether the caller may see, watch, change or delete a bookmark: it is root, or it owns the bookmark and may read its
+/// range. Another reader of the range could otherwise make the consumer skip events. A bookmark that was created
+/// without authentication belongs to every reader of its range.
+pub fn bookmark(table: &AuthTable, caller: Option<&Identity>, bookmark: &Bookmark) -> Result<(), Error> {
+    if is_root(table, caller) {
+        return Ok(());
+    }
+    let rules = Rules { table, caller };
+    rules.read(&bookmark.key, &bookmark.range_end)?;
+    let is_owner = bookmark.owner.is_empty() || bookmark.owner.as_bytes() == rules.name();
+    if is_owner { Ok(()) } else { Err(Error::PermissionDenied) }
 }
 
 /// Whether the caller may add, remove or promote members. The leader checks it, because the member that got
@@ -123,7 +143,7 @@ pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
         Command::Txn(txn) => leases_in(txn, &mut leases),
         Command::LeaseRevoke(revoke) => leases.push(revoke.id),
         Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseGrant(_) => {}
-        Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) => {}
+        Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::Bookmark(_) => {}
         Command::Alarm(_) | Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Auth(_) => {}
     }
     leases.retain(|lease| *lease != 0);

@@ -1,6 +1,7 @@
 //! Periodic work of a member: lease expiry, compaction, disk space, release of the log, corruption
 //! checks. It proposes commands like any client and is never part of apply.
 
+pub mod bookmark_ticks;
 pub mod compactor;
 pub mod corruption;
 pub mod disk_space;

@@ -213,6 +213,7 @@ pub fn help() -> String {
 pub const USAGE: &str = "Usage:
   daymark [flags]            start a member
   daymark --config-file f    start a member with the settings of a YAML file
+  daymark bookmark ...       create, watch, advance, list or delete: consumers that resume by name
   daymark snapshot ...       save, status or restore: the state of a cluster as one file
   daymark bench <load> ...   load a server and measure it
   daymark --version          show versions
@@ -395,7 +396,7 @@ mod tests {
 
     #[test]
     fn help_names_every_sub_command() {
-        for command in ["bench", "snapshot"] {
+        for command in ["bench", "bookmark", "snapshot"] {
             assert!(USAGE.contains(&format!("\n  daymark {command} ")), "{command}");
         }
     }

@@ -3,15 +3,14 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Args, Command, Subcommand, ValueEnum};
 
-use super::client_flags::{self, ClientFlags, WithoutEffect};
 use super::restore::{RestoreArgs, restore};
 use super::save::{self, SaveArgs};
 use super::status::status;
+use crate::client_flags::{self, ClientFlags, WithoutEffect};
 use crate::config::values;
 
 /// The sub-commands of `daymark snapshot`.
@@ -92,17 +91,8 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     }
 }
 
-/// A boolean in Go's notation: `--flag`, `--flag=true`, `--flag=0`.
-pub(super) fn boolean(text: &str) -> Result<bool, String> {
-    values::parse_bool(text).ok_or_else(|| "true or false is expected".to_owned())
-}
-
 pub(super) fn unsigned(text: &str) -> Result<u64, String> {
     values::parse_unsigned(text).map_err(|_| "a number is expected".to_owned())
-}
-
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    values::parse_duration(text).ok_or_else(|| "a duration is expected, as in 5s or 1m30s".to_owned())
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@
 )]
 
 pub mod cli;
-mod client_flags;
 mod output;
 mod progress;
 mod reader;

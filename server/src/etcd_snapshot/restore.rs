@@ -23,14 +23,14 @@ use daymark_storage::wal::{self, Identity, Vote, Wal, WalOptions};
 use hashbrown::HashSet;
 use sha1::{Digest, Sha1};
 
-use super::cli::{Form, boolean, unsigned};
-use super::client_flags::{ClientFlags, WithoutEffect};
+use super::cli::{Form, unsigned};
 use super::progress::Progress;
 use super::reader::{Checksum, EtcdFile, Integrity};
 use super::status::size;
 use crate::apply::state::{alarms, auth, lease, members};
 use crate::bootstrap::host_names::HostNames;
 use crate::bootstrap::{identity, ids};
+use crate::client_flags::{ClientFlags, WithoutEffect, boolean};
 use crate::config::Config;
 use crate::config::flags::{self, ParseError, Parsed};
 use crate::limits;

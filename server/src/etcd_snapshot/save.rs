@@ -10,10 +10,10 @@ use sha2::{Digest, Sha256};
 use tokio::runtime::{Builder, Runtime};
 
 use super::cli::Form;
-use super::client_flags::ClientFlags;
 use super::output::Output;
 use super::progress::Progress;
 use super::status::size;
+use crate::client_flags::ClientFlags;
 
 const CHECKSUM_BYTES: usize = 32;
 
@@ -30,7 +30,7 @@ pub struct SaveArgs {
 
 /// Saves a snapshot.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
-    args.reach.endpoint()?;
+    args.reach.check_one_member()?;
     let output = Output::open(&args.file)?;
     let version = match fetch(args, &output) {
         Ok(version) => version,
@@ -83,7 +83,8 @@ fn fetch(args: &SaveArgs, output: &Output) -> anyhow::Result<String> {
                 .with_context(|| format!("no snapshot within the {limit:?} of --command-timeout")),
         }
     });
-    let version = answer?.map_err(|error| args.reach.explain(error))?;
+    let version =
+        answer?.map_err(|error| args.reach.explain(error, "only a user with the role root may save the state"))?;
     tail.check()?;
     Ok(version)
 }

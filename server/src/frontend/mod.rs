@@ -23,6 +23,7 @@ use tokio::sync::{Mutex, Notify};
 use crate::access::Access;
 use crate::auth::authorize::Streaming;
 use crate::auth::password::Passwords;
+use crate::background::bookmark_ticks;
 use crate::background::lessor::Lessor;
 use crate::budget::Budget;
 use crate::check;
@@ -36,6 +37,8 @@ use crate::published::Published;
 use crate::read::Reader;
 use crate::request::{Context, Reply, Request, Sink, StreamRequest};
 use crate::services::auth::Auth;
+use crate::services::bookmark::Bookmarks;
+use crate::services::bookmark_watch::BookmarkWatches;
 use crate::services::cluster::Cluster;
 use crate::services::kv::Kv;
 use crate::services::lease::Leases;
@@ -90,6 +93,8 @@ pub struct Frontend {
     pub cluster: Cluster,
     pub maintenance: Rc<Maintenance>,
     queues: Rc<Queues>,
+    bookmarks: Bookmarks,
+    bookmark_watches: BookmarkWatches,
     /// The number of the net thread.
     thread: usize,
     /// The watches of this thread.
@@ -113,7 +118,8 @@ impl Frontend {
             move || raft.term()
         };
         let (keyspace, mailbox) = (published.keyspace.clone(), published.mailboxes[thread].clone());
-        let engine = Engine::new(keyspace, mailbox, published.cluster_id, published.member_id, term, watch, pool);
+        let engine =
+            Engine::new(keyspace, mailbox, published.cluster_id, published.member_id, term, watch, pool.clone());
         engine.borrow_mut().on_fatal(shared.on_fatal.clone());
 
         let reader = Reader::new(published.clone(), raft.clone(), settings.clone(), shared.answers.clone(), thread);
@@ -156,6 +162,8 @@ impl Frontend {
                 exports: shared.work.exports.clone(),
             }),
             queues: Queues::new(reader.clone(), access.clone(), engine.clone(), this.clone()),
+            bookmarks: Bookmarks { reader: reader.clone(), proposer: proposer.clone() },
+            bookmark_watches: BookmarkWatches::new(reader.clone(), engine.clone(), pool),
             leaderless: Notify::new(),
             thread,
             shared,
@@ -199,7 +207,13 @@ impl Frontend {
         let identity = self.access.admit(context, &request).await?;
         let mut reply = match request {
             request if check::is_write_to_keys(&request) => self.kv.write(identity, request).await?,
-            Request::Range(range) => Box::pin(self.kv.range(identity, &range)).await?,
+            Request::Range(range) => {
+                let reply = Box::pin(self.kv.range(identity, &range)).await?;
+                if let Some(peer) = context.peer.filter(|_| !range.serializable) {
+                    self.engine.borrow_mut().on_read(peer, &range.key);
+                }
+                reply
+            }
             request => Box::pin(self.answer_infrequent(context, identity, request)).await?,
         };
         if added_bytes > 0 && !self.quota.fits(0) {
@@ -243,6 +257,10 @@ impl Frontend {
             Request::HashKv(request) => self.maintenance.hash_kv(&request).await.map(Reply::HashKv),
             Request::MoveLeader(request) => self.maintenance.move_leader(&request).await.map(Reply::MoveLeader),
             Request::Downgrade(request) => self.maintenance.downgrade(&request).await.map(Reply::Downgrade),
+            Request::BookmarkCreate(request) => self.bookmarks.create(identity, request).await,
+            Request::BookmarkAdvance(request) => self.proposer.propose(Kind::BookmarkAdvance, identity, &request).await,
+            Request::BookmarkDelete(request) => self.proposer.propose(Kind::BookmarkDelete, identity, &request).await,
+            Request::BookmarkList(request) => self.bookmarks.list(caller, &request).await.map(Reply::BookmarkList),
             // As in etcd, these services are clients of the others, and hide the codes of their errors.
             Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),
             Request::Unlock(request) => {
@@ -354,6 +372,12 @@ impl Frontend {
     /// Ends expired leases while this member leads. One net thread runs this.
     pub async fn run_lessor(&self) {
         let error = self.leases.run_lessor().await;
+        (self.shared.on_fatal)(&error.to_string());
+    }
+
+    /// Tells bookmarks the time while this member leads. One net thread runs this.
+    pub async fn run_bookmark_ticks(&self) {
+        let error = bookmark_ticks::run(&self.reader, &self.proposer).await;
         (self.shared.on_fatal)(&error.to_string());
     }
 

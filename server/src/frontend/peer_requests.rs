@@ -1,8 +1,9 @@
 //! Answers the requests of other members: what only the leader can do, and questions about this
-//! member's hash and disk space.
+//! member's hash, disk space and format.
 
 use std::rc::Rc;
 
+use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
 use tokio::sync::mpsc;
 
 use super::Frontend;
@@ -34,6 +35,7 @@ impl Frontend {
             PeerRequest::DiskSpace => {
                 Ok(PeerReply::DiskSpace { is_ok: self.reader.published.disk_space() == DiskSpace::Ok })
             }
+            PeerRequest::Format => Ok(PeerReply::Format(FORMAT_VERSION_MAX.into())),
         };
         // This member may have lost the leadership. The other member then asks the new leader.
         answer.map_err(|error| if error == Error::NotPrimaryLessor { Error::NotLeader } else { error })

@@ -24,6 +24,7 @@ pub fn added_bytes(request: &Request) -> u64 {
         Request::Put(put) => put_bytes(put),
         Request::Txn(txn) => txn_bytes(txn),
         Request::LeaseGrant(_) => LEASE_BYTES,
+        Request::BookmarkCreate(create) => PUT_BYTES + (create.key.len() + create.range_end.len()) as u64,
         _ => 0,
     }
 }

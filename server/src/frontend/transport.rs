@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 
 use super::Frontend;
@@ -30,6 +31,15 @@ impl Handler for Frontend {
             Box::pin(async move { access.admit_watch(context, create).await })
         });
         watch::serve_permitted(self.engine.clone(), context, requests, sink, permission).await;
+    }
+
+    async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
+        let served = async {
+            self.check_stream_context(&context)?;
+            let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
+            self.access.with_token_in_use(&context, watching).await
+        };
+        self.finish(served, context.requires_leader, &sink).await;
     }
 
     async fn lease_keep_alive(

@@ -1,13 +1,17 @@
-//! The metrics that a member does not count on its net threads: raft, data, log, watchers. Each value is read when
-//! somebody scrapes.
+//! The metrics that a member does not count on its net threads: raft, data, log, watchers, bookmarks. Each value is read
+//! when somebody scrapes.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
 use daymark_storage::wal::{Wal, WalStats};
 
 use super::certificates::OwnCertificates;
+use crate::apply::state::bookmarks::rows::Listing;
+use crate::background::bookmark_ticks::unix_secs;
 use crate::config::gates::FeatureGates;
 use crate::frontend::Shared;
 use crate::metrics::exposition::Exposition;
@@ -32,6 +36,7 @@ pub(super) fn source(
         data(published, out);
         disk(&shared, &wal, out);
         watchers(&watched, out);
+        bookmarks(published, out);
         published.counters.expose(metrics, out);
         published.failures.expose(out);
         published.promotions.expose(out);
@@ -139,6 +144,32 @@ fn watchers(watched: &[Arc<WatchGauges>], out: &mut Exposition) {
     out.counter("etcd_debugging_mvcc_events_total", "events sent to watchers", sum(|thread| &thread.events_sent));
     let pending = sum(|thread| &thread.pending);
     out.gauge("etcd_debugging_mvcc_pending_events_total", "revisions that watchers have not seen yet", pending);
+}
+
+fn bookmarks(published: &Published, out: &mut Exposition) {
+    /// Only the bookmarks that lag most have series of their own.
+    const NAMED_MAX: usize = 100;
+    // Requests report an error of storage, and stop the member.
+    let Ok(listing) = published.keyspace.pin().tables().and_then(|tables| Listing::read(&tables)) else { return };
+    let mut bookmarks: Vec<Bookmark> = listing.bookmarks(unix_secs()).collect();
+    let mut counts = out.gauges("daymark_bookmarks", "bookmarks by state");
+    for (state, label) in [(State::New, "new"), (State::Active, "active"), (State::Lost, "lost")] {
+        counts.row(&[("state", &label)], bookmarks.iter().filter(|bookmark| bookmark.state() == state).count());
+    }
+    out.gauge("daymark_bookmarks_held_bytes", "size of the events that bookmarks hold", listing.held_bytes());
+    let lag = |bookmark: &Bookmark| bookmark.lag.unwrap_or_default();
+    bookmarks.retain(|bookmark| bookmark.state() != State::Lost);
+    bookmarks.sort_by_key(|bookmark| Reverse(lag(bookmark).bytes));
+    let mut named = |name: &str, help: &str, value: fn(Lag) -> i64| {
+        let mut rows = out.gauges(name, help);
+        bookmarks
+            .iter()
+            .take(NAMED_MAX)
+            .for_each(|bookmark| rows.row(&[("name", &bookmark.name)], value(lag(bookmark))));
+    };
+    named("daymark_bookmark_lag_revisions", "revisions with events that are not acknowledged", |lag| lag.revisions);
+    named("daymark_bookmark_lag_bytes", "size of the events that are not acknowledged", |lag| lag.bytes);
+    named("daymark_bookmark_lag_seconds", "how long the oldest of these events has waited", |lag| lag.seconds);
 }
 
 /// The log's durations with etcd's bounds, from 1 ms on. The log also has smaller classes.

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 
 use crate::error::Error;
@@ -21,6 +22,14 @@ pub trait Handler: 'static {
         self: &Rc<Self>,
         context: Context,
         requests: RequestStream<pb::WatchRequest>,
+        sink: Sink,
+    ) -> impl Future<Output = ()>;
+
+    /// Serves the watch of a bookmark, like [`Handler::watch`].
+    fn watch_bookmark(
+        self: &Rc<Self>,
+        context: Context,
+        requests: RequestStream<v1::WatchRequest>,
         sink: Sink,
     ) -> impl Future<Output = ()>;
 

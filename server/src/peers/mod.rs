@@ -34,6 +34,8 @@ pub enum PeerRequest {
     Hash { revision: i64, source: HashSource },
     /// Whether the asked member has disk space for all writes.
     DiskSpace,
+    /// The newest format of the keyspace that the asked member can write. Members before format 2 do not answer.
+    Format,
 }
 
 /// A change of members as an operator asks for it.
@@ -72,6 +74,7 @@ pub enum PeerReply {
     DiskSpace {
         is_ok: bool,
     },
+    Format(u64),
 }
 
 /// The result of a [`Change`].

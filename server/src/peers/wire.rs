@@ -26,6 +26,7 @@ const HASH: u8 = 6;
 const DISK_SPACE: u8 = 7;
 /// A change of members together with the user who asks for it.
 const MEMBER_CHANGE_FOR: u8 = 8;
+const KEYSPACE_FORMAT: u8 = 9;
 
 const REFUSED: u8 = 1;
 const LEASE_RENEWED: u8 = 2;
@@ -33,6 +34,7 @@ const LEASE_TIME: u8 = 3;
 const CHANGED: u8 = 4;
 const HASHED: u8 = 5;
 const DISK_SPACE_REPLY: u8 = 6;
+const KEYSPACE_FORMAT_REPLY: u8 = 7;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -59,6 +61,7 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
             put_numbers(&mut out, HASH, &[*revision as u64, u64::from(*source == HashSource::Records)]);
         }
         PeerRequest::DiskSpace => out.put_u8(DISK_SPACE),
+        PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
     }
     out.freeze()
 }
@@ -85,6 +88,7 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
             PeerRequest::Hash { revision, source }
         }
         DISK_SPACE => PeerRequest::DiskSpace,
+        KEYSPACE_FORMAT => PeerRequest::Format,
         _ => return Err("an unknown question: a newer version asks"),
     };
     end(from, request)
@@ -131,6 +135,7 @@ pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
             put_numbers(&mut out, HASHED, &[revision, current, compact, (hash.sum >> 64) as u64, hash.sum as u64]);
         }
         PeerReply::DiskSpace { is_ok } => put_numbers(&mut out, DISK_SPACE_REPLY, &[u64::from(*is_ok)]),
+        PeerReply::Format(version) => put_numbers(&mut out, KEYSPACE_FORMAT_REPLY, &[*version]),
     }
     out.freeze()
 }
@@ -156,6 +161,7 @@ pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
             sum: u128::from(take(from)?) << 64 | u128::from(take(from)?),
         }),
         DISK_SPACE_REPLY => PeerReply::DiskSpace { is_ok: take(from)? != 0 },
+        KEYSPACE_FORMAT_REPLY => PeerReply::Format(take(from)?),
         _ => return Err("an unknown answer: a newer version answers"),
     };
     end(from, reply)

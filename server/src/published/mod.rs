@@ -16,6 +16,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use daymark_storage::LogId;
 use daymark_storage::mvcc::Keyspace;
+use tokio::sync::watch;
 
 use daymark_api::etcdserverpb as pb;
 
@@ -87,6 +88,8 @@ pub struct Published {
     pub promotions: PromotionCounters,
     /// Changes of leases, for the lessor.
     pub leases: LeaseFeed,
+    /// Changes whenever a bookmark may have been lost or deleted.
+    pub bookmark_ended: watch::Sender<()>,
     /// Active alarms, ordered by member and type.
     pub alarms: ArcSwap<Vec<pb::AlarmMember>>,
     /// The members, and the ids of removed ones.
@@ -138,6 +141,7 @@ impl Published {
             durations: MemberDurations::default(),
             promotions: PromotionCounters::default(),
             leases: LeaseFeed::new(leases::CHANGES_MAX),
+            bookmark_ended: watch::Sender::new(()),
             alarms: ArcSwap::default(),
             members: ArcSwap::default(),
             initial_members: ArcSwap::default(),

@@ -236,8 +236,7 @@ fn is_temporary(error: &Error) -> bool {
     )
 }
 
-/// Executes the KV and lease requests that the Lock and Election services make for a client. Each request runs with
-/// the rights of that client.
+/// Executes the requests that a service makes for a client. Each request runs with the rights of that client.
 pub trait Execute {
     fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>>;
 }

@@ -70,9 +70,7 @@ struct Call {
 impl Call {
     fn open(engine: Rc<RefCell<Engine>>, context: &Context, sink: Sink) -> Self {
         let stream = engine.borrow_mut().open(sink.clone());
-        if context.requires_leader {
-            engine.borrow_mut().require_leader(stream);
-        }
+        engine.borrow_mut().set_caller(stream, context);
         Self { engine, stream, sink }
     }
 

@@ -1,6 +1,7 @@
 //! Delivery to watchers that are behind: they need revisions that live watchers have already received. They are served
 //! from the ring while it reaches back far enough. Otherwise the pool reads history, once for all watchers that need
-//! the same part of it. Such a read is a scan. Live delivery is in [`super::deliver`].
+//! the same part of it. Such a read is a scan; [`Chunk::read`] chooses how to do it. Live delivery is in
+//! [`super::deliver`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -13,7 +14,7 @@ use daymark_storage::StorageError;
 use daymark_storage::mvcc::{Event, Keyspace, ReadError};
 use hashbrown::HashMap;
 
-use super::chunk::{Chunk, Interests, MATCHES_MAX};
+use super::chunk::{Chunk, Interests, MATCHES_MAX, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::watcher::{Flags, WatcherState};
 use super::{Engine, Key};
@@ -100,6 +101,8 @@ struct Scan {
     watchers: VecDeque<Key>,
     /// What they watch; taken by the read.
     interests: Interests,
+    /// False if one of the watchers has [`Flags::SCANS`].
+    may_read_by_key: bool,
     result: Result<Chunk, ReadError>,
 }
 
@@ -110,6 +113,7 @@ impl Scan {
             from: i64::MAX,
             watchers: VecDeque::new(),
             interests: Interests::default(),
+            may_read_by_key: true,
             result: Err(ReadError::Storage(StorageError::Stopped)),
         }
     }
@@ -163,10 +167,12 @@ impl CatchUp {
     /// Delivers `chunk` from now on, first to `watchers`. Returns the watchers that still waited
     /// for the previous chunk.
     fn adopt(&mut self, chunk: Chunk, watchers: VecDeque<Key>) -> VecDeque<Key> {
-        self.scanned_to = self.scanned_to.max(chunk.next_revision);
-        // `reach` grows slowly: otherwise busy watchers further on would soon fill the scan with
-        // events that only they want.
-        self.reach = (chunk.next_revision - chunk.from).clamp(bounds::SCAN_REVISIONS, 2 * self.reach);
+        if !matches!(chunk.source, Source::Keys(_)) {
+            self.scanned_to = self.scanned_to.max(chunk.next_revision);
+            // `reach` grows slowly: otherwise busy watchers further on would soon fill the scan with
+            // events that only they want.
+            self.reach = (chunk.next_revision - chunk.from).clamp(bounds::SCAN_REVISIONS, 2 * self.reach);
+        }
         self.unserved = watchers.len();
         self.chunk = chunk;
         mem::replace(&mut self.served, watchers)
@@ -325,6 +331,7 @@ impl Engine {
                 let watcher = &self.watchers[key];
                 scan.from = scan.from.min(watcher.next_revision);
                 scan.interests.add(watcher.group, &self.groups.rows[watcher.group].interest);
+                scan.may_read_by_key &= !watcher.flags.has(Flags::SCANS);
                 scan.watchers.push_back(key);
             }
             if !is_complete {
@@ -340,7 +347,7 @@ impl Engine {
     /// Takes the results of finished scans. If the history was compacted, the result is empty, and
     /// its watchers are cancelled or queued again.
     pub(super) fn handle_scans(&mut self) {
-        while let Some(Scan { from, watchers, result, .. }) = self.catch_up.results.pop() {
+        while let Some(Scan { from, mut watchers, result, .. }) = self.catch_up.results.pop() {
             self.catch_up.is_scanning = false;
             let chunk = match result {
                 Ok(chunk) => chunk,
@@ -350,7 +357,20 @@ impl Engine {
                     continue;
                 }
             };
-            for key in self.catch_up.adopt(chunk, watchers) {
+            let mut left_out = Vec::new();
+            watchers.retain(|key| {
+                let Some(watcher) = self.watchers.get_mut(*key) else { return false };
+                match &chunk.source {
+                    Source::Keys(groups) if !groups.contains(&watcher.group) => {
+                        left_out.push(*key);
+                        return false;
+                    }
+                    Source::ScanInstead => watcher.flags.set(Flags::SCANS, true),
+                    Source::Keys(_) | Source::Scan => {}
+                }
+                true
+            });
+            for key in self.catch_up.adopt(chunk, watchers).into_iter().chain(left_out) {
                 if self.watchers.get(key).is_some() {
                     self.update_state(key);
                 }
@@ -509,7 +529,8 @@ impl ScanJob {
     fn read(mut self, keyspace: &Keyspace, to: i64) {
         if let Some(scan) = &mut self.scan {
             let interests = mem::take(&mut scan.interests);
-            scan.result = Chunk::read(keyspace, scan.from, to, &interests, bounds::EVENT_BYTES_MAX);
+            let revisions = (scan.from, to);
+            scan.result = Chunk::read(keyspace, revisions, &interests, scan.may_read_by_key, bounds::EVENT_BYTES_MAX);
         }
     }
 }

@@ -1,12 +1,12 @@
 //! A part of history in memory, and which groups want which of its events. This module knows no
 //! watchers and no responses.
 
-use daymark_storage::mvcc::{Event, Keyspace, ReadError};
-use hashbrown::HashMap;
+use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, ReadError};
+use hashbrown::{HashMap, HashSet};
 
 use super::Key;
-use super::matcher::Matcher;
 use super::watcher::{Flags, Interest};
+use crate::matcher::Matcher;
 
 /// Pairs of a group and the index of an event that it wants, sorted.
 pub type Matches = Vec<(Key, u32)>;
@@ -15,12 +15,18 @@ pub type Matches = Vec<(Key, u32)>;
 /// want the same events.
 pub const MATCHES_MAX: usize = 1 << 16;
 
+/// History is read by key only for more revisions than this. A scan of fewer takes a few milliseconds.
+const BY_KEY_REVISIONS_MIN: usize = 4096;
+/// A change that is looked up by key costs about as much as this many in a scan.
+const LOOK_UP_COST: usize = 4;
+/// Most bytes of the events of one range that are read by key. They are read at once, because they come in no order.
+const BY_KEY_BYTES_MAX: usize = 16 << 20;
+
 /// The key ranges and filters of some groups.
 #[derive(Default)]
 pub struct Interests {
-    matcher: Matcher,
-    /// Flags of groups that leave out puts or deletes.
-    filters: HashMap<Key, Flags>,
+    groups: HashMap<Key, Interest>,
+    matcher: Matcher<Key>,
     /// Whether some group wants previous values.
     with_prev: bool,
 }
@@ -28,11 +34,11 @@ pub struct Interests {
 impl Interests {
     /// Adds a group unless it is there already.
     pub fn add(&mut self, group: Key, interest: &Interest) {
-        self.matcher.insert(&interest.range, group);
-        self.with_prev |= interest.flags.has(Flags::PREV_KV);
-        if interest.flags.has(Flags::NO_PUT) || interest.flags.has(Flags::NO_DELETE) {
-            self.filters.insert(group, interest.flags);
-        }
+        self.groups.entry(group).or_insert_with(|| {
+            self.matcher.insert(&interest.range(), group);
+            self.with_prev |= interest.flags.has(Flags::PREV_KV);
+            interest.clone()
+        });
     }
 
     /// Finds which groups want which of `events`. Also returns how many events were matched. It
@@ -46,7 +52,7 @@ impl Interests {
             }
             for event in of_revision {
                 self.matcher.find(&event.kv.key, |group| {
-                    if self.filters.get(&group).is_none_or(|flags| flags.lets_through(event.kind)) {
+                    if self.groups[&group].wants(event) {
                         matches.push((group, index));
                     }
                 });
@@ -59,7 +65,7 @@ impl Interests {
 
     fn wants(&self, key: &[u8]) -> bool {
         let mut is_wanted = false;
-        self.matcher.find(key, |_| is_wanted = true);
+        self.matcher.find(key, |group| is_wanted |= self.groups[&group].contains(key));
         is_wanted
     }
 }
@@ -74,11 +80,64 @@ pub struct Chunk {
     pub next_revision: i64,
     pub events: Vec<Event>,
     pub matches: Matches,
+    pub source: Source,
+}
+
+/// How a chunk was read.
+#[derive(Default)]
+pub enum Source {
+    /// By a scan of all changes, for all groups.
+    #[default]
+    Scan,
+    /// By a scan, because reading by key has taken too long.
+    ScanInstead,
+    /// By key, for these groups only.
+    Keys(HashSet<Key>),
 }
 
 impl Chunk {
-    /// Reads up to revision `to`, or as far as `bytes_max` allows, see [`Keyspace::history_where`].
+    /// Reads the events of the groups from revision `from` on: by key if that is allowed and cheaper, else by a scan.
+    /// A chunk has about `bytes_max` bytes. So it may lack groups if it was read by key, and otherwise end before `to`.
     pub fn read(
+        keyspace: &Keyspace,
+        (from, to): (i64, i64),
+        interests: &Interests,
+        may_read_by_key: bool,
+        bytes_max: usize,
+    ) -> Result<Self, ReadError> {
+        let revisions = (to + 1 - from).max(0) as usize;
+        // At the compact revision only a scan finds the deletes. The next chunk may be read by key.
+        if !may_read_by_key || revisions < BY_KEY_REVISIONS_MIN || from <= keyspace.compact_revision() {
+            return Self::scan(keyspace, from, to, interests, bytes_max);
+        }
+        // All groups together may cost as much as the scan that they would share.
+        let share = revisions / interests.groups.len().max(1);
+        let changes_max = revisions / LOOK_UP_COST;
+        let bounds = KeyHistoryBounds { unchanged_keys_max: share, changes_max, bytes_max: BY_KEY_BYTES_MAX };
+        let mut chunk = Self { from, next_revision: to + 1, ..Self::default() };
+        let (mut read, mut bytes) = (HashSet::new(), 0);
+        for (group, interest) in &interests.groups {
+            let with_prev = interest.flags.has(Flags::PREV_KV);
+            let Some(events) = keyspace.history_by_key(&interest.range(), from..=to, with_prev, bounds)? else { break };
+            for event in events.into_iter().filter(|event| interest.wants(event)) {
+                bytes += event.byte_len();
+                chunk.matches.push((*group, chunk.events.len() as u32));
+                chunk.events.push(event);
+            }
+            read.insert(*group);
+            if bytes >= bytes_max || chunk.matches.len() >= MATCHES_MAX {
+                break;
+            }
+        }
+        if read.is_empty() {
+            return Ok(Self { source: Source::ScanInstead, ..Self::scan(keyspace, from, to, interests, bytes_max)? });
+        }
+        chunk.matches.sort_unstable();
+        Ok(Self { source: Source::Keys(read), ..chunk })
+    }
+
+    /// Scans up to revision `to`, or as far as `bytes_max` allows, see [`Keyspace::history_where`].
+    fn scan(
         keyspace: &Keyspace,
         from: i64,
         to: i64,
@@ -94,7 +153,7 @@ impl Chunk {
             next_revision = event.kv.mod_revision;
             events.truncate(covered);
         }
-        Ok(Self { from, next_revision, events, matches })
+        Ok(Self { from, next_revision, events, matches, source: Source::Scan })
     }
 
     /// Whether the chunk has the next events of a watcher of `group` that needs everything from `next_revision` on.
@@ -124,7 +183,7 @@ mod tests {
             let flags = if number == 0 { Flags::NO_PUT } else { Flags::default() };
             let end = RangeEnd::Before(format!("a{number:06}").into());
             let range = KeyRange { start: Bytes::from_static(b"a"), end };
-            interests.add(names.insert(()), &Interest { range, flags });
+            interests.add(names.insert(()), &Interest::new(&range, flags));
         }
         let events = [event("a", 2), event("b", 2), event("a", 2), event("a", 4), event("a", 5)];
         let (matches, covered) = interests.match_events(&events.iter().collect::<Vec<_>>(), MATCHES_MAX);

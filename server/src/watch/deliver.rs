@@ -5,7 +5,7 @@ use std::mem;
 
 use slotmap::SlotMap;
 
-use super::encode::{EventBytes, Prefixes};
+use super::encode::{EventBytes, Payload, Prefixes};
 use super::watcher::{Flags, Groups, Watcher, WatcherState};
 use super::{Engine, Key};
 use crate::published::mailbox::AppliedBatch;
@@ -13,7 +13,7 @@ use crate::published::mailbox::AppliedBatch;
 impl Engine {
     /// Delivers the revisions of `batch` above the cursor to live watchers, in one response per revision and watcher.
     pub(super) fn deliver(&mut self, batch: &AppliedBatch) {
-        let mut touched = Vec::new();
+        let mut touched: Vec<(Key, Payload)> = Vec::new();
         for events in batch.events.chunk_by(|one, next| one.kv.mod_revision == next.kv.mod_revision) {
             let revision = events[0].kv.mod_revision;
             debug_assert!((batch.first_revision..=batch.last_revision).contains(&revision));
@@ -28,27 +28,27 @@ impl Engine {
                 let mut bytes = EventBytes::new(event, &self.backlog);
                 matcher.find(&event.kv.key, |key| {
                     let group = &mut rows[key];
-                    let flags = group.interest.flags;
-                    if group.live.is_empty() || !flags.lets_through(event.kind) {
+                    if group.live.is_empty() || !group.interest.wants(event) {
                         return;
                     }
-                    if group.pending.is_empty() {
-                        touched.push(key);
-                    }
-                    group.pending.push(bytes.get(flags.has(Flags::PREV_KV)));
+                    let place = *group.payload.get_or_insert_with(|| {
+                        touched.push((key, Payload::default()));
+                        touched.len() as u32 - 1
+                    });
+                    touched[place as usize].1.push(bytes.get(group.interest.flags.has(Flags::PREV_KV)));
                 });
             }
             if !touched.is_empty() {
                 let mut prefixes = self.headers.prefixes(revision);
-                for group in touched.drain(..) {
-                    self.deliver_to_group(group, revision, &mut prefixes);
+                for (group, payload) in touched.drain(..) {
+                    self.deliver_to_group(group, payload, revision, &mut prefixes);
                 }
             }
         }
     }
 
-    fn deliver_to_group(&mut self, group: Key, revision: i64, prefixes: &mut Prefixes) {
-        let mut payload = mem::take(&mut self.groups.rows[group].pending);
+    fn deliver_to_group(&mut self, group: Key, mut payload: Payload, revision: i64, prefixes: &mut Prefixes) {
+        self.groups.rows[group].payload = None;
         let fragment_bytes = self.groups.fragment_bytes(group, &self.options);
         if payload.byte_len() < fragment_bytes {
             payload.join(&self.backlog);

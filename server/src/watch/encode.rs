@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_api::mvccpb::{self, event::EventType};
-use daymark_storage::mvcc::{Event, EventKind, KeyValue};
+use daymark_storage::mvcc::Event;
 use prost::Message;
 use smallvec::{SmallVec, smallvec};
 
-use crate::query::pair;
+use crate::query::encode_event;
 use crate::request::{Backlog, MessageParts};
 
 /// The field `fragment` of a response, set to true.
@@ -39,17 +38,6 @@ impl<'a> EventBytes<'a> {
             None => self.plain.get_or_insert_with(|| encode(None)).clone(),
         }
     }
-}
-
-/// Encodes a response that has only this event: concatenated messages are one message with the fields of all.
-fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
-    let kind = match event.kind {
-        EventKind::Put => EventType::Put,
-        EventKind::Delete => EventType::Delete,
-    };
-    let (kv, prev_kv) = (Some(pair(event.kv.clone())), prev.cloned().map(pair));
-    let events = vec![mvccpb::Event { r#type: kind as i32, kv, prev_kv }];
-    pb::WatchResponse { events, ..Default::default() }.encode_to_vec()
 }
 
 /// The encoded events of one response, which may be split into fragments.
@@ -165,17 +153,23 @@ impl Headers {
 /// watchers from 0, so low ids are encoded once for all streams.
 pub struct Prefixes {
     header: Bytes,
-    by_id: [Option<Bytes>; 8],
+    by_id: Vec<Option<Bytes>>,
 }
+
+/// Watch ids below this one are low.
+const SHARED_IDS: usize = 256;
 
 impl Prefixes {
     /// The prefix for one watcher.
     pub fn get(&mut self, watch_id: i64) -> Bytes {
-        let header = &self.header;
-        match usize::try_from(watch_id).ok().and_then(|id| self.by_id.get_mut(id)) {
-            Some(known) => known.get_or_insert_with(|| prefix(header, watch_id)).clone(),
-            None => prefix(header, watch_id),
+        let id = usize::try_from(watch_id).unwrap_or(usize::MAX);
+        if !(1..SHARED_IDS).contains(&id) {
+            return prefix(&self.header, watch_id);
         }
+        if self.by_id.len() <= id {
+            self.by_id.resize(id + 1, None);
+        }
+        self.by_id[id].get_or_insert_with(|| prefix(&self.header, watch_id)).clone()
     }
 }
 
@@ -194,9 +188,12 @@ pub fn message(response: &pb::WatchResponse) -> MessageParts {
 
 #[cfg(test)]
 mod tests {
+    use daymark_api::mvccpb;
+    use daymark_storage::mvcc::{EventKind, KeyValue};
     use proptest::prelude::*;
 
     use super::*;
+    use crate::query::pair;
 
     fn any_pair() -> impl Strategy<Value = KeyValue> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..200).prop_map(Bytes::from);

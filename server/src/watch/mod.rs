@@ -1,16 +1,16 @@
 //! The watches of one net thread: its streams, groups and watchers, and one turn of its loop. This
 //! module knows no transport, no raft and no clock.
 //!
-//! Reading order: [`ring`] and [`watcher`] (the data), [`matcher`] and [`encode`] (from a change to
-//! bytes), [`Engine`] (streams and requests), [`deliver`] (live watchers), [`chunk`] and
-//! [`catch_up`] (watchers that are behind), [`progress`].
+//! Reading order: [`ring`] and [`watcher`] (the data), [`encode`] (from a change to bytes), [`Engine`] (streams and
+//! requests), [`deliver`] (live watchers), [`chunk`] and [`catch_up`] (watchers that are behind), [`progress`],
+//! [`follow`] (watchers of bookmarks).
 
 pub mod catch_up;
 pub mod chunk;
 pub mod deliver;
 pub mod encode;
+pub mod follow;
 pub mod gauges;
-pub mod matcher;
 pub mod progress;
 pub mod ring;
 pub mod watcher;
@@ -21,6 +21,7 @@ mod tests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,10 +37,11 @@ use tokio::sync::Notify;
 use crate::error::Error;
 use crate::limits;
 use crate::published::mailbox::{AppliedBatch, Mailbox};
-use crate::request::{Backlog, Sink};
+use crate::request::{Backlog, Context, Sink};
 
 use catch_up::{BlockingPool, CatchUp};
 use encode::Headers;
+use progress::Readers;
 use ring::Ring;
 use watcher::{Flags, Groups, Interest, Watcher, WatcherState};
 
@@ -141,6 +143,7 @@ pub struct Engine {
     /// become live once it comes next.
     future: BTreeSet<(i64, Key)>,
     catch_up: CatchUp,
+    readers: Readers,
     /// Streams that have credit again and still have parked watchers.
     unparking: VecDeque<Key>,
     /// A published revision above the cursor whose batch has not arrived, and for how many ticks.
@@ -166,6 +169,8 @@ struct StreamState {
     /// Whether the stream is in `unparking`.
     is_unparking: bool,
     requires_leader: bool,
+    /// The client's end of the connection, if it has an address.
+    peer: Option<SocketAddr>,
 }
 
 impl StreamState {
@@ -218,6 +223,7 @@ impl Engine {
             groups: Groups::default(),
             future: BTreeSet::new(),
             catch_up: CatchUp::new(pool),
+            readers: Readers::default(),
             unparking: VecDeque::new(),
             missing: None,
             watchers_bytes: 0,
@@ -250,6 +256,7 @@ impl Engine {
             parked: VecDeque::new(),
             is_unparking: false,
             requires_leader: false,
+            peer: None,
         });
         let signals = self.signals.clone();
         sink.on_credit(Rc::new(move || {
@@ -259,10 +266,10 @@ impl Engine {
         StreamId(stream)
     }
 
-    /// Marks a stream that must end when this member has no leader, see [`Engine::cut_leaderless`].
-    pub fn require_leader(&mut self, stream: StreamId) {
+    /// Records who has opened a stream, before it has watchers. See [`Engine::cut_leaderless`] and [`Engine::on_read`].
+    pub fn set_caller(&mut self, stream: StreamId, context: &Context) {
         if let Some(state) = self.streams.get_mut(stream.0) {
-            state.requires_leader = true;
+            (state.requires_leader, state.peer) = (context.requires_leader, context.peer);
         }
     }
 
@@ -355,11 +362,7 @@ impl Engine {
             let error = Error::TooManyWatchers;
             return self.refuse(stream, format!("rpc error: code = {:?} desc = {error}", error.code()));
         }
-        state.watchers_bytes += bytes;
-        self.watchers_bytes += bytes;
-        if self.watchers.is_empty() {
-            self.subscribe();
-        }
+        self.subscribe();
         let current = self.keyspace.current_revision();
         let header = self.headers.at(current);
         let created = pb::WatchResponse { header: Some(header), watch_id, created: true, ..Default::default() };
@@ -370,12 +373,7 @@ impl Engine {
         flags.set(Flags::QUIET, true);
         flags.set(Flags::FUTURE, create.start_revision > current);
         let next_revision = if create.start_revision == 0 { current + 1 } else { create.start_revision };
-        let group = self.groups.join(interest);
-        // A parked watcher is in no list that it would have to leave.
-        let state = WatcherState::Parked;
-        let watcher = Watcher { stream: stream.0, group, watch_id, next_revision, state, flags };
-        let watcher = self.watchers.insert(watcher);
-        self.streams[stream.0].watchers.insert(watch_id, watcher);
+        let watcher = self.add_watcher(stream.0, watch_id, interest, next_revision, flags);
         if next_revision < self.keyspace.compact_revision() {
             self.cancel_compacted(watcher);
         } else {
@@ -384,6 +382,27 @@ impl Engine {
         if !self.catch_up.is_idle() {
             self.mailbox.wake();
         }
+    }
+
+    /// Adds a watcher that is in no list yet.
+    fn add_watcher(&mut self, stream: Key, watch_id: i64, interest: Interest, next_revision: i64, flags: Flags) -> Key {
+        let (state, bytes) = (&mut self.streams[stream], interest.bytes());
+        state.watchers_bytes += bytes;
+        self.watchers_bytes += bytes;
+        let reader = self.readers.of_watcher(state.peer, flags, &interest);
+        let group = self.groups.join(interest);
+        // A parked watcher is in no list that it would have to leave.
+        let key = self.watchers.insert(Watcher {
+            stream,
+            group,
+            watch_id,
+            next_revision,
+            state: WatcherState::Parked,
+            flags,
+        });
+        state.watchers.insert(watch_id, key);
+        self.readers.watchers.extend(reader.map(|reader| (reader, key)));
+        key
     }
 
     fn handle_cancel(&mut self, stream: StreamId, watch_id: i64) {
@@ -438,6 +457,7 @@ impl Engine {
             return;
         }
         if watcher.next_revision > self.cursor {
+            watcher.flags.set(Flags::SCANS, false);
             let live = &mut self.groups.rows[watcher.group].live;
             watcher.state = WatcherState::Live { index: live.len() as u32 };
             live.push(key);
@@ -446,7 +466,10 @@ impl Engine {
         }
         watcher.flags.set(Flags::FUTURE, false);
         let stream = &mut self.streams[watcher.stream];
-        if stream.sink.credit() == 0 {
+        if watcher.flags.has(Flags::BOOKMARK) {
+            watcher.state = WatcherState::Returned;
+            stream.changed.notify_one();
+        } else if stream.sink.credit() == 0 {
             watcher.state = WatcherState::Parked;
             stream.parked.push_back(key);
         } else if watcher.next_revision < self.keyspace.compact_revision() {
@@ -488,12 +511,15 @@ impl Engine {
             }
             WatcherState::Queued => self.catch_up.dequeue(watcher.next_revision, key),
             // Scans and parked lists skip keys that are no longer in use.
-            WatcherState::Scanned | WatcherState::Parked | WatcherState::Compacted => {}
+            WatcherState::Scanned | WatcherState::Parked | WatcherState::Compacted | WatcherState::Returned => {}
         }
         let watcher = self.watchers.remove(key).expect("it was there");
-        let bytes = self.groups.rows[watcher.group].interest.bytes();
-        self.watchers_bytes -= bytes;
-        self.streams[watcher.stream].watchers_bytes -= bytes;
+        let (interest, stream) = (&self.groups.rows[watcher.group].interest, &mut self.streams[watcher.stream]);
+        self.watchers_bytes -= interest.bytes();
+        stream.watchers_bytes -= interest.bytes();
+        if let Some(reader) = self.readers.of_watcher(stream.peer, watcher.flags, interest) {
+            self.readers.watchers.remove(&(reader, key));
+        }
         self.groups.leave(watcher.group);
         if self.watchers.is_empty() {
             self.mailbox.want_events(false);
@@ -501,10 +527,13 @@ impl Engine {
         }
     }
 
-    /// Starts to receive applied batches. A batch that is published after the flag is set comes
-    /// through the mailbox; the revision loaded here covers those published before. A batch that
-    /// both cover is at or below the cursor and is skipped.
+    /// Starts to receive applied batches, before the first watcher is added. A batch that is published after the flag is
+    /// set comes through the mailbox; the revision loaded here covers those published before. A batch that both cover is
+    /// at or below the cursor and is skipped.
     fn subscribe(&mut self) {
+        if !self.watchers.is_empty() {
+            return;
+        }
         self.mailbox.want_events(true);
         self.cursor = self.cursor.max(self.keyspace.current_revision());
         self.ring.clear();

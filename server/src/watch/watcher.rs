@@ -4,18 +4,17 @@
 use bytes::Bytes;
 use daymark_api::etcdserverpb::WatchCreateRequest;
 use daymark_api::etcdserverpb::watch_create_request::FilterType;
-use daymark_storage::mvcc::{EventKind, KeyRange, RangeEnd};
-use hashbrown::HashMap;
+use daymark_storage::mvcc::{Event, EventKind, KeyRange, RangeEnd};
 use slotmap::SlotMap;
+use smallvec::SmallVec;
 
-use super::encode::Payload;
-use super::matcher::Matcher;
 use super::{Key, Options};
 use crate::limits;
+use crate::matcher::Matcher;
 
 /// Properties of a watcher or a group, one bit each.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Flags(u8);
+pub struct Flags(u16);
 
 impl Flags {
     /// Group: puts are left out.
@@ -33,6 +32,10 @@ impl Flags {
     /// Watcher: it begins at a revision that did not exist when it was created, and has neither
     /// been behind nor received an event yet.
     pub const FUTURE: Self = Self(64);
+    /// Watcher: it is behind, and reading its history by key has taken too long.
+    pub const SCANS: Self = Self(128);
+    /// Watcher: it gets only live events. Those that it misses come from the journal of a bookmark.
+    pub const BOOKMARK: Self = Self(256);
 
     /// Whether all bits of `other` are set.
     pub fn has(self, other: Self) -> bool {
@@ -68,6 +71,8 @@ pub enum WatcherState {
     Parked,
     /// A compaction cancelled it. Only its id is still in use.
     Compacted,
+    /// It has [`Flags::BOOKMARK`] and has fallen behind. It gets nothing more.
+    Returned,
 }
 
 /// One watcher of a stream. It takes tens of bytes: its events stay in the ring or in history.
@@ -97,12 +102,24 @@ impl Watcher {
     }
 }
 
-/// What the watchers of a group have in common: key range and options.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+/// What the watchers of a group have in common: key range and options. It is a third of the size of a [`KeyRange`],
+/// because most groups have only one watcher.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interest {
-    pub range: KeyRange,
+    /// The start of the range, followed by its end if that is [`End::Before`].
+    keys: Box<[u8]>,
+    start_len: u32,
+    end: End,
     /// The options: only `NO_PUT`, `NO_DELETE`, `PREV_KV` and `FRAGMENT` may be set.
     pub flags: Flags,
+}
+
+/// The kinds of [`RangeEnd`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum End {
+    Point,
+    Before,
+    Open,
 }
 
 /// The requested key range is empty.
@@ -110,12 +127,20 @@ pub struct Interest {
 pub struct EmptyRange;
 
 impl Interest {
+    /// Copies the keys, because they are slices of a message: the watcher lives long, and the message may be large.
+    pub fn new(range: &KeyRange, flags: Flags) -> Self {
+        let (end, end_key) = match &range.end {
+            RangeEnd::Point => (End::Point, &[][..]),
+            RangeEnd::Before(end) => (End::Before, &end[..]),
+            RangeEnd::Open => (End::Open, &[][..]),
+        };
+        Self { keys: [&range.start[..], end_key].concat().into(), start_len: range.start.len() as u32, end, flags }
+    }
+
     /// Reads a create request. An empty key means the first possible one; unknown filters are ignored.
     pub fn from_request(create: &WatchCreateRequest) -> Result<Self, EmptyRange> {
-        // The keys are copied because they are slices of the message: the watcher lives long, and
-        // the message may be large for other reasons.
-        let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&create.key) };
-        let range = KeyRange::from_wire(&key, &Bytes::copy_from_slice(&create.range_end));
+        let key = if create.key.is_empty() { &Bytes::from_static(&[0]) } else { &create.key };
+        let range = KeyRange::from_wire(key, &create.range_end);
         if range.is_empty() {
             return Err(EmptyRange);
         }
@@ -124,13 +149,43 @@ impl Interest {
         flags.set(Flags::NO_DELETE, create.filters.contains(&(FilterType::Nodelete as i32)));
         flags.set(Flags::PREV_KV, create.prev_kv);
         flags.set(Flags::FRAGMENT, create.fragment);
-        Ok(Self { range, flags })
+        Ok(Self::new(&range, flags))
+    }
+
+    /// A copy of the key range.
+    pub fn range(&self) -> KeyRange {
+        let mut start = Bytes::copy_from_slice(&self.keys);
+        let end = match self.end {
+            End::Point => RangeEnd::Point,
+            End::Before => RangeEnd::Before(start.split_off(self.start_len as usize)),
+            End::Open => RangeEnd::Open,
+        };
+        KeyRange { start, end }
+    }
+
+    /// The first key of the range; `None` if that is its only key.
+    pub fn start_of_range(&self) -> Option<&[u8]> {
+        (self.end != End::Point).then(|| &self.keys[..self.start_len as usize])
+    }
+
+    /// Whether the range contains `key`.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let (start, end) = self.keys.split_at(self.start_len as usize);
+        match self.end {
+            End::Point => key == start,
+            End::Before => start <= key && key < end,
+            End::Open => start <= key,
+        }
+    }
+
+    /// Whether the event is in the range and passes the filters.
+    pub fn wants(&self, event: &Event) -> bool {
+        self.flags.lets_through(event.kind) && self.contains(&event.kv.key)
     }
 
     /// The most memory that a watcher takes. Watchers of a group share some of it.
     pub fn bytes(&self) -> usize {
-        let end = if let RangeEnd::Before(end) = &self.range.end { end.len() } else { 0 };
-        limits::WATCHER_BYTES + self.range.start.len() + end
+        limits::WATCHER_BYTES + self.keys.len()
     }
 }
 
@@ -138,34 +193,32 @@ impl Interest {
 pub struct Group {
     pub interest: Interest,
     /// Its live watchers, in no order.
-    pub live: Vec<Key>,
+    pub live: SmallVec<[Key; 2]>,
     /// The number of all its watchers. The group is removed with the last one.
     pub watchers: u32,
-    /// Encoded events of the revision that is being delivered to live watchers.
-    pub pending: Payload,
+    /// While a revision is delivered: the place of the group among those that get events of it.
+    pub payload: Option<u32>,
 }
 
 /// All groups of a thread, by interest and by key.
 #[derive(Default)]
 pub struct Groups {
     pub rows: SlotMap<Key, Group>,
-    pub matcher: Matcher,
+    pub matcher: Matcher<Key>,
     /// The number of live watchers in all groups.
     pub live: usize,
-    by_interest: HashMap<Interest, Key>,
 }
 
 impl Groups {
     /// Counts one more watcher in the group of an interest, which is created if needed. Returns the key of the group.
     pub fn join(&mut self, interest: Interest) -> Key {
-        if let Some(key) = self.by_interest.get(&interest) {
-            self.rows[*key].watchers += 1;
-            return *key;
+        let range = interest.range();
+        if let Some(key) = self.matcher.similar(&range).find(|key| self.rows[*key].interest == interest) {
+            self.rows[key].watchers += 1;
+            return key;
         }
-        let group = Group { interest: interest.clone(), live: Vec::new(), watchers: 1, pending: Payload::default() };
-        let key = self.rows.insert(group);
-        self.matcher.insert(&interest.range, key);
-        self.by_interest.insert(interest, key);
+        let key = self.rows.insert(Group { interest, live: SmallVec::new(), watchers: 1, payload: None });
+        self.matcher.insert(&range, key);
         key
     }
 
@@ -181,16 +234,13 @@ impl Groups {
         if self.rows[key].watchers == 0 {
             let group = self.rows.remove(key).expect("its last watcher leaves it now");
             assert!(group.live.is_empty());
-            self.matcher.remove(&group.interest.range, key);
-            self.by_interest.remove(&group.interest);
+            self.matcher.remove(&group.interest.range(), key);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use smallvec::SmallVec;
-
     use super::*;
 
     #[test]
@@ -202,16 +252,15 @@ mod tests {
     #[test]
     fn a_lone_watcher_takes_no_more_memory_than_counted() {
         let in_stream = size_of::<(i64, Key)>();
-        let in_matcher = size_of::<(Bytes, SmallVec<[Key; 2]>)>();
-        let in_groups = size_of::<Group>() + size_of::<(Interest, Key)>();
-        let bytes = 2 * (size_of::<Watcher>() + in_stream + in_matcher + in_groups);
+        let in_matcher = size_of::<(u64, Key)>();
+        let bytes = 2 * (size_of::<Watcher>() + in_stream + in_matcher + size_of::<Group>());
         assert!(bytes <= limits::WATCHER_BYTES, "{bytes}");
     }
 
     #[test]
     fn groups_end_with_their_last_watcher() {
         let mut groups = Groups::default();
-        let interest = Interest { range: KeyRange::prefix(b"a"), flags: Flags::PREV_KV };
+        let interest = Interest::new(&KeyRange::prefix(b"a"), Flags::PREV_KV);
         let group = groups.join(interest.clone());
         assert_eq!(groups.join(interest.clone()), group);
         assert_ne!(groups.join(Interest { flags: Flags::default(), ..interest.clone() }), group);

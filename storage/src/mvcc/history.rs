@@ -130,10 +130,11 @@ pub(super) fn scan(
 /// How many bytes a scan may read for each byte that it may return.
 const READ_PER_RETURNED: usize = 8;
 
-struct Reader<'a> {
-    source: Source<'a>,
-    compact: i64,
-    with_prev: bool,
+/// Makes events from undo records.
+pub(super) struct Reader<'a> {
+    pub source: Source<'a>,
+    pub compact: i64,
+    pub with_prev: bool,
 }
 
 impl Reader<'_> {
@@ -151,22 +152,28 @@ impl Reader<'_> {
         if !wants(undo.key) {
             return Ok(None);
         }
+        let mut scratch = Vec::new();
+        let value = match undo.op {
+            Op::Put(_) => self.source.record_written_by(at, undo.key, at.main, &mut scratch)?.value(),
+            Op::Delete => &[],
+        };
+        self.event_with_value(at, &undo, value).map(Some)
+    }
+
+    /// The event of the change `at`, which has written `value` if it is a put.
+    pub fn event_with_value(&self, at: Revision, undo: &UndoRecord<'_>, value: &[u8]) -> ReadResult<Event> {
         let key = Bytes::copy_from_slice(undo.key);
         let (kind, kv) = match undo.op {
-            Op::Put(meta) => {
-                let mut scratch = Vec::new();
-                let made = self.source.record_written_by(at, undo.key, at.main, &mut scratch)?;
-                (EventKind::Put, meta.pair(key.clone(), Bytes::copy_from_slice(made.value())))
-            }
+            Op::Put(meta) => (EventKind::Put, meta.pair(key.clone(), Bytes::copy_from_slice(value))),
             Op::Delete => {
                 (EventKind::Delete, KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() })
             }
         };
         let mut event = Event { kind, kv, prev: None, sub: at.sub };
         if self.with_prev && !event.is_create() && at.main > self.compact {
-            event.prev = self.previous(key, at, &undo)?;
+            event.prev = self.previous(key, at, undo)?;
         }
-        Ok(Some(event))
+        Ok(event)
     }
 
     /// The pair before the transaction that made the change.

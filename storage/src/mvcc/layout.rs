@@ -9,8 +9,10 @@ use super::revision::Revision;
 use crate::codec::{VARINT_BYTES_MAX, put_varint, take_varint};
 use crate::log_id::LogId;
 
-/// Format version of the keyspace that this code reads and writes.
+/// Format version of a new keyspace.
 pub const FORMAT_VERSION: u32 = 1;
+/// The newest format version. It differs only in tables that older programs would not keep up to date.
+pub const FORMAT_VERSION_MAX: u32 = 2;
 /// Key in `meta` of the format version: four bytes, little-endian.
 pub const FORMAT_KEY: &[u8] = b"mvcc/format";
 /// Key in `meta` of the [`Position`].

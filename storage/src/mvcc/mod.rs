@@ -2,7 +2,8 @@
 //! raft, of the time of leases, of watchers or of the network.
 //!
 //! Reading order: `revision`, `event`, `range`, `layout` (the stored bytes), `rewind` and `read` (reads at a revision),
-//! `write` with `overlay`, `history`, `pin`, `hash`, `compaction` with `tombstones`, `key_counts`, `import`.
+//! `write` with `overlay`, `history` with `key_history`, `pin`, `hash`, `compaction` with `tombstones`, `key_counts`,
+//! `import`.
 
 pub mod event;
 pub mod hash;
@@ -14,6 +15,7 @@ pub mod revision;
 mod compaction;
 mod history;
 mod key_counts;
+mod key_history;
 mod overlay;
 mod pin;
 mod read;
@@ -34,6 +36,7 @@ use crate::log_id::LogId;
 
 pub use event::{Event, EventKind, KeyValue};
 pub use history::HistoryChunk;
+pub use key_history::KeyHistoryBounds;
 pub use pin::{Pin, PinnedTables};
 pub use range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
 pub use read::{KvRef, ReadTxn};
@@ -420,10 +423,10 @@ fn check_format(backend: &dyn Backend) -> Result<()> {
     let refuse = |what: String| Err(StorageError::Format { path: backend.path().into(), what });
     let mut bytes = Vec::new();
     if backend.get(Family::Meta, layout::FORMAT_KEY, &mut bytes)? {
-        let ours = layout::FORMAT_VERSION;
+        let ours = layout::FORMAT_VERSION_MAX;
         return match <[u8; 4]>::try_from(&bytes[..]).map(u32::from_le_bytes) {
-            Ok(version) if version == ours => Ok(()),
-            Ok(version) => refuse(format!("its format version is {version}, this program reads and writes {ours}")),
+            Ok(version) if (layout::FORMAT_VERSION..=ours).contains(&version) => Ok(()),
+            Ok(version) => refuse(format!("its format version is {version}, this program reads up to {ours}")),
             Err(_) => refuse("its format version cannot be read".into()),
         };
     }

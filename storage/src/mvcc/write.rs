@@ -214,6 +214,11 @@ impl Writer {
         self.overlay.table_change(family, key, Some(value));
     }
 
+    /// Raises the format version to the newest one, in the same batch. Older programs then refuse the store.
+    pub fn raise_format(&mut self) {
+        self.overlay.batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_VERSION_MAX.to_le_bytes());
+    }
+
     /// Removes a row.
     pub fn table_delete(&mut self, family: Family, key: &[u8]) {
         check_table(family, key);

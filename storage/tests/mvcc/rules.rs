@@ -371,7 +371,7 @@ fn the_log_does_not_go_back() {
 
 #[test]
 fn an_unknown_format_version_is_refused_and_named() {
-    for (bytes, named) in [(&2u32.to_le_bytes()[..], "format version is 2"), (b"?", "cannot be read")] {
+    for (bytes, named) in [(&3u32.to_le_bytes()[..], "format version is 3"), (b"?", "cannot be read")] {
         let backend = MemBackend::new();
         let mut batch = WriteBatch::default();
         batch.put(Family::Meta, b"mvcc/format", bytes);

@@ -16,6 +16,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::Client;
+use super::consumers::Consumer;
 use super::journal::fail;
 use super::net::Net;
 use super::node::{Node, Serving};
@@ -31,6 +32,7 @@ const RECOVERY_MAX: Duration = Duration::from_secs(30);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 const CLIENTS: std::ops::Range<usize> = 1..12;
 const WATCHERS: usize = 2;
+const CONSUMERS: usize = 2;
 
 pub struct Cluster {
     nodes: RefCell<Vec<Rc<Node>>>,
@@ -200,7 +202,10 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
         let watcher = Watcher::new(cluster.clone(), number, StdRng::from_rng(&mut random));
         spawn_local(watcher.run())
     };
-    let watchers: Vec<_> = (0..WATCHERS).map(watcher).collect();
+    let mut watchers: Vec<_> = (0..WATCHERS).map(watcher).collect();
+    for number in 0..CONSUMERS {
+        watchers.push(spawn_local(Consumer::new(cluster.clone(), number, StdRng::from_rng(&mut random)).await.run()));
+    }
 
     let time = Duration::from_secs(random.random_range(TROUBLE_SECS));
     let mut trouble = Trouble::new(cluster.clone(), random);
@@ -220,7 +225,7 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
     }
     for watcher in watchers {
         if timeout(RECOVERY_MAX, watcher).await.is_err() {
-            fail("a watcher does not get all events");
+            fail("a watcher or a consumer does not get all events");
         }
     }
     let revision = check_equal(&cluster).await;

@@ -14,6 +14,7 @@ use std::task::{Context as TaskContext, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_raft::{
@@ -31,6 +32,7 @@ use daymark_server::config::requests::Settings;
 use daymark_server::error::Error;
 use daymark_server::frontend::{Frontend, Shared, SharedWork};
 use daymark_server::limits;
+use daymark_server::net::handler::Handler;
 use daymark_server::peers;
 use daymark_server::published::Published;
 use daymark_server::published::mailbox::Mailbox;
@@ -152,6 +154,8 @@ enum Call {
     Ask(Request, oneshot::Sender<Result<Reply, Error>>),
     /// All keys, from that revision on.
     Watch(i64, mpsc::UnboundedSender<pb::WatchResponse>),
+    /// The events of a bookmark.
+    Resume(v1::WatchStart, mpsc::UnboundedSender<pb::WatchResponse>),
 }
 
 impl Node {
@@ -369,6 +373,13 @@ impl Serving {
         self.calls.send(Call::Watch(from, told)).ok()?;
         Some(responses)
     }
+
+    /// Watches a bookmark, until the receiver is dropped. None if its process is gone.
+    pub fn resume(&self, start: v1::WatchStart) -> Option<mpsc::UnboundedReceiver<pb::WatchResponse>> {
+        let (told, responses) = mpsc::unbounded_channel();
+        self.calls.send(Call::Resume(start, told)).ok()?;
+        Some(responses)
+    }
 }
 
 impl Process {
@@ -563,6 +574,7 @@ impl Start {
                     });
                 }
                 Call::Watch(from, told) => drop(spawn_local(watch_all(frontend.engine.clone(), from, told))),
+                Call::Resume(start, told) => drop(spawn_local(resume(frontend.clone(), start, told))),
             }
         }
         Err("nobody can ask it anything any more".into())
@@ -575,6 +587,21 @@ async fn watch_all(engine: Rc<RefCell<Engine>>, from: i64, told: mpsc::Unbounded
     let create = pb::WatchCreateRequest { key, range_end, start_revision: from, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let sink = Sink::new(64 << 10);
+    let serving = watch::serve(engine, Context::default(), stream::iter([Ok(request)]), sink.clone());
+    tokio::join!(serving, pass_on(&sink, told));
+}
+
+/// Tells of the events of a bookmark, as long as somebody listens.
+async fn resume(frontend: Rc<Frontend>, start: v1::WatchStart, told: mpsc::UnboundedSender<pb::WatchResponse>) {
+    let request = v1::WatchRequest { request: Some(v1::watch_request::Request::Start(start)) };
+    // It is small, so that the stream falls behind now and then.
+    let sink = Sink::new(200);
+    let serving = frontend.watch_bookmark(Context::default(), Box::pin(stream::iter([Ok(request)])), sink.clone());
+    tokio::join!(serving, pass_on(&sink, told));
+}
+
+/// Passes the responses of a stream on. Closes it when it has ended or nobody listens.
+async fn pass_on(sink: &Sink, told: mpsc::UnboundedSender<pb::WatchResponse>) {
     let telling = async {
         loop {
             let parts = match poll_fn(|context| match sink.take(context.waker()) {
@@ -592,15 +619,11 @@ async fn watch_all(engine: Rc<RefCell<Engine>>, from: i64, told: mpsc::Unbounded
             }
         }
     };
-    let listened_to = async {
-        tokio::select! {
-            () = telling => {}
-            () = told.closed() => {}
-        }
-        sink.close();
-    };
-    let serving = watch::serve(engine, Context::default(), stream::iter([Ok(request)]), sink.clone());
-    tokio::join!(serving, listened_to);
+    tokio::select! {
+        () = telling => {}
+        () = told.closed() => {}
+    }
+    sink.close();
 }
 
 /// The thread "wal".

@@ -105,7 +105,7 @@ impl Watcher {
     }
 }
 
-fn is_same(told: &mvccpb::Event, expected: &Event) -> bool {
+pub fn is_same(told: &mvccpb::Event, expected: &Event) -> bool {
     let Some(pair) = &told.kv else { return false };
     let is_put = expected.kind == EventKind::Put;
     let kv = &expected.kv;

@@ -2,10 +2,12 @@
 //! the same replies on every member, no matter how they are grouped into write batches. So this module uses no clock,
 //! no random numbers and no configuration. It does not know raft or watchers.
 //!
-//! Reading order: this file (one command), `txn`, then the tables [`lease`], [`alarms`], [`members`] and [`auth`].
+//! Reading order: this file (one command), `txn`, then the tables [`lease`], [`alarms`], [`members`], [`auth`] and
+//! [`bookmarks`].
 
 pub mod alarms;
 pub mod auth;
+pub mod bookmarks;
 pub mod lease;
 mod lease_permissions;
 pub mod members;
@@ -20,11 +22,12 @@ use bytes::Bytes;
 use daymark_storage::mvcc::{Event, Keyspace, ReadError, TxnOptions, WriteTxn, Writer};
 use daymark_storage::{LogId, Result, StorageError};
 
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 
 use crate::auth::authorize;
 use crate::auth::table::AuthTable;
-use crate::command::{Command, Identity, LeaseCheckpoint, LeaseExpire, MemberPeerUrls};
+use crate::command::{BookmarkCommand, Command, Identity, LeaseCheckpoint, LeaseExpire, MemberPeerUrls};
 use crate::error::Error;
 use crate::published::leases::{LeaseChange, LeaseRecord};
 use crate::published::mailbox::CommandResult;
@@ -34,6 +37,7 @@ use crate::request::Reply;
 
 use alarms::Alarms;
 use auth::{Auth, TokenChange};
+use bookmarks::Bookmarks;
 use lease::{LeaseMove, LeaseTable};
 use lease_permissions::LeasePermissions;
 use members::Members;
@@ -69,9 +73,12 @@ pub struct Effects {
     pub auth: Option<Arc<AuthTable>>,
     /// Changes of simple tokens, in order.
     pub tokens: Vec<TokenChange>,
+    /// Whether a bookmark was lost or deleted.
+    pub has_bookmark_ended: bool,
 }
 
-/// The replicated tables other than the keyspace (leases, alarms, members, auth), and the rules of every command.
+/// The replicated tables other than the keyspace (leases, alarms, members, auth, bookmarks), and the rules of every
+/// command.
 ///
 /// Invariants: the tables in memory equal those in the backend plus the open write batch; a key is attached to the
 /// lease that its newest record names, and to no other.
@@ -80,6 +87,7 @@ pub struct ReplicatedState {
     alarms: Alarms,
     members: Members,
     auth: Auth,
+    bookmarks: Bookmarks,
     /// The log entry of the current command.
     entry: LogId,
     effects: Effects,
@@ -97,6 +105,7 @@ impl ReplicatedState {
             alarms: Alarms::open(keyspace)?,
             members: Members::open(keyspace)?,
             auth: Auth::open(keyspace)?,
+            bookmarks: Bookmarks::open(keyspace)?,
             entry: LogId::default(),
             effects: Effects::default(),
             wants_events: true,
@@ -118,6 +127,7 @@ impl ReplicatedState {
     /// Returns the effects since the last call.
     pub fn take_effects(&mut self) -> Effects {
         self.effects.auth = self.auth.take_changed();
+        self.effects.has_bookmark_ended = self.bookmarks.take_ended();
         mem::take(&mut self.effects)
     }
 
@@ -206,6 +216,7 @@ impl ReplicatedState {
             Command::Auth(command) => {
                 Ok(self.auth.apply(writer, command, self.entry.index, &mut self.effects.tokens)?)
             }
+            Command::Bookmark(command) => self.bookmark(writer, identity, command),
         }
     }
 
@@ -215,6 +226,7 @@ impl ReplicatedState {
             Command::Put(_) | Command::LeaseGrant(_) => true,
             Command::Txn(txn) => query::contains_put(txn),
             Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseRevoke(_) | Command::LeaseExpire(_) => false,
+            Command::Bookmark(command) => matches!(command, BookmarkCommand::Create(_)),
             Command::LeaseCheckpoint(_) | Command::Alarm(_) | Command::Auth(_) => return Ok(()),
             Command::MemberAttributes(_) | Command::MemberUpdate(_) => return Ok(()),
         };
@@ -232,6 +244,12 @@ impl ReplicatedState {
             return Ok(());
         }
         authorize::command(table, who, command)?;
+        let permit = |bookmark| authorize::bookmark(table, who, bookmark);
+        match command {
+            Command::Bookmark(command) => self.bookmarks.get(command.name()).map_or(Ok(()), permit)?,
+            Command::LeaseRevoke(revoke) => self.bookmarks.of_lease(revoke.id).try_for_each(permit)?,
+            _ => {}
+        }
         self.lease_permissions.check(writer, &self.leases, table, who, command)
     }
 
@@ -242,13 +260,19 @@ impl ReplicatedState {
         writer: &mut Writer,
         write: impl FnOnce(&mut WriteTxn<'_>, &LeaseTable, &mut Vec<LeaseMove>) -> Outcome<T>,
     ) -> Outcome<(T, i64)> {
-        let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events });
+        let has_journals = self.bookmarks.wants_events();
+        let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events && !has_journals });
         let result = write(&mut txn, &self.leases, &mut self.moves).inspect_err(|_| self.moves.clear())?;
         let changes = txn.finish();
         if !self.moves.is_empty() {
             self.leases.move_keys(writer, &mut self.moves);
         }
-        self.effects.events.extend(changes.events);
+        if has_journals {
+            self.bookmarks.append(writer, &changes.events);
+        }
+        if self.wants_events {
+            self.effects.events.extend(changes.events);
+        }
         self.effects.put_bytes += changes.put_bytes;
         Ok((result, changes.revision))
     }
@@ -306,20 +330,50 @@ impl ReplicatedState {
         term == 0 || term == self.entry.term
     }
 
-    /// Ends an existing lease and deletes its keys, in one revision. A lease with more than `keys_max` keys only loses
-    /// that many. It keeps the others until its next end, and cannot be renewed.
+    /// Ends an existing lease and deletes its bookmarks, and its keys in one revision. A lease with more than `keys_max`
+    /// keys only loses that many. It keeps the others until its next end, and cannot be renewed.
     fn revoke(&mut self, writer: &mut Writer, id: i64, keys_max: usize) -> Outcome<()> {
         let keys = self.leases.revoke(writer, id, keys_max)?;
         let change = match self.leases.contains(id) {
             true => LeaseChange::Checkpointed(self.leases.record(writer, id)?),
             false => LeaseChange::Revoked(id),
         };
+        let bookmarks: Vec<String> = self.bookmarks.of_lease(id).map(|bookmark| bookmark.name.clone()).collect();
+        for name in bookmarks {
+            self.bookmarks.delete(writer, &name);
+        }
         self.effects.leases.push(change);
         if !keys.is_empty() {
             self.effects.keys_revoked += keys.len() as u64;
             self.write(writer, |txn, _, moves| writes::delete_attached(txn, &keys, id, moves))?;
         }
         Ok(())
+    }
+
+    fn bookmark(&mut self, writer: &mut Writer, who: Option<&Identity>, command: BookmarkCommand) -> Outcome<Reply> {
+        let header = header(writer.latest_revision());
+        Ok(match command {
+            BookmarkCommand::Create(create) => {
+                if create.lease != 0 && !self.leases.contains(create.lease) {
+                    return Err(Error::LeaseNotFound.into());
+                }
+                let bookmark = Some(self.bookmarks.create(writer, create, who.map_or(&[], |who| &who.user))?);
+                Reply::BookmarkCreate(v1::CreateResponse { header, bookmark })
+            }
+            BookmarkCommand::Advance(advance) => {
+                let bookmark = Some(self.bookmarks.advance(writer, &advance)?);
+                Reply::BookmarkAdvance(v1::AdvanceResponse { header, bookmark })
+            }
+            BookmarkCommand::Delete(delete) => match self.bookmarks.delete(writer, &delete.name) {
+                true => Reply::BookmarkDelete(v1::DeleteResponse { header }),
+                false => return Err(Error::BookmarkNotFound.into()),
+            },
+            BookmarkCommand::Tick(tick) => {
+                self.bookmarks.tick(writer, tick.unix_secs)?;
+                // No client gets this reply.
+                Reply::BookmarkDelete(v1::DeleteResponse { header })
+            }
+        })
     }
 
     fn member_update(&mut self, writer: &mut Writer, update: MemberPeerUrls) -> Outcome<Reply> {

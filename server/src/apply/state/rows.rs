@@ -1,5 +1,5 @@
-//! Reads and decodes rows of the lease, alarm, member and auth tables, either the committed rows or those of a pinned
-//! view.
+//! Reads and decodes rows of the lease, alarm, member, auth and bookmark tables, either the committed rows or those of
+//! a pinned view.
 
 use std::ops::ControlFlow;
 

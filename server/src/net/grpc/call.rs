@@ -236,7 +236,7 @@ impl<D: Handler> Call<D> {
             }
         });
         let sink = Sink::new(match rpc {
-            Rpc::Watch | Rpc::RangeStream | Rpc::Snapshot => limits::STREAM_QUEUE_BYTES_MAX,
+            Rpc::Watch | Rpc::BookmarkWatch | Rpc::RangeStream | Rpc::Snapshot => limits::STREAM_QUEUE_BYTES_MAX,
             _ => SMALL_ANSWERS_QUEUE_BYTES_MAX,
         });
         let context = Context::clone(&self.context);

@@ -87,6 +87,7 @@ pub(super) fn serve_stream<D: Handler>(
     let handler = handler.clone();
     Some(match rpc {
         Rpc::Watch => Box::pin(async move { handler.watch(context, decoded(messages), sink).await }),
+        Rpc::BookmarkWatch => Box::pin(async move { handler.watch_bookmark(context, decoded(messages), sink).await }),
         Rpc::LeaseKeepAlive => {
             Box::pin(async move { handler.lease_keep_alive(context, decoded(messages), sink).await })
         }

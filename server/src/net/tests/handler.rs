@@ -116,6 +116,15 @@ impl Handler for FakeHandler {
         }
     }
 
+    async fn watch_bookmark(
+        self: &Rc<Self>,
+        _: Context,
+        _: RequestStream<daymark_api::daymark::v1::WatchRequest>,
+        sink: Sink,
+    ) {
+        sink.finish(Err(Error::NotCapable));
+    }
+
     /// A create request with key `flood` starts an endless series of messages of 1000 bytes, as credit allows; one with
     /// key `end` ends the call with an error; any other is echoed.
     async fn watch(self: &Rc<Self>, _: Context, mut requests: RequestStream<pb::WatchRequest>, sink: Sink) {

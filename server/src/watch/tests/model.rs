@@ -402,7 +402,7 @@ fn check_events(seed: u64, history: &[Expected], compact: i64, watch: &mut Watch
 
 /// The events that a watcher must get up to a revision.
 fn expected(history: &[Expected], watch: &Watch, up_to: i64) -> Vec<Expected> {
-    let Interest { range, flags } = &watch.interest;
+    let (range, flags) = (watch.interest.range(), watch.interest.flags);
     let wanted = |event: &&Expected| {
         (watch.start..=up_to).contains(&event.revision())
             && flags.lets_through(event.kind)

@@ -10,6 +10,7 @@ use daymark_storage::backend::Family;
 use super::world::{Bounds, Client, World, on_key, on_range};
 use crate::error::Error;
 use crate::limits;
+use crate::request::Context;
 use crate::watch::WatchTurn;
 use crate::watch::watcher::Interest;
 
@@ -711,7 +712,7 @@ fn the_end_of_a_stream_leaves_nothing_behind() {
 fn only_streams_that_ask_for_a_leader_are_cut() {
     let mut world = World::new();
     let (cut, stays) = (world.open(), world.open());
-    world.engine.borrow_mut().require_leader(cut.stream);
+    world.engine.borrow_mut().set_caller(cut.stream, &Context { requires_leader: true, ..Context::default() });
     cut.create(on_key("a"));
     stays.create(on_key("a"));
     world.engine.borrow_mut().cut_leaderless();

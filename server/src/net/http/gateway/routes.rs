@@ -11,9 +11,9 @@ pub(crate) fn find(path: &str) -> Option<Rpc> {
     ROUTES.iter().find(|route| route.0 == path).map(|route| route.1)
 }
 
-/// Whether the response for this path may wait for other clients or have no end: Watch, Observe, Lock and Campaign.
+/// Whether the response for this path may wait for other clients or have no end.
 pub(crate) fn waits(path: &str) -> bool {
-    matches!(find(path), Some(Rpc::Watch | Rpc::Observe | Rpc::Lock | Rpc::Campaign))
+    matches!(find(path), Some(Rpc::Watch | Rpc::BookmarkWatch | Rpc::Observe | Rpc::Lock | Rpc::Campaign))
 }
 
 /// Paths without [`PREFIX`]. Some methods have two.
@@ -69,6 +69,11 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("election/leader", Rpc::Leader),
     ("election/observe", Rpc::Observe),
     ("election/resign", Rpc::Resign),
+    ("bookmark/create", Rpc::BookmarkCreate),
+    ("bookmark/advance", Rpc::BookmarkAdvance),
+    ("bookmark/list", Rpc::BookmarkList),
+    ("bookmark/delete", Rpc::BookmarkDelete),
+    ("bookmark/watch", Rpc::BookmarkWatch),
 ];
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use daymark_client::config::{Config, Tls};
 use daymark_client::{Client, ClientError};
 
-use super::cli::{boolean, duration};
+use crate::config::values;
 
 /// Files with the trusted CAs of the system, as in Go. The first one that exists counts.
 const SYSTEM_AUTHORITIES: [&str; 6] = [
@@ -30,7 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flags that etcdctl has for every command.
 #[derive(Args, Clone, Debug)]
 pub struct ClientFlags {
-    /// The member whose state is saved.
+    /// Addresses of members. A snapshot is taken from exactly one.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// CA certificates for the member, PEM. Enables TLS.
@@ -96,24 +96,34 @@ impl ClientFlags {
         self.command_timeout
     }
 
-    /// The one member to ask.
-    pub fn endpoint(&self) -> anyhow::Result<&str> {
-        if let Some(domain) = self.discovery_srv.as_deref().filter(|domain| !domain.is_empty()) {
+    /// Checks that the flags name exactly one member, as a snapshot needs it.
+    pub fn check_one_member(&self) -> anyhow::Result<()> {
+        if let Some(domain) = self.domain() {
             bail!(
                 "snapshot must be requested to one selected node: name it with --endpoints, not the domain {domain:?}"
             );
         }
-        match &self.endpoints[..] {
-            [one] => Ok(one.trim()),
-            several => bail!(
-                "snapshot must be requested to one selected node, not multiple {several:?}: choose one with --endpoints"
-            ),
-        }
+        let several = &self.endpoints;
+        ensure!(
+            several.len() == 1,
+            "snapshot must be requested to one selected node, not multiple {several:?}: choose one with --endpoints"
+        );
+        Ok(())
     }
 
-    /// A client of that member. It needs a tokio runtime.
+    fn domain(&self) -> Option<&str> {
+        self.discovery_srv.as_deref().filter(|domain| !domain.is_empty())
+    }
+
+    /// The first member.
+    pub fn endpoint(&self) -> anyhow::Result<&str> {
+        self.endpoints.first().map(|endpoint| endpoint.trim()).context("--endpoints names no member")
+    }
+
+    /// A client of the members. It needs a tokio runtime.
     pub fn client(&self) -> anyhow::Result<Client> {
-        let mut config = Config::new([self.endpoint()?]);
+        ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
+        let mut config = Config::new(self.endpoints.iter().map(|endpoint| endpoint.trim()));
         config.tls = self.tls()?;
         let settings = [
             (self.dial_timeout, &mut config.connect_timeout),
@@ -165,8 +175,8 @@ impl ClientFlags {
         Ok(Some((user, terminal.read_secure_line()?)))
     }
 
-    /// Adds the remedy to an error, if there is one.
-    pub fn explain(&self, error: ClientError) -> anyhow::Error {
+    /// Adds the remedy to an error, if there is one. `who_may` is the remedy for a missing permission.
+    pub fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
         let text = error.to_string();
         let says = |words: &str| text.contains(words);
         let is_broken = matches!(error, ClientError::Unavailable(_) | ClientError::Unreachable(_));
@@ -175,7 +185,7 @@ impl ClientFlags {
         let remedy = if says("user name is empty") {
             "the cluster has users: give --user name:password"
         } else if says("permission denied") {
-            "only a user with the role root may save the state"
+            who_may
         } else if is_broken && !is_plain() && self.cert.is_none() && (says("closed") || says("demands a cert")) {
             "the member has closed an encrypted connection: it may want to see a certificate, so give --cert and --key"
         } else if says("no trusted authority has issued it") {
@@ -189,6 +199,16 @@ impl ClientFlags {
         };
         anyhow::Error::from(error).context(remedy)
     }
+}
+
+/// A boolean in Go's notation: `--flag`, `--flag=true`, `--flag=0`.
+pub fn boolean(text: &str) -> Result<bool, String> {
+    values::parse_bool(text).ok_or_else(|| "true or false is expected".to_owned())
+}
+
+/// A duration in Go's notation.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    values::parse_duration(text).ok_or_else(|| "a duration is expected, as in 5s or 1m30s".to_owned())
 }
 
 fn system_authorities() -> anyhow::Result<PathBuf> {

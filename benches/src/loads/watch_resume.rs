@@ -1,0 +1,101 @@
+//! `daymark bench watch-resume`: watchers of different prefixes start at an old revision, and catch up with their few
+//! events among many changes of other keys.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Instant,
+};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use daymark_api::etcdserverpb::{PutRequest, WatchCreateRequest};
+use daymark_client::KeyRange;
+use serde::Serialize;
+
+use crate::{
+    cli::CommonArgs,
+    driver::{self, Load, OpResult},
+    grpc::{CallError, Client},
+    keys::Values,
+    report::{Report, WatchReport},
+    watchers::Watchers,
+};
+
+/// Flags of `bench watch-resume`.
+#[derive(Args, Clone, Debug, Serialize)]
+pub struct WatchResumeArgs {
+    /// --conns and --clients are those of the puts. --total counts the puts of other keys.
+    #[command(flatten)]
+    #[serde(skip)]
+    common: CommonArgs,
+    /// Watchers, each of a prefix of its own.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    watchers: u32,
+    /// Watch streams in all, on one connection.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    streams: u32,
+    /// Events that each watcher has missed.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    events: u32,
+    /// Bytes of a value.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(..=16_777_216))]
+    val_size: u32,
+}
+
+/// Keys of each watched prefix, and other keys.
+const OWN_KEYS: u64 = 20;
+const OTHER_KEYS: u64 = 100_000;
+
+fn prefix(watcher: u64) -> String {
+    format!("bench-resume/{watcher:06}/")
+}
+
+/// The puts that the watchers miss. Those of the watched prefixes are spread evenly among the others.
+struct Missed {
+    watchers: u64,
+    own: u64,
+    total: u64,
+    values: Values,
+    first_revision: AtomicI64,
+}
+
+impl Load for Missed {
+    type ClientData = ();
+
+    async fn perform(&self, (): &mut (), client: &mut Client, op: u64) -> Result<OpResult, CallError> {
+        let own_before = |op: u64| (u128::from(op) * u128::from(self.own) / u128::from(self.total)) as u64;
+        let key = match own_before(op) {
+            own if own < own_before(op + 1) => {
+                format!("{}{}", prefix(own % self.watchers), own / self.watchers % OWN_KEYS)
+            }
+            _ => format!("bench-resume-others/{:06}", op % OTHER_KEYS),
+        };
+        let answer =
+            client.call(&PutRequest { key: key.into(), value: self.values.for_op(op), ..Default::default() }).await?;
+        self.first_revision.fetch_min(answer.header.map_or(i64::MAX, |header| header.revision), Ordering::Relaxed);
+        Ok(OpResult::default())
+    }
+}
+
+pub fn run(args: &WatchResumeArgs) -> Result<()> {
+    ensure!(args.common.duration.is_none(), "this load has no --duration: it makes --total puts of other keys");
+    let (watchers, events) = (u64::from(args.watchers), u64::from(args.events));
+    let common = CommonArgs { total: args.common.total + watchers * events, ..args.common.clone() };
+    let (values, first_revision) = (Values::new(args.val_size, common.seed), AtomicI64::new(i64::MAX));
+    let missed = Arc::new(Missed { watchers, own: watchers * events, total: common.total, values, first_revision });
+    let mut outcome = driver::run(&common, missed.clone())?;
+    let start_revision = missed.first_revision.load(Ordering::Relaxed);
+    let watch = |watcher| {
+        let (key, range_end) = KeyRange::prefix(prefix(watcher)).into_wire();
+        WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
+    };
+    let (watches, begin) = ((0..watchers).map(watch).collect::<Vec<_>>(), Instant::now());
+    let latency = move |_: usize, _: &_, nth| Ok((nth == events).then(|| begin.elapsed()));
+    let resumed = Watchers::start(&common, 1, args.streams, &watches, latency)?;
+    resumed.settle(watchers * events, common.stall_timeout);
+    let watch = WatchReport { prefixes: args.watchers, ..resumed.report_catch_up(&mut outcome, begin, events) };
+    Report { watch: Some(watch), ..Report::new("watch-resume", &common, args, outcome) }.publish(&common)
+}

@@ -1,0 +1,57 @@
+//! Proposes the ticks that tell bookmarks the time and delete their old events. Only the leader does so, and only while
+//! a tick would change something, so idle bookmarks add nothing to the log.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::apply::state::bookmarks::rows::{self, Listing};
+use crate::command::{BookmarkTick, Kind};
+use crate::error::Error;
+use crate::propose::Proposer;
+use crate::read::Reader;
+
+/// Time between two ticks, and so the precision of a lag in seconds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two ticks while old events are left. It leaves most of apply's time to clients.
+const TRIM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Seconds since 1970.
+pub fn unix_secs() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
+}
+
+/// Runs until the bookmarks cannot be read, and returns that error.
+pub async fn run(reader: &Reader, proposer: &Proposer) -> Error {
+    // What the rows said at this applied index: when a tick is due, and whether old events are left.
+    let (mut read_at, mut due, mut has_garbage) = (None, None, false);
+    loop {
+        reader.published.activity.pause(if has_garbage { TRIM_INTERVAL } else { INTERVAL }).await;
+        if !reader.raft.status().is_leader {
+            (read_at, has_garbage) = (None, false);
+            continue;
+        }
+        let applied = Some(reader.published.applied_index());
+        if read_at != applied {
+            (due, has_garbage) = match listing(reader).await {
+                Ok(listing) => listing.map_or((None, false), |listing| (listing.tick_due(), listing.has_garbage())),
+                Err(error @ Error::Internal(_)) => return error,
+                Err(_) => continue,
+            };
+            read_at = applied;
+        }
+        let unix_secs = unix_secs();
+        if has_garbage || due.is_some_and(|due| due <= unix_secs) {
+            // After a failure the tick stays due.
+            has_garbage &= proposer.propose_own(Kind::BookmarkTick, &BookmarkTick { unix_secs }).await.is_ok();
+            read_at = None;
+        }
+    }
+}
+
+/// All bookmarks; `None` if there never was one.
+pub async fn listing(reader: &Reader) -> Result<Option<Listing>, Error> {
+    let keyspace = reader.published.keyspace.clone();
+    if keyspace.meta(rows::LAST_ID)?.is_none() {
+        return Ok(None);
+    }
+    reader.pool.run(move |_| Ok(Some(Listing::read(&keyspace.pin().tables()?)?))).await
+}

@@ -1,0 +1,76 @@
+//! Creates and lists named bookmarks. Advance and Delete are plain commands, and Watch is in
+//! [`bookmark_watch`](super::bookmark_watch).
+
+use std::rc::Rc;
+
+use daymark_api::daymark::v1 as pb;
+use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::apply::state::bookmarks::rows;
+use crate::auth::authorize;
+use crate::background::bookmark_ticks::{listing, unix_secs};
+use crate::command::{Identity, Kind};
+use crate::error::Error;
+use crate::peers::{PeerReply, PeerRequest, ask_member};
+use crate::propose::Proposer;
+use crate::read::Reader;
+use crate::request::Reply;
+
+/// The maximum lag of a bookmark that names none: an hour of a hundred changes of 700 bytes a second.
+const LAG_BYTES_DEFAULT: i64 = 256 << 20;
+
+/// The Bookmarks service of one net thread.
+pub struct Bookmarks {
+    pub reader: Rc<Reader>,
+    pub proposer: Rc<Proposer>,
+}
+
+impl Bookmarks {
+    /// Creates a bookmark, or updates the existing one.
+    pub async fn create(&self, identity: Option<Identity>, mut request: pb::CreateRequest) -> Result<Reply, Error> {
+        let max_lag = request.max_lag.get_or_insert_default();
+        if max_lag.bytes == 0 {
+            max_lag.bytes = LAG_BYTES_DEFAULT;
+        }
+        if self.reader.keyspace().meta(rows::LAST_ID)?.is_none() {
+            self.check_members().await?;
+        }
+        self.proposer.propose(Kind::BookmarkCreate, identity, &request).await
+    }
+
+    /// Checks before the first bookmark that all members know bookmarks. An older member would stop at the command.
+    async fn check_members(&self) -> Result<(), Error> {
+        let Reader { published, raft, settings, .. } = &*self.reader;
+        self.reader.read_barrier().await?;
+        if published.keyspace.meta(rows::LAST_ID)?.is_some() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + 2 * settings.election;
+        let members = published.members.load_full();
+        let others = members.members.iter().filter(|member| member.id != published.member_id);
+        let answers = join_all(others.map(|member| ask_member(raft, member.id, &PeerRequest::Format, deadline))).await;
+        let knows =
+            |answer| matches!(answer, Ok(PeerReply::Format(version)) if version >= u64::from(FORMAT_VERSION_MAX));
+        if answers.into_iter().all(knows) { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
+    }
+
+    /// One bookmark, or all that the caller may use. The front end has waited for a read barrier.
+    pub async fn list(&self, caller: Option<&Identity>, request: &pb::ListRequest) -> Result<pb::ListResponse, Error> {
+        let mut bookmarks = Vec::new();
+        if request.name.is_empty() {
+            bookmarks.extend(listing(&self.reader).await?.iter().flat_map(|listing| listing.bookmarks(unix_secs())));
+            let table = self.reader.published.auth.load();
+            authorize::confirm(&table, caller)?;
+            bookmarks.retain(|bookmark| authorize::bookmark(&table, caller, bookmark).is_ok());
+        } else {
+            let pin = self.reader.keyspace().pin();
+            let tables = pin.tables()?;
+            let record = rows::record(&tables, &request.name)?.ok_or(Error::BookmarkNotFound)?;
+            authorize::bookmark(&self.reader.published.auth.load(), caller, &record.bookmark)?;
+            bookmarks.push(record.with_lag(rows::journal(&tables, record.journal)?.as_ref(), unix_secs()));
+        }
+        Ok(pb::ListResponse { header: self.reader.current_header(), bookmarks })
+    }
+}

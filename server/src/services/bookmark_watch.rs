@@ -1,0 +1,214 @@
+//! Watch of the Bookmarks service: sends the events of a bookmark, and advances it as the client acknowledges them.
+//!
+//! ```text
+//!   pages of the journal, on the pool  ->  the last page, on this thread  ->  live events from the engine
+//!               ^                                                                       |
+//!               `------------------------- the client has fallen behind ----------------'
+//! ```
+//!
+//! The last page is read without a pause after the engine has taken the watcher, so no event comes between them.
+
+use std::cell::RefCell;
+use std::future::pending;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use daymark_api::daymark::v1::{self as pb, watch_request::Request as Message};
+use daymark_api::etcdserverpb::WatchResponse;
+use daymark_storage::mvcc::{KeyRange, Keyspace};
+use futures_util::StreamExt;
+use tokio::sync::{Semaphore, oneshot, watch};
+
+use super::queue::Execute;
+use crate::apply::state::bookmarks::live;
+use crate::apply::state::bookmarks::rows::{self, Oversize, Page};
+use crate::error::Error;
+use crate::read::Reader;
+use crate::request::{Backlog, Context, Reply, Request, RequestStream, Sink};
+use crate::watch::catch_up::BlockingPool;
+use crate::watch::follow::{self, Follower};
+use crate::watch::{Engine, encode};
+
+/// Size of a page that the net thread reads itself. It is also the size of all pages while memory is short.
+const SMALL_PAGE_BYTES: usize = 32 << 10;
+/// Size of a page that the pool reads.
+const PAGE_BYTES: usize = 256 << 10;
+/// Pages that the pool reads at a time for one net thread.
+const READS_MAX: usize = 2;
+/// The acknowledgements that a stream receives in this time become one command.
+const ADVANCE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Serves the watches of bookmarks on one net thread.
+pub struct BookmarkWatches {
+    reader: Rc<Reader>,
+    engine: Rc<RefCell<Engine>>,
+    pool: Rc<dyn BlockingPool>,
+    reads: Semaphore,
+}
+
+/// How far a stream has come.
+#[derive(Clone)]
+struct Position {
+    /// The start request, with the id of the bookmark.
+    start: pb::WatchStart,
+    /// The first revision that has not been sent.
+    next_revision: i64,
+}
+
+impl BookmarkWatches {
+    /// `pool` reads journals.
+    pub fn new(reader: Rc<Reader>, engine: Rc<RefCell<Engine>>, pool: Rc<dyn BlockingPool>) -> Self {
+        Self { reader, engine, pool, reads: Semaphore::new(READS_MAX) }
+    }
+
+    /// Serves a call, also after the client has sent its last request. `executor` checks the rights of the client.
+    pub async fn serve(
+        &self,
+        executor: &dyn Execute,
+        context: &Context,
+        mut requests: RequestStream<pb::WatchRequest>,
+        sink: &Sink,
+    ) -> Result<(), Error> {
+        let start = match requests.next().await.transpose()?.and_then(|request| request.request) {
+            Some(Message::Start(start)) if !start.name.is_empty() => start,
+            _ => return Err(Error::BookmarkWatchOrder),
+        };
+        let find = Request::BookmarkList(pb::ListRequest { name: start.name.clone() });
+        let Reply::BookmarkList(mut found) = executor.execute(context, find).await? else { unreachable!("its reply") };
+        let bookmark = found.bookmarks.pop().filter(|bookmark| start.id == 0 || start.id == bookmark.id);
+        let bookmark = bookmark.ok_or(Error::BookmarkNotFound)?;
+        if start.start_revision > self.reader.keyspace().current_revision() + 1 {
+            return Err(Error::FutureRevision);
+        }
+        let next_revision = if start.start_revision == 0 { bookmark.revision + 1 } else { start.start_revision };
+        let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, next_revision };
+        let (acknowledge, acknowledged) = watch::channel(0);
+        tokio::select! {
+            biased;
+            end = self.send_events(&bookmark, position, sink) => end,
+            error = receive(requests, &acknowledge) => Err(error),
+            error = advance(executor, context, &bookmark, acknowledged) => Err(error),
+        }
+    }
+
+    async fn send_events(&self, bookmark: &pb::Bookmark, mut position: Position, sink: &Sink) -> Result<(), Error> {
+        let (keyspace, range) = (self.reader.keyspace(), KeyRange::from_wire(&bookmark.key, &bookmark.range_end));
+        let backlog = follow::share_backlog(&self.engine.borrow(), sink);
+        let mut ended = self.reader.published.bookmark_ended.subscribe();
+        // A bookmark that cannot be resumed gets no first response.
+        position.read(keyspace, position.next_revision - 1, 0, Oversize::Leave)?;
+        sink.push(encode::message(&WatchResponse { created: true, ..self.progress(position.next_revision - 1) }));
+        let mut has_caught_up = false;
+        loop {
+            sink.wait_for_credit().await;
+            if sink.is_closed() {
+                return Ok(());
+            }
+            let follower = Follower::start(&self.engine, sink, &range, bookmark.prev_kv);
+            let page = position.read(keyspace, follower.after, SMALL_PAGE_BYTES, Oversize::Leave)?;
+            self.send(page, &mut position, sink, &backlog);
+            if position.next_revision <= follower.after {
+                drop(follower);
+                self.send_long_past(&mut position, sink, &backlog).await?;
+                continue;
+            }
+            if !std::mem::replace(&mut has_caught_up, true) {
+                sink.push(encode::message(&self.progress(follower.after)));
+            }
+            position.next_revision = loop {
+                tokio::select! {
+                    biased;
+                    _ = ended.changed() => drop(live(rows::record(keyspace, &bookmark.name)?.as_ref(), bookmark.id)?),
+                    behind = follower.fall_behind() => match behind {
+                        Some(next_revision) => break next_revision,
+                        None => return Ok(()),
+                    },
+                }
+            };
+        }
+    }
+
+    /// Sends pages until one has reached the revision that was current when it was read, or the call has ended.
+    async fn send_long_past(&self, position: &mut Position, sink: &Sink, backlog: &Arc<Backlog>) -> Result<(), Error> {
+        loop {
+            sink.wait_for_credit().await;
+            if sink.is_closed() {
+                return Ok(());
+            }
+            let _turn = self.reads.acquire().await.map_err(|_| Error::Stopped)?;
+            let (keyspace, from, (answer, answered)) =
+                (self.reader.published.keyspace.clone(), position.clone(), oneshot::channel());
+            let (to, bytes_max) = (keyspace.current_revision(), backlog.room().clamp(SMALL_PAGE_BYTES, PAGE_BYTES));
+            // The call may have ended meanwhile.
+            self.pool.run(Box::new(move || drop(answer.send(from.read(&keyspace, to, bytes_max, Oversize::Take)))));
+            self.send(answered.await.map_err(|_| Error::Stopped)??, position, sink, backlog);
+            if position.next_revision > to {
+                return Ok(());
+            }
+        }
+    }
+
+    fn send(&self, page: Page, position: &mut Position, sink: &Sink, backlog: &Arc<Backlog>) {
+        position.next_revision = page.last_revision + 1;
+        if !page.events.is_empty() {
+            let mut response = encode::message(&self.progress(page.last_revision));
+            response.push(backlog.count(page.events));
+            sink.push(response);
+        }
+    }
+
+    /// A response that says that all events up to `revision` have been sent.
+    fn progress(&self, revision: i64) -> WatchResponse {
+        WatchResponse { header: Some(self.reader.full_header(revision)), ..Default::default() }
+    }
+}
+
+impl Position {
+    /// Reads the next page, up to the published revision `to`. It reads the bookmark and its events at one moment, so a
+    /// page never lacks events that were deleted meanwhile.
+    fn read(&self, keyspace: &Keyspace, to: i64, bytes_max: usize, oversize: Oversize) -> Result<Page, Error> {
+        let pin = keyspace.pin();
+        let tables = pin.tables()?;
+        let record = rows::record(&tables, &self.start.name)?;
+        let record = live(record.as_ref(), self.start.id)?;
+        // A client that names no revision wants what is not acknowledged, whoever has acknowledged the rest.
+        if record.bookmark.revision >= self.next_revision && self.start.start_revision != 0 {
+            return Err(Error::BookmarkAhead);
+        }
+        let from = self.next_revision.max(record.bookmark.revision + 1);
+        Ok(Page::read(&tables, record.journal, from..=to, bytes_max, oversize)?)
+    }
+}
+
+/// Passes on the highest acknowledged revision. Returns only if a request is wrong.
+async fn receive(mut requests: RequestStream<pb::WatchRequest>, acknowledge: &watch::Sender<i64>) -> Error {
+    while let Some(request) = requests.next().await {
+        match request.map(|request| request.request) {
+            Ok(Some(Message::Acknowledge(revision))) => {
+                acknowledge.send_modify(|highest| *highest = revision.max(*highest))
+            }
+            Ok(_) => return Error::BookmarkWatchOrder,
+            Err(error) => return error,
+        }
+    }
+    pending().await
+}
+
+/// Advances the bookmark to the acknowledged revisions, until that fails.
+async fn advance(
+    executor: &dyn Execute,
+    context: &Context,
+    bookmark: &pb::Bookmark,
+    mut acknowledged: watch::Receiver<i64>,
+) -> Error {
+    while acknowledged.changed().await.is_ok() {
+        let revision = *acknowledged.borrow_and_update();
+        let request = pb::AdvanceRequest { name: bookmark.name.clone(), id: bookmark.id, revision };
+        if let Err(error) = executor.execute(context, Request::BookmarkAdvance(request)).await {
+            return error;
+        }
+        tokio::time::sleep(ADVANCE_PAUSE).await;
+    }
+    pending().await
+}

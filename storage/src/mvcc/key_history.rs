@@ -1,0 +1,178 @@
+//! Reads the history of one key range without the changes of other keys. The newest record of each key leads to its
+//! undo records, so history needs no second index. `history` reads all changes in the order of revisions instead.
+
+use std::ops::{ControlFlow, RangeInclusive};
+
+use super::event::Event;
+use super::history::Reader;
+use super::range::KeyRange;
+use super::rewind::Source;
+use super::{Keyspace, ReadError, ReadResult};
+use crate::backend::Direction;
+
+/// When [`Keyspace::history_by_key`] gives up.
+#[derive(Copy, Clone, Debug)]
+pub struct KeyHistoryBounds {
+    /// Most keys of the range, including deleted ones, that have not changed in the wanted revisions.
+    pub unchanged_keys_max: usize,
+    /// Most undo records to look up.
+    pub changes_max: usize,
+    /// Most bytes of the events.
+    pub bytes_max: usize,
+}
+
+impl Keyspace {
+    /// All events of `range` in `revisions`, in order. It reads each key of the range and each of its changes since the
+    /// first revision. Returns `None` if that exceeds `bounds`.
+    ///
+    /// Also returns `None` if the first revision is the compact revision, whose tombstones may be gone.
+    pub fn history_by_key(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<i64>,
+        with_prev: bool,
+        mut bounds: KeyHistoryBounds,
+    ) -> ReadResult<Option<Vec<Event>>> {
+        let shared = self.shared();
+        let (from, (current, compact)) = (*revisions.start(), shared.revisions());
+        if from < compact {
+            return Err(ReadError::Compacted);
+        }
+        assert!(*revisions.end() <= current, "only published revisions have a history");
+        if from == compact {
+            return Ok(None);
+        }
+        let reader = Reader { source: Source::new(&shared, None), compact, with_prev };
+        let mut events = Vec::new();
+        let read = reader.source.newest_in(range, Direction::Forward, &mut |key, record| {
+            reader.read_changes(key, record, &revisions, &mut bounds, &mut events).map(ControlFlow::Continue)
+        });
+        shared.check_floor(from - 1)?;
+        if let Err(ReadError::TooLong) = read {
+            return Ok(None);
+        }
+        read?;
+        events.sort_unstable_by_key(|event| (event.kv.mod_revision, event.sub));
+        Ok(Some(events))
+    }
+}
+
+impl Reader<'_> {
+    /// Adds the events of one key, from its newest `record` back.
+    fn read_changes(
+        &self,
+        key: &[u8],
+        record: &[u8],
+        revisions: &RangeInclusive<i64>,
+        bounds: &mut KeyHistoryBounds,
+        events: &mut Vec<Event>,
+    ) -> ReadResult<()> {
+        let from = *revisions.start();
+        let newest = self.source.shared.decode_record(key, record)?;
+        let mut change = newest.modified().filter(|at| at.main >= from);
+        if change.is_none() {
+            return spend(&mut bounds.unchanged_keys_max, 1);
+        }
+        let (mut value, mut scratch) = (newest.value().to_vec(), Vec::new());
+        while let Some(at) = change {
+            spend(&mut bounds.changes_max, 1)?;
+            let undo = self.source.undo(at, from - 1, &mut scratch)?;
+            if undo.key != key || undo.previous.modified().is_some_and(|earlier| earlier >= at) {
+                return Err(self.source.broken(format!("undo record {at} does not lead back from its key")));
+            }
+            if revisions.contains(&at.main) {
+                let event = self.event_with_value(at, &undo, &value)?;
+                spend(&mut bounds.bytes_max, event.byte_len() + size_of::<Event>())?;
+                events.push(event);
+            }
+            change = undo.previous.modified().filter(|at| at.main >= from);
+            value.clear();
+            value.extend_from_slice(undo.previous.value());
+        }
+        Ok(())
+    }
+}
+
+fn spend(left: &mut usize, amount: usize) -> ReadResult<()> {
+    *left = left.checked_sub(amount).ok_or(ReadError::TooLong)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+    use crate::backend::MemBackend;
+    use crate::log_id::LogId;
+    use crate::mvcc::Writer;
+
+    const UNBOUNDED: KeyHistoryBounds =
+        KeyHistoryBounds { unchanged_keys_max: usize::MAX, changes_max: usize::MAX, bytes_max: usize::MAX };
+
+    /// Each transaction is a list of keys to put or to delete.
+    fn write(writer: &mut Writer, txns: &[Vec<(u8, bool)>]) {
+        for (number, changes) in txns.iter().enumerate() {
+            let mut txn = writer.begin();
+            for (sub, (key, is_put)) in changes.iter().enumerate() {
+                let key = Bytes::from(vec![b'a' + key / 2, key % 2]);
+                match is_put {
+                    true => drop(txn.put(key, format!("{number}.{sub}").into(), 0).unwrap()),
+                    false => drop(txn.delete(&key).unwrap()),
+                }
+            }
+            txn.finish();
+        }
+        publish(writer);
+    }
+
+    fn publish(writer: &mut Writer) {
+        writer.commit(LogId { term: 1, index: 1 }).unwrap();
+        writer.publish();
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(100) })]
+
+        #[test]
+        fn the_events_equal_those_of_a_scan(
+            txns in prop::collection::vec(prop::collection::vec((0..6_u8, any::<bool>()), 1..4), 1..25),
+            compact in 1..12_i64,
+            with_prev: bool,
+        ) {
+            let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
+            write(&mut writer, &txns);
+            let current = keyspace.current_revision();
+            let compact = compact.min(current);
+            writer.compact(compact).unwrap();
+            publish(&mut writer);
+            keyspace.reclaim().unwrap();
+            for range in [KeyRange::all(), KeyRange::prefix(b"b"), KeyRange::point(&b"a\x01"[..])] {
+                let by_key = |from, to| keyspace.history_by_key(&range, from..=to, with_prev, UNBOUNDED);
+                prop_assert!(matches!(by_key(compact - 1, current), Err(ReadError::Compacted)));
+                prop_assert_eq!(by_key(compact, current).unwrap(), None);
+                for from in compact + 1..=current {
+                    for to in [from, (from + current) / 2, current] {
+                        let scan = keyspace.history(from, to, Some(&range), with_prev, 1 << 20).unwrap();
+                        let events = scan.events_by_revision.into_iter().flat_map(|(_, events)| events).collect();
+                        prop_assert_eq!(by_key(from, to).unwrap(), Some(events));
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn each_bound_ends_the_read() {
+        let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
+        write(&mut writer, &[vec![(0, true), (1, true)], vec![(2, true)], vec![(2, true)]]);
+        let events = |bounds| keyspace.history_by_key(&KeyRange::all(), 3..=4, false, bounds).unwrap();
+        let enough = KeyHistoryBounds { unchanged_keys_max: 2, changes_max: 2, ..UNBOUNDED };
+        assert_eq!(events(enough).map(|events| events.len()), Some(2));
+        assert_eq!(events(KeyHistoryBounds { unchanged_keys_max: 1, ..enough }), None);
+        assert_eq!(events(KeyHistoryBounds { changes_max: 1, ..enough }), None);
+        assert_eq!(events(KeyHistoryBounds { bytes_max: size_of::<Event>(), ..enough }), None);
+    }
+}
