@@ -142,6 +142,7 @@ pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
         Command::Put(put) => leases.push(put.lease),
         Command::Txn(txn) => leases_in(txn, &mut leases),
         Command::LeaseRevoke(revoke) => leases.push(revoke.id),
+        Command::Bookmark(BookmarkCommand::Create(create)) => leases.push(create.lease),
         Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseGrant(_) => {}
         Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::Bookmark(_) => {}
         Command::Alarm(_) | Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Auth(_) => {}

@@ -78,10 +78,13 @@ impl BookmarkWatches {
         let Reply::BookmarkList(mut found) = executor.execute(context, find).await? else { unreachable!("its reply") };
         let bookmark = found.bookmarks.pop().filter(|bookmark| start.id == 0 || start.id == bookmark.id);
         let bookmark = bookmark.ok_or(Error::BookmarkNotFound)?;
-        if start.start_revision > self.reader.keyspace().current_revision() + 1 {
-            return Err(Error::FutureRevision);
-        }
-        let next_revision = if start.start_revision == 0 { bookmark.revision + 1 } else { start.start_revision };
+        let current = self.reader.keyspace().current_revision();
+        let next_revision = match start.start_revision {
+            // The bookmark may have been advanced by a write batch that is not published yet.
+            0 => bookmark.revision.min(current) + 1,
+            revision if revision > current + 1 => return Err(Error::FutureRevision),
+            revision => revision.max(1),
+        };
         let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, next_revision };
         let (acknowledge, acknowledged) = watch::channel(0);
         tokio::select! {

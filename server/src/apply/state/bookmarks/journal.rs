@@ -63,7 +63,9 @@ impl Journal {
     pub fn trim(&mut self, writer: &mut Writer, budget: &mut usize) -> Result<()> {
         let last = self.released().min(self.record.last_revision);
         let first = (self.record.first_revision, self.record.first_sub);
-        let (mut deleted, mut kept) = (Vec::new(), first.max((last + 1, 0)));
+        // No later event has a revision that a bookmark has acknowledged.
+        let first_needed = self.readers.first().map_or(last, |(revision, _)| *revision) + 1;
+        let (mut deleted, mut kept) = (Vec::new(), first.max((first_needed, 0)));
         self.visit(writer, first, last, &mut |row| {
             if *budget == 0 {
                 kept = (row.revision, row.sub);
