@@ -20,7 +20,8 @@ import (
 	"k8s.io/component-base/metrics/legacyregistry"
 	apiserver "k8s.io/kubernetes/cmd/kube-apiserver/app/testing"
 	controllermanager "k8s.io/kubernetes/cmd/kube-controller-manager/app/testing"
-	scheduler "k8s.io/kubernetes/cmd/kube-scheduler/app/testing"
+	scheduler "k8s.io/kubernetes/cmd/kube-scheduler/app"
+	scheduleroptions "k8s.io/kubernetes/cmd/kube-scheduler/app/options"
 	"k8s.io/kubernetes/test/utils/kubeconfig"
 	"k8s.io/utils/ptr"
 )
@@ -39,13 +40,12 @@ func TestControlPlane(t *testing.T) {
 	store := startStore(t, 3)
 	server := apiserver.StartTestServerOrDie(t, nil, []string{"--etcd-compaction-interval=30s", "--event-ttl=1m"}, store.config())
 	defer server.TearDownFn()
-	file := "--kubeconfig=" + filepath.Join(t.TempDir(), "kubeconfig")
-	require.NoError(t, clientcmd.WriteToFile(*kubeconfig.CreateKubeConfig(server.ClientConfig), file[len("--kubeconfig="):]))
-	controllers := controllermanager.StartTestServerOrDie(t, ctx, []string{file, "--leader-elect=false"})
+	file := filepath.Join(t.TempDir(), "kubeconfig")
+	require.NoError(t, clientcmd.WriteToFile(*kubeconfig.CreateKubeConfig(server.ClientConfig), file))
+	// With a port, it would listen on every interface.
+	controllers := controllermanager.StartTestServerOrDie(t, ctx, []string{"--kubeconfig=" + file, "--leader-elect=false", "--secure-port=0"})
 	defer controllers.TearDownFn()
-	scheduling, err := scheduler.StartTestServer(t, ctx, []string{file, "--leader-elect=false"})
-	require.NoError(t, err)
-	defer scheduling.TearDownFn()
+	defer startScheduler(ctx, t, file)()
 	client := kubernetes.NewForConfigOrDie(server.ClientConfig)
 	playNodes(ctx, t, client, 5)
 
@@ -69,6 +69,50 @@ func TestControlPlane(t *testing.T) {
 		return errors.IsNotFound(err)
 	})
 	checkCaches(t)
+}
+
+// TestConsistentList lists pods after each change of another resource. The API server answers from its cache once that has reached the
+// revision of the store. It asks for progress only every 100 ms, so a fast list shows that the store has sent progress by itself.
+func TestConsistentList(t *testing.T) {
+	ctx := t.Context()
+	server := apiserver.StartTestServerOrDie(t, nil, nil, startStore(t, 1).config())
+	defer server.TearDownFn()
+	client := kubernetes.NewForConfigOrDie(server.ClientConfig)
+	var times []time.Duration
+	for i := range 41 {
+		other := &core.Namespace{ObjectMeta: meta.ObjectMeta{Name: fmt.Sprintf("other%d", i)}}
+		_, err := client.CoreV1().Namespaces().Create(ctx, other, meta.CreateOptions{})
+		require.NoError(t, err)
+		begun := time.Now()
+		_, err = client.CoreV1().Pods("").List(ctx, meta.ListOptions{})
+		require.NoError(t, err)
+		times = append(times, time.Since(begun))
+	}
+	slices.Sort(times)
+	median := times[len(times)/2]
+	t.Logf("the median of a consistent list is %v", median)
+	require.Less(t, median, 40*time.Millisecond)
+}
+
+// startScheduler returns the function that stops it. Kubernetes' own helper for tests would listen on every interface.
+func startScheduler(ctx context.Context, t *testing.T, kubeconfig string) func() {
+	options := scheduleroptions.NewOptions()
+	for name, value := range map[string]string{"kubeconfig": kubeconfig, "leader-elect": "false", "secure-port": "0"} {
+		for _, flags := range options.Flags.FlagSets {
+			if flags.Lookup(name) != nil {
+				require.NoError(t, flags.Set(name, value))
+			}
+		}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	config, scheduling, err := scheduler.Setup(ctx, options)
+	require.NoError(t, err)
+	ended := make(chan error)
+	go func() { ended <- scheduler.Run(ctx, config, scheduling) }()
+	return func() {
+		cancel()
+		<-ended
+	}
 }
 
 func deploy(ctx context.Context, t *testing.T, client kubernetes.Interface) {

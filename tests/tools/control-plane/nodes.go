@@ -27,12 +27,11 @@ func playNodes(ctx context.Context, t *testing.T, client kubernetes.Interface, c
 		room := core.ResourceList{
 			core.ResourceCPU: resource.MustParse("32"), core.ResourceMemory: resource.MustParse("64Gi"), core.ResourcePods: resource.MustParse("110"),
 		}
-		node, err := client.CoreV1().Nodes().Create(ctx, &core.Node{ObjectMeta: meta.ObjectMeta{Name: name}}, meta.CreateOptions{})
-		require.NoError(t, err)
-		node.Status = core.NodeStatus{Capacity: room, Allocatable: room, Conditions: []core.NodeCondition{{
+		status := core.NodeStatus{Capacity: room, Allocatable: room, Conditions: []core.NodeCondition{{
 			Type: core.NodeReady, Status: core.ConditionTrue, LastHeartbeatTime: meta.Now(), LastTransitionTime: meta.Now(),
 		}}}
-		_, err = client.CoreV1().Nodes().UpdateStatus(ctx, node, meta.UpdateOptions{})
+		// A kubelet registers its node with the status, too. A later update could conflict with the controllers.
+		_, err := client.CoreV1().Nodes().Create(ctx, &core.Node{ObjectMeta: meta.ObjectMeta{Name: name}, Status: status}, meta.CreateOptions{})
 		require.NoError(t, err)
 		go wait.UntilWithContext(ctx, func(ctx context.Context) { renew(ctx, client, name) }, 10*time.Second)
 	}
