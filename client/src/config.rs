@@ -55,6 +55,28 @@ pub struct Tls {
     pub insecure_skip_verify: bool,
 }
 
+impl Tls {
+    /// Settings that trust the CA certificates of the system: the file that `SSL_CERT_FILE` names, or else the bundle
+    /// of the distribution. Returns `None` if there is no such file.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Config, config::Tls};
+    /// let tls = Tls::system_roots().expect("the system has CA certificates");
+    /// let config = Config::new(["store.example.com:2379"]).with_tls(tls);
+    /// ```
+    pub fn system_roots() -> Option<Self> {
+        const BUNDLES: [&str; 4] = [
+            "/etc/ssl/certs/ca-certificates.crt",
+            "/etc/pki/tls/certs/ca-bundle.crt",
+            "/etc/ssl/ca-bundle.pem",
+            "/etc/ssl/cert.pem",
+        ];
+        let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+        let bundle = named.or_else(|| BUNDLES.iter().map(PathBuf::from).find(|bundle| bundle.is_file()))?;
+        Some(Self { cacert: Some(bundle), ..Self::default() })
+    }
+}
+
 /// A user and their password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {

@@ -4,23 +4,38 @@ use std::{
     fmt, io,
     path::PathBuf,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
 };
 
-use daymark_tls::{Authorities, Identity, Secure, Verifier, why_refused};
-use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpStream, UnixStream},
 };
-use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
 
 use crate::{
     config::Tls,
     error::{ClientError, Result},
 };
+
+#[cfg(feature = "tls")]
+mod tls;
+
+/// Refuses encrypted endpoints in a build without TLS.
+#[cfg(not(feature = "tls"))]
+mod tls {
+    use super::{ClientError, Result, Socket, Stream, Tls, io};
+
+    const MISSING: &str = "an encrypted endpoint needs the feature `tls` of daymark-client";
+
+    pub(super) fn check(_: &Tls, endpoint: &str, _: &str) -> Result<()> {
+        Err(ClientError::Config(format!("endpoint {endpoint:?}: {MISSING}")))
+    }
+
+    pub(super) async fn handshake(_: Tls, _: &str, _: impl Socket) -> io::Result<Stream> {
+        Err(io::Error::other(MISSING))
+    }
+}
 
 /// An open connection.
 pub type Stream = Box<dyn Socket>;
@@ -82,9 +97,8 @@ impl Dialer {
         };
         let dialer = Self { place, tls };
         dialer.uri().parse::<Uri>().map_err(|error| refused(&error.to_string()))?;
-        if let Some(tls) = &dialer.tls {
-            client_config(tls)?;
-            dialer.server_name().map_err(|error| refused(&error.to_string()))?;
+        if let Some(settings) = &dialer.tls {
+            tls::check(settings, endpoint, dialer.host())?;
         }
         Ok(dialer)
     }
@@ -108,13 +122,13 @@ impl Dialer {
         format!("{}://{}", self.scheme(), self.authority())
     }
 
-    fn server_name(&self) -> io::Result<ServerName<'static>> {
+    /// The name that the server's certificate must have.
+    fn host(&self) -> &str {
         let host = match &self.place {
             Address::Tcp(address) => address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host),
             Address::Unix(_) => "localhost",
         };
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        ServerName::try_from(host.to_owned()).map_err(io::Error::other)
+        host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
     }
 
     /// Opens a connection. The certificate files are read each time, so replaced files take effect.
@@ -133,11 +147,10 @@ impl Dialer {
     }
 
     async fn encrypt(&self, stream: impl Socket + 'static) -> io::Result<Stream> {
-        let Some(tls) = self.tls.clone() else { return Ok(Box::new(Plain { stream, has_begun: false })) };
-        let read = tokio::task::spawn_blocking(move || client_config(&tls)).await;
-        let config = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        let stream = TlsConnector::from(config).connect(self.server_name()?, stream).await.map_err(explain)?;
-        Ok(Box::new(Secure::new(stream, explain)))
+        match &self.tls {
+            Some(settings) => tls::handshake(settings.clone(), self.host(), stream).await,
+            None => Ok(Box::new(Plain { stream, has_begun: false })),
+        }
     }
 }
 
@@ -197,54 +210,7 @@ impl<S: Socket> AsyncWrite for Plain<S> {
     }
 }
 
-fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
-    let refused = |error: &dyn fmt::Display| ClientError::Config(error.to_string());
-    let verifier = match &tls.cacert {
-        _ if tls.insecure_skip_verify => Verifier::accepting_any(),
-        Some(path) => Verifier::new(Authorities::read(path).map_err(|error| refused(&error))?),
-        None => return Err(refused(&"TLS needs a CA certificate, or to skip verification")),
-    };
-    let builder = ClientConfig::builder_with_provider(Arc::new(daymark_tls::provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|error| refused(&error))?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-    let mut config = match (&tls.cert, &tls.key) {
-        (None, None) => builder.with_no_client_auth(),
-        (Some(cert), Some(key)) => {
-            let identity = Identity::read(cert, key).map_err(|error| refused(&error))?;
-            builder.with_client_cert_resolver(identity.resolver())
-        }
-        _ => return Err(refused(&"a client certificate and its key are needed together")),
-    };
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Arc::new(config))
-}
-
-/// Replaces the text of a TLS error by one that says what to do.
-fn explain(error: io::Error) -> io::Error {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let text = match inner {
-        Some(rustls::Error::InvalidCertificate(why)) => {
-            let remedy = match why {
-                CertificateError::UnknownIssuer => "; give the authority that issued it as the CA certificate",
-                _ => "",
-            };
-            format!("the server's certificate is refused: {}{remedy}", why_refused(why))
-        }
-        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            "the server speaks no TLS there; use http://".to_owned()
-        }
-        Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
-            "the server demands a certificate of clients; give one with its key".to_owned()
-        }
-        Some(rustls::Error::AlertReceived(alert)) => {
-            format!("the server refuses the connection ({alert:?}); its log says why")
-        }
-        _ => return error,
-    };
-    io::Error::new(error.kind(), text)
-}
-
-#[cfg(test)]
+#[cfg(all(test, feature = "tls"))]
 mod tests {
     use super::*;
 

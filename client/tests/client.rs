@@ -225,6 +225,13 @@ fn any_server() -> Tls {
     Tls { insecure_skip_verify: true, ..Tls::default() }
 }
 
+#[cfg(feature = "tls")]
+#[tokio::test]
+async fn the_certificates_of_the_system_can_be_used() {
+    let tls = Tls::system_roots().expect("the system has CA certificates");
+    Client::new(Config::new([NOBODY]).with_tls(tls)).expect("all of them can be read");
+}
+
 #[tokio::test]
 async fn calls_wait_once_for_a_member_that_is_silent() {
     let (_silent, silent_at) = silent_member();
