@@ -41,6 +41,8 @@ pub(crate) struct Route {
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     shared: Arc<Shared>,
+    /// Whether a member without a leader has to refuse the calls.
+    requires_leader: bool,
 }
 
 #[derive(Debug)]
@@ -74,7 +76,18 @@ impl Pool {
         let connections = (0..rounds).flat_map(|_| endpoints.iter().map(connect)).collect();
         let members = endpoints.into_iter().map(|(_, member)| member).collect();
         let (next, login) = (AtomicUsize::new(0), login.map(Arc::new));
-        Ok(Self { shared: Arc::new(Shared { config, members, connections, next, login }) })
+        let requires_leader = config.require_leader;
+        Ok(Self { shared: Arc::new(Shared { config, members, connections, next, login }), requires_leader })
+    }
+
+    /// The same connections, for calls that require a leader whatever the configuration says.
+    pub(crate) fn requiring_leader(&self) -> Self {
+        Self { shared: self.shared.clone(), requires_leader: true }
+    }
+
+    /// Each endpoint of the configuration, and its member.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = (&String, &Arc<Member>)> {
+        self.config().endpoints.iter().zip(&self.shared.members)
     }
 
     /// A connection to the member whose turn it is, or to another one if that has a better rank.
@@ -123,7 +136,7 @@ impl Pool {
     /// Adds the metadata that every call carries, such as the current token.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if self.shared.config.require_leader {
+        if self.requires_leader {
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         }
         if let Some(token) = self.login().and_then(|login| login.token()) {

@@ -7,9 +7,10 @@ use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
 /// Result of a client call.
-pub type Result<T> = std::result::Result<T, ClientError>;
+pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
-/// Why a call failed.
+/// Why a call of one of etcd's services failed, such as [`Kv::get`](crate::kv::Kv::get). The calls of a
+/// [`Namespace`](crate::Namespace) return [`Error`](crate::Error).
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
     /// The configuration cannot be used.

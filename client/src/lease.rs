@@ -175,7 +175,7 @@ impl Renewals {
 }
 
 /// Renews until the lease is lost; returns why.
-async fn keep(pool: Pool, id: i64, mut ttl_secs: i64, mut renewed: Instant) -> ClientError {
+pub(crate) async fn keep(pool: Pool, id: i64, mut ttl_secs: i64, mut renewed: Instant) -> ClientError {
     let mut renewals: Option<Renewals> = None;
     let (mut failures, mut last_failure) = (0, None);
     loop {

@@ -1,28 +1,26 @@
-//! Client library for Daymark and etcd: keys, transactions, watches that resume by themselves, leases, locks,
-//! elections, users. Speaks etcd's gRPC API and knows nothing of how a server works.
+//! Client library for Daymark and etcd, for controllers, schedulers and registries. It speaks etcd's gRPC API and knows
+//! nothing of how a server works.
 //!
-//! ```no_run
-//! # async fn example() -> daymark_client::Result<()> {
-//! use daymark_client::{Client, Config, KeyRange};
+//! Start at [`Namespace`], whose methods every [`Client`] has. They lead to [`Store`], [`Session`], [`Term`], [`Stm`]
+//! and [`Service`], and fail with [`Error`]. The modules have etcd's services call by call, with their wire messages
+//! and [`ClientError`].
 //!
-//! let client = Client::new(Config::new(["127.0.0.1:2379"]))?;
-//! client.kv().put("jobs/1", "waiting").await?;
-//! let mut watcher = client.watch().start(KeyRange::prefix("jobs/"), Default::default()).await?;
-//! while let Some(update) = watcher.next().await? {
-//!     println!("{update:?}");
-//! }
-//! # Ok(())
-//! # }
-//! ```
+//! The feature `tls`, which is on by default, allows encrypted endpoints. The library reports retries, silent members
+//! and lost sessions through `tracing`.
 
+mod attempt;
 pub mod auth;
 pub mod bookmark;
+#[doc(hidden)]
 pub mod channel;
 pub mod cluster;
 pub mod config;
 pub mod dial;
 pub mod election;
+mod entry;
 pub mod error;
+mod events;
+mod failure;
 pub mod key_range;
 pub mod kv;
 pub mod lease;
@@ -30,30 +28,71 @@ pub mod lock;
 mod login;
 pub mod maintenance;
 mod member;
+mod namespace;
+mod read;
 mod retry;
+mod session;
+mod stm;
+mod store;
+mod task;
+mod term;
 pub mod txn;
 pub mod watch;
+mod write;
 
+pub use attempt::CallReport;
 pub use config::Config;
 pub use daymark_api as api;
+pub use entry::{Entry, Key};
 pub use error::{ClientError, Result};
+pub use events::{Event, Events};
+pub use failure::Error;
 pub use key_range::KeyRange;
+pub use namespace::Namespace;
+pub use read::{Get, List, Listing};
+pub use session::Session;
+pub use stm::Stm;
+pub use store::{Change, Changes, OpenStore, Store};
+pub use term::Term;
+pub use write::{Observed, Write, Written};
 
 use crate::{channel::Pool, login::Login};
 
-/// A client of one cluster. Cloning is cheap; clones share the connections.
+/// A client of one cluster. It dereferences to the [`Namespace`] of all keys. Cloning is cheap; clones share the
+/// connections.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Config, Error};
+/// # async fn example() -> Result<(), Error> {
+/// let client = Client::new(Config::new(["127.0.0.1:2379"]).with_user("scheduler", "secret"))?;
+/// client.put("jobs/1", "waiting").await?;
+/// let members = client.cluster().member_list(true).await?.members;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Client {
     pool: Pool,
+    root: Namespace,
+}
+
+impl std::ops::Deref for Client {
+    type Target = Namespace;
+
+    fn deref(&self) -> &Namespace {
+        &self.root
+    }
 }
 
 impl Client {
-    /// A client that connects when it is first used. Must be called inside a tokio runtime.
+    /// A client that connects when it is first used.
     ///
     /// # Errors
     /// [`ClientError::Config`] for an endpoint that cannot be parsed, or when there is none.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime. The client works only as long as that runtime does.
     pub fn new(config: Config) -> Result<Self> {
-        Ok(Self { pool: Pool::new(config)? })
+        Pool::new(config).map(Self::of)
     }
 
     /// As [`Client::new`], but with an existing token, such as a JWT, instead of the configuration's user. The client
@@ -62,7 +101,11 @@ impl Client {
     /// # Errors
     /// As [`Client::new`], or for a token that cannot be sent.
     pub fn with_token(config: Config, token: &str) -> Result<Self> {
-        Ok(Self { pool: Pool::with_login(config, Some(Login::with_token(token)?))? })
+        Pool::with_login(config, Some(Login::with_token(token)?)).map(Self::of)
+    }
+
+    fn of(pool: Pool) -> Self {
+        Self { root: Namespace::root(&pool), pool }
     }
 
     /// Keys and transactions.

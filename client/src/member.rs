@@ -54,6 +54,8 @@ pub(crate) struct Member {
     timed_out_at: Mutex<Option<Instant>>,
     /// The task that checks whether the member answers again.
     search: Mutex<Option<JoinHandle<()>>>,
+    /// Locked during a probe. Has the end and the outcome of the last one.
+    probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
 impl Member {
@@ -67,6 +69,7 @@ impl Member {
             rank: AtomicU8::new(GOOD),
             timed_out_at: Mutex::default(),
             search: Mutex::default(),
+            probe: tokio::sync::Mutex::default(),
         }
     }
 
@@ -83,6 +86,28 @@ impl Member {
     /// The member has been silent for long. Calls prefer other members until it accepts a connection again.
     pub(crate) fn suspect(&self) {
         self.rank.store(LOST, Ordering::Relaxed);
+    }
+
+    /// The member has served a call.
+    pub(crate) fn trust(&self) {
+        self.rank.store(GOOD, Ordering::Relaxed);
+    }
+
+    /// Whether the member answers on a new connection, which tells a slow member from a frozen one. Calls avoid it
+    /// meanwhile. A probe that has ended after `since` counts, so that many slow calls share one.
+    pub(crate) async fn probe(&self, since: Instant) -> bool {
+        let mut last = self.probe.lock().await;
+        if let Some((_, has_answered)) = last.filter(|(ended, _)| *ended > since) {
+            return has_answered;
+        }
+        self.suspect();
+        let has_answered = self.connect(true).await.is_ok();
+        *last = Some((Instant::now(), has_answered));
+        has_answered
+    }
+
+    pub(crate) fn address(&self) -> &Dialer {
+        &self.dialer
     }
 
     /// Checks in the background whether a member that calls avoid answers again. So no call has to wait for that.

@@ -3,7 +3,10 @@
 //! after a compaction.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -16,12 +19,13 @@ use daymark_api::{
 };
 use futures_util::stream;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
-use tonic::{Code, Status, Streaming, transport::Channel};
+use tonic::{Code, Status, Streaming};
 
 use crate::{
-    channel::{ANSWER_BYTES_MAX, Pool},
+    channel::{ANSWER_BYTES_MAX, Pool, Route},
     error::{ClientError, Result},
     key_range::KeyRange,
+    member::Member,
     retry,
 };
 
@@ -89,6 +93,7 @@ pub struct Watcher {
 
 #[derive(Debug)]
 struct Open {
+    member: Arc<Member>,
     since: Instant,
     /// When the last response arrived, or the last progress request was sent.
     quiet_since: Instant,
@@ -109,19 +114,7 @@ impl Watch {
     /// # Errors
     /// If the server refuses it, or if no member is reachable after as many attempts as a read gets.
     pub async fn start(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watcher> {
-        let mut watcher = Watcher {
-            pool: self.pool.clone(),
-            start_revision: options.start_revision,
-            next_revision: options.start_revision,
-            template: create_request(range.into(), &options),
-            open: None,
-            opening: JoinSet::new(),
-            fragments: Vec::new(),
-            returns_progress: AtomicBool::new(false),
-            attempts: 0,
-            is_canceled: false,
-            end: None,
-        };
+        let mut watcher = Watcher::new(self.pool.clone(), range.into(), &options);
         while let Err(error) = watcher.open().await {
             if !error.is_transient() || watcher.attempts > self.pool.config().read_retries {
                 return Err(error);
@@ -132,6 +125,47 @@ impl Watch {
 }
 
 impl Watcher {
+    fn new(pool: Pool, range: KeyRange, options: &WatchOptions) -> Self {
+        Self {
+            pool,
+            start_revision: options.start_revision,
+            next_revision: options.start_revision,
+            template: create_request(range, options),
+            open: None,
+            opening: JoinSet::new(),
+            fragments: Vec::new(),
+            returns_progress: AtomicBool::new(false),
+            attempts: 0,
+            is_canceled: false,
+            end: None,
+        }
+    }
+
+    /// A watcher of the events after a revision that the cluster is known to have had. It returns all progress
+    /// responses, and opens its stream when it is first polled.
+    pub(crate) fn after(pool: Pool, range: KeyRange, revision: i64) -> Self {
+        let mut watcher = Self::new(pool, range, &WatchOptions::default());
+        watcher.next_revision = revision.saturating_add(1);
+        watcher.returns_progress = AtomicBool::new(true);
+        watcher
+    }
+
+    /// Requests progress, unless the stream is broken or does not take requests.
+    pub(crate) fn try_request_progress(&self) {
+        if let Some(open) = &self.open {
+            let _ = open.requests.try_send(progress_request());
+        }
+    }
+
+    /// Closes the stream, so that the watcher continues at another member.
+    pub(crate) fn leave_member(&mut self) {
+        if let Some(open) = &self.open {
+            open.member.suspect();
+        }
+        self.opening = JoinSet::new();
+        self.handle_break();
+    }
+
     /// Waits for the next update, also while no member is reachable. Returns `None` after [`Watcher::cancel`], once it
     /// has returned everything that the server had sent. The future may be dropped: the next call continues without
     /// loss.
@@ -319,15 +353,15 @@ async fn current_revision(pool: &Pool, watched: &WatchCreateRequest) -> Result<i
 
 /// Opens a stream with one watch on it; also returns the revision at which the watch was created.
 async fn open_stream(pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
-    retry::reach(pool, |route| open_stream_on(route.channel, pool, create.clone())).await
+    retry::reach(pool, |route| open_stream_on(route, pool, create.clone())).await
 }
 
-async fn open_stream_on(channel: Channel, pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
+async fn open_stream_on(route: Route, pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
     let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
     // Queued before the call: a server may send its headers only with its first response, which needs this request.
     let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     requests.try_send(first).map_err(|_| ClientError::Protocol("no room for the first request"))?;
-    let mut client = WatchClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = WatchClient::new(route.channel).max_decoding_message_size(ANSWER_BYTES_MAX);
     let outgoing = pool.request(stream::poll_fn(move |cx| queue.poll_recv(cx)));
     let opened = async {
         let mut answers = client.watch(outgoing).await?.into_inner();
@@ -345,7 +379,10 @@ async fn open_stream_on(channel: Channel, pool: &Pool, create: WatchCreateReques
     }
     let revision = created.header.map_or(0, |header| header.revision);
     let (now, watch_id) = (Instant::now(), created.watch_id);
-    Ok((Open { since: now, quiet_since: now, requests, answers, watch_id, progress_revision: 0 }, revision))
+    Ok((
+        Open { member: route.member, since: now, quiet_since: now, requests, answers, watch_id, progress_revision: 0 },
+        revision,
+    ))
 }
 
 fn progress_request() -> WatchRequest {

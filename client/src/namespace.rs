@@ -1,0 +1,113 @@
+//! The keys below a prefix, which is where every call begins. The file of each feature adds its own methods.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use daymark_api::{
+    etcdserverpb::{ResponseHeader, ResponseOp, response_op::Response},
+    mvccpb::KeyValue,
+};
+
+use crate::{
+    attempt::{CallReport, Caller, Hook},
+    channel::Pool,
+    entry::Entry,
+    stm::Markers,
+    term::Fence,
+};
+
+/// The keys below a prefix. Calls add the prefix to their keys, and answers come without it. A
+/// [`Client`](crate::Client) dereferences to the namespace of all keys, so it has all of these methods. Cloning is
+/// cheap.
+///
+/// | to | use |
+/// |---|---|
+/// | read | [`get`](Self::get), [`list`](Self::list) |
+/// | write | [`put`](Self::put), [`put_json`](Self::put_json), [`delete`](Self::delete), [`stm`](Self::stm) |
+/// | follow changes | [`store`](Self::store), [`events`](Self::events), [`feed`](Self::feed) |
+/// | copy to another cluster | [`mirror`](Self::mirror) |
+/// | own keys, lock, lead | [`session`](Self::session), [`fenced`](Self::fenced) |
+/// | find services | [`register`](Self::register), [`service`](Self::service) |
+///
+/// A call that no member can serve is repeated for [`request_timeout`](crate::Config::request_timeout), at all members.
+/// A write that may have been executed is never repeated.
+///
+/// ```no_run
+/// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
+/// let team = client.namespace("team-a/");
+/// team.put("jobs/1", "waiting").await?;
+/// assert!(client.get("team-a/jobs/1").await?.is_some());
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Namespace {
+    pub(crate) caller: Caller,
+    pub(crate) prefix: Bytes,
+    /// The terms that every write depends on.
+    pub(crate) fences: Vec<Fence>,
+    /// Shared by all namespaces of a client.
+    pub(crate) markers: Arc<Markers>,
+}
+
+impl Namespace {
+    pub(crate) fn root(pool: &Pool) -> Self {
+        Self { caller: Caller::new(pool), prefix: Bytes::new(), fences: Vec::new(), markers: Arc::default() }
+    }
+
+    /// The keys of this namespace that begin with `prefix`. See [`Namespace`] for an example.
+    #[must_use]
+    pub fn namespace(&self, prefix: impl AsRef<[u8]>) -> Self {
+        Self { prefix: self.full_key(prefix), ..self.clone() }
+    }
+
+    /// The same namespace, which reports each finished call to `hook` instead of an earlier hook. That includes the
+    /// calls of its stores and sessions, but not their streams. The hook must not block.
+    ///
+    /// ```no_run
+    /// # fn example(client: daymark_client::Client) {
+    /// let measured = client.on_call(|call| println!("{} took {:?}", call.method, call.duration));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn on_call(&self, hook: impl Fn(&CallReport<'_>) + Send + Sync + 'static) -> Self {
+        let mut namespace = self.clone();
+        namespace.caller.hook = Some(Hook(Arc::new(hook)));
+        namespace
+    }
+
+    /// The endpoints that calls avoid, because their members were unreachable, silent or without a leader when they
+    /// were last asked.
+    ///
+    /// ```no_run
+    /// # fn example(client: daymark_client::Client) {
+    /// for endpoint in client.avoided_endpoints() {
+    ///     println!("{endpoint} is down");
+    /// }
+    /// # }
+    /// ```
+    pub fn avoided_endpoints(&self) -> Vec<String> {
+        let lost = self.caller.pool.endpoints().filter(|(_, member)| member.is_lost());
+        lost.map(|(endpoint, _)| endpoint.clone()).collect()
+    }
+
+    /// The key as the server knows it.
+    pub(crate) fn full_key(&self, key: impl AsRef<[u8]>) -> Bytes {
+        [&self.prefix, key.as_ref()].concat().into()
+    }
+
+    pub(crate) fn entry(&self, pair: &KeyValue) -> Entry {
+        Entry::from_wire(pair, self.prefix.len())
+    }
+}
+
+pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// The first pair that one step of a transaction has read.
+pub(crate) fn pair_of(step: Option<&ResponseOp>) -> Option<&KeyValue> {
+    match &step?.response {
+        Some(Response::ResponseRange(range)) => range.kvs.first(),
+        _ => None,
+    }
+}
