@@ -1,6 +1,35 @@
 //! Client library for Daymark and etcd, for controllers, schedulers and registries. It speaks etcd's gRPC API and knows
 //! nothing of how a server works.
 //!
+//! This controller survives lost members, compactions and its own restart, and only one of its copies works:
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use daymark_client::{Client, Config, Controller, Error, Next};
+//!
+//! #[derive(serde::Serialize, serde::Deserialize)]
+//! struct App {
+//!     replicas: u32,
+//!     ready: u32,
+//! }
+//!
+//! # async fn example() -> Result<(), Error> {
+//! let client = Client::new(Config::new(["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]))?;
+//! let apps = client.store("apps/").json::<App>().await?;
+//! Controller::new(&apps)
+//!     .elect("app-controller", "host-1", Duration::from_secs(10))
+//!     .run(async |app, client| {
+//!         if app.value.ready != app.value.replicas {
+//!             let scaled = App { ready: app.value.replicas, ..app.value };
+//!             client.put_json(&app.key, &scaled).if_unchanged(&app).await?;
+//!         }
+//!         Ok(Next::OnChange)
+//!     })
+//!     .await
+//! # }
+//! ```
+//!
 //! Start at [`Namespace`], whose methods every [`Client`] has. They lead to [`Store`], [`Session`], [`Term`], [`Stm`]
 //! and [`Service`], and fail with [`Error`]. The modules have etcd's services call by call, with their wire messages
 //! and [`ClientError`].
@@ -15,6 +44,7 @@ pub mod bookmark;
 pub mod channel;
 pub mod cluster;
 pub mod config;
+mod controller;
 pub mod dial;
 pub mod election;
 mod entry;
@@ -29,6 +59,7 @@ mod login;
 pub mod maintenance;
 mod member;
 mod namespace;
+mod queue;
 mod read;
 mod retry;
 mod session;
@@ -42,6 +73,7 @@ mod write;
 
 pub use attempt::CallReport;
 pub use config::Config;
+pub use controller::{Controller, Next, Reconciled};
 pub use daymark_api as api;
 pub use entry::{Entry, Key};
 pub use error::{ClientError, Result};
@@ -49,6 +81,7 @@ pub use events::{Event, Events};
 pub use failure::Error;
 pub use key_range::KeyRange;
 pub use namespace::Namespace;
+pub use queue::{Work, WorkQueue};
 pub use read::{Get, List, Listing};
 pub use session::Session;
 pub use stm::Stm;
