@@ -1,0 +1,222 @@
+//! Events of a named bookmark, whose effects in the store happen exactly once. `bookmark` has the calls themselves.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    time::Duration,
+};
+
+use daymark_api::{
+    daymark::v1::{CreateRequest, DeleteRequest, bookmarks_client::BookmarksClient},
+    etcdserverpb::RangeRequest,
+};
+use tonic::{Code, transport::Channel};
+
+use crate::{
+    attempt::Effect,
+    bookmark::{Bookmark, BookmarkWatcher, Bookmarks, must_list_again},
+    entry::Key,
+    events::Event,
+    failure::Error,
+    key_range::KeyRange,
+    namespace::{Namespace, revision_of},
+    watch::Update,
+    write::Write,
+};
+
+/// Where a namespace keeps the positions of its feeds. No feed returns their changes.
+const POSITIONS: &str = ".feed/";
+/// The most events in a batch. It leaves room for three writes each within the server's default of 128.
+const BATCH_EVENTS_MAX: usize = 32;
+/// Time without events after which the feed opens another stream, because its member may be frozen.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// What the position key holds: the id of the bookmark, and the [`EventId`] of the last handled event.
+type Position = (i64, EventId);
+/// The revision of an event, and how many events of the feed that revision has up to it.
+type EventId = (i64, u64);
+
+impl Namespace {
+    /// Opens the feed `name` of the keys with a prefix. A new feed begins with the next change. Only Daymark has this.
+    /// See [`Feed`] for an example.
+    ///
+    /// # Errors
+    /// As [`Feed::next`], or [`Error::Refused`] if the feed has another prefix.
+    pub fn feed<P: AsRef<[u8]>>(
+        &self,
+        name: &str,
+        prefix: P,
+    ) -> impl Future<Output = Result<Feed, Error>> + Send + use<P> {
+        Feed::open(self.clone(), name.to_owned(), KeyRange::Prefix(self.full_key(prefix)))
+    }
+
+    /// Deletes a feed, if it exists, and the events that the cluster keeps for it. See [`Feed`] for an example.
+    ///
+    /// # Errors
+    /// As [`delete`](Self::delete). The call may be repeated after any error.
+    pub fn delete_feed(&self, name: &str) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let (caller, request) = (self.caller.clone(), DeleteRequest { name: bookmark_name(self, name) });
+        let position = self.delete(format!("{POSITIONS}{name}"));
+        async move {
+            // The position goes first, because only that write is fenced.
+            position.await?;
+            let send = |channel: Channel, request| async { BookmarksClient::new(channel).delete(request).await };
+            match caller.call("BookmarkDelete", Effect::Write, request, send).await {
+                Ok(_) | Err(Error::Refused { code: Code::NotFound, .. }) => Ok(()),
+                Err(error) => Err(error),
+            }
+        }
+    }
+}
+
+/// The changes of a prefix for a named consumer, whose writes happen exactly once for each change.
+///
+/// The position of the consumer is the key `.feed/NAME`. [`Batch::done`] moves it, in the same transaction as the
+/// writes that the batch causes. [`next`](Self::next) always continues at the stored position. So after a crash, a lost
+/// answer or a conflict with a second copy, the consumer calls `next` again and gets what is still to do.
+///
+/// A bookmark makes the cluster keep up to 256 MiB of unhandled events, whatever is compacted.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Error};
+/// # async fn example(client: Client) -> Result<(), Error> {
+/// let mut feed = client.feed("billing", "jobs/").await?;
+/// loop {
+///     let batch = match feed.next().await {
+///         Err(Error::Compacted) => return client.delete_feed("billing").await,
+///         batch => batch?,
+///     };
+///     let mut write = batch.done();
+///     for event in batch.events.iter().filter(|event| event.entry.is_none()) {
+///         write = write.and(client.put(format!("invoices/{}", event.key.name()), "open"));
+///     }
+///     if let Err(error) = write.await {
+///         println!("trying again: {error}");
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Feed {
+    namespace: Namespace,
+    position_key: Key,
+    bookmark: Bookmark,
+    watcher: BookmarkWatcher,
+    /// The events that the watcher has returned, from the stored position on. It acknowledges only when this is empty.
+    received: VecDeque<(EventId, Event)>,
+}
+
+/// The next events of a [`Feed`]. See there for an example.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Batch {
+    /// Between 1 and 32 events, in order. Their keys differ, because a transaction may write a key only once.
+    pub events: Vec<Event>,
+    namespace: Namespace,
+    position_key: Key,
+    /// The `mod_revision` of the position before the batch.
+    guard: i64,
+    end: Position,
+}
+
+impl Batch {
+    /// The write that marks the batch as handled. Join the effects to it with [`Write::and`]. It fails with
+    /// [`Error::Conflict`] if the position has moved meanwhile.
+    pub fn done(&self) -> Write {
+        self.namespace.put_json(&self.position_key, &self.end).if_mod_revision(self.guard)
+    }
+}
+
+impl Feed {
+    async fn open(namespace: Namespace, name: String, range: KeyRange) -> Result<Self, Error> {
+        let ((key, range_end), position_key) = (range.into_wire(), Key::new(format!("{POSITIONS}{name}")));
+        let request = CreateRequest { name: bookmark_name(&namespace, &name), key, range_end, ..Default::default() };
+        let send = |channel: Channel, request| async { BookmarksClient::new(channel).create(request).await };
+        // A repetition has no further effect, so it is sent as a read.
+        let created = namespace.caller.call("BookmarkCreate", Effect::Read, request, send).await?;
+        let bookmark = created.bookmark.unwrap_or_default();
+        // The position names the bookmark from the start. So a lost bookmark is noticed although it was just replaced.
+        let start: Position = (bookmark.id, (0, 0));
+        match namespace.caller.persist(|| namespace.put_json(&position_key, &start).if_absent()).await {
+            Ok(_) | Err(Error::Conflict(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let watcher = Bookmarks::new(namespace.caller.pool.clone()).watch(&bookmark);
+        let mut feed = Self { namespace, position_key, bookmark, watcher, received: VecDeque::new() };
+        feed.read_position().await?;
+        Ok(feed)
+    }
+
+    /// Waits for the events after the stored position, also while no member is reachable. The future may be dropped
+    /// without loss.
+    ///
+    /// # Errors
+    /// [`Error::Compacted`] if events are missing, because the consumer lagged too far or the feed was deleted. That
+    /// stays so until [`Namespace::delete_feed`]. Or the error with which the server refuses the feed.
+    pub async fn next(&mut self) -> Result<Batch, Error> {
+        loop {
+            let (guard, handled) = self.read_position().await?;
+            loop {
+                while self.received.pop_front_if(|(id, _)| *id <= handled).is_some() {}
+                if let Some(batch) = self.batch(guard) {
+                    return Ok(batch);
+                }
+                self.watcher.acknowledge();
+                if !self.receive().await? {
+                    break self.reopen();
+                }
+            }
+        }
+    }
+
+    /// Returns the `mod_revision` of the position, and the last handled event.
+    async fn read_position(&mut self) -> Result<(i64, EventId), Error> {
+        let caller = &self.namespace.caller;
+        let request = RangeRequest { key: self.namespace.full_key(&self.position_key), ..Default::default() };
+        let answer = caller.persist(|| caller.range(request.clone())).await?;
+        // The cluster was restored from a backup, and so were the position and the bookmark.
+        if revision_of(answer.header.as_ref()) < self.watcher.revision() {
+            self.reopen();
+        }
+        let position = self.namespace.entry(answer.kvs.first().ok_or(Error::Compacted)?).json::<Position>()?;
+        let (bookmark_id, handled) = position.value;
+        if bookmark_id == self.bookmark.id { Ok((position.mod_revision, handled)) } else { Err(Error::Compacted) }
+    }
+
+    fn batch(&self, guard: i64) -> Option<Batch> {
+        let mut keys = HashSet::new();
+        let fitting = self.received.iter().take(BATCH_EVENTS_MAX).take_while(|(_, event)| keys.insert(&event.key));
+        let (ids, events): (Vec<_>, _) = fitting.cloned().unzip();
+        let (namespace, position_key) = (self.namespace.clone(), self.position_key.clone());
+        Some(Batch { events, namespace, position_key, guard, end: (self.bookmark.id, *ids.last()?) })
+    }
+
+    /// Receives one response. Returns `false` if that needs another stream.
+    async fn receive(&mut self) -> Result<bool, Error> {
+        let events = match tokio::time::timeout(SILENCE_MAX, self.watcher.next()).await {
+            Ok(Ok(Update::Events(events))) => events,
+            Ok(Ok(Update::Progress(_))) => return Ok(true),
+            // A stream that resumes is also refused if a second copy has acknowledged more. A new stream is not.
+            Ok(Err(error)) if must_list_again(&error) && self.watcher.revision() == 0 => return Err(Error::Compacted),
+            Ok(Err(error)) if !must_list_again(&error) => return Err(Error::of_read(error)),
+            Ok(Err(_)) | Err(_) => return Ok(false),
+        };
+        let events = events.iter().filter_map(|event| Event::from_wire(event, &self.namespace));
+        // A response has whole revisions, so each stream gives an event the same id.
+        let mut id = (0, 0);
+        for event in events.filter(|event| !event.key.starts_with(POSITIONS.as_bytes())) {
+            id = (event.revision, if event.revision == id.0 { id.1 + 1 } else { 1 });
+            self.received.push_back((id, event));
+        }
+        Ok(true)
+    }
+
+    fn reopen(&mut self) {
+        self.watcher = Bookmarks::new(self.namespace.caller.pool.clone()).watch(&self.bookmark);
+        self.received.clear();
+    }
+}
+
+/// The names of bookmarks are global, so they begin with the prefix of the namespace.
+fn bookmark_name(namespace: &Namespace, name: &str) -> String {
+    format!("{}{name}", namespace.prefix.escape_ascii())
+}
