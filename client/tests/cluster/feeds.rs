@@ -1,0 +1,81 @@
+//! Feeds, which only Daymark has: each event has its effect once.
+
+use daymark_client::{Error, Feed, Namespace};
+
+use crate::{
+    members::{Cluster, Program, pairs, run, set, until},
+    proxy::Trap,
+};
+
+/// Adds the number of events to the key `total`, for one batch.
+async fn count(feed: &mut Feed, namespace: &Namespace) -> Result<(), Error> {
+    let batch = feed.next().await.unwrap();
+    let total = namespace.get("total").json::<usize>().await?.map_or(0, |total| total.value);
+    batch.done().and(namespace.put_json("total", &(total + batch.events.len()))).await.map(drop)
+}
+
+#[tokio::test]
+async fn each_event_has_its_effect_once() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = Cluster::start(&program, 1).await;
+        let (far, proxy) = cluster.client_behind_proxy().await;
+        let (far, near) = (far.namespace("team/"), cluster.client().namespace("team/"));
+        set(&near, "jobs/before", "").await;
+        drop(far.feed("count", "jobs/").await.unwrap());
+        // Each of these revisions needs four batches.
+        let puts = (0..100).map(|job| near.put(format!("jobs/{job}"), ""));
+        puts.reduce(|all, put| all.and(put)).unwrap().await.unwrap();
+        assert_eq!(near.delete_prefix("jobs/").await.unwrap().deleted, 101);
+        cluster.client().kv().compact(set(&near, "other", "").await, true).await.unwrap();
+        cluster.restart(0).await;
+
+        let mut feed = far.feed("count", "jobs/").await.unwrap();
+        for trap in [Trap::LoseAnswer, Trap::Delay] {
+            feed.next().await.unwrap();
+            let batch = feed.next().await.unwrap();
+            proxy.catch("effect", trap);
+            let write = batch.done().and(far.put_json("total", &if trap == Trap::Delay { 999 } else { 32 }));
+            assert!(write.and(far.put("effect", "")).await.unwrap_err().outcome_unknown());
+        }
+        count(&mut feed, &far).await.unwrap();
+        proxy.release();
+        until("the server has answered the delayed write", async || proxy.caught() == 2).await;
+        assert_eq!(pairs(&near, "total").await, ["total=64"]);
+
+        // Two copies begin in the middle of a revision, and compete.
+        drop(feed);
+        let copies = [far, near.clone()].map(|namespace| {
+            tokio::spawn(async move {
+                let mut feed = namespace.feed("count", "jobs/").await.unwrap();
+                while let Ok(()) | Err(Error::Conflict(_)) = count(&mut feed, &namespace).await {}
+            })
+        });
+        for _ in 0..20 {
+            set(&near, "jobs/busy", "").await;
+        }
+        let bookmarks = cluster.client().bookmarks();
+        until("all is acknowledged", async || bookmarks.get("team/count").await.unwrap().lag.unwrap().revisions == 0)
+            .await;
+        assert_eq!(pairs(&near, "total").await, ["total=221"]);
+        assert!(copies.iter().all(|copy| !copy.is_finished()));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_feed_that_has_lost_events_says_so() {
+    run(Program::daymark(), async |program| {
+        let cluster = Cluster::start(&program, 1).await;
+        let client = cluster.client();
+        let mut feed = client.feed("all", "").await.unwrap();
+        client.bookmarks().delete("all").await.unwrap();
+        set(&client, "missed", "").await;
+        assert!(matches!(feed.next().await, Err(Error::Compacted)));
+        assert!(matches!(client.feed("all", "").await, Err(Error::Compacted)));
+        client.delete_feed("all").await.unwrap();
+        let mut feed = client.feed("all", "").await.unwrap();
+        set(&client, "new", "").await;
+        assert_eq!(feed.next().await.unwrap().events[0].key, "new", "its own position is no event");
+    })
+    .await;
+}

@@ -1,0 +1,31 @@
+//! The client library against real members of Daymark and of etcd, with faults between them and the client.
+
+/// Runs each of these functions as a test against Daymark, and as one against etcd.
+macro_rules! against_both {
+    ($($test:ident),* $(,)?) => {
+        mod daymark {
+            $(#[tokio::test]
+            async fn $test() {
+                crate::members::run(crate::members::Program::daymark(), super::$test).await;
+            })*
+        }
+
+        mod etcd {
+            $(#[tokio::test]
+            async fn $test() {
+                if let Some(etcd) = crate::members::Program::etcd_or_skip(stringify!($test)) {
+                    crate::members::run(etcd, super::$test).await;
+                }
+            })*
+        }
+    };
+}
+
+mod calls;
+mod examples;
+mod feeds;
+mod members;
+mod proxy;
+mod recipes;
+mod stores;
+mod terms;

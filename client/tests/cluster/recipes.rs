@@ -1,0 +1,162 @@
+//! Transactions, the registry and mirrors, with lost and delayed requests.
+
+use std::cell::Cell;
+
+use daymark_client::{
+    Error, Namespace,
+    api::etcdserverpb::{RangeRequest, kv_client::KvClient},
+};
+use futures_util::future::join_all;
+
+use crate::{
+    members::{Cluster, LONG, Program, pairs, set, until},
+    proxy::Trap,
+};
+
+against_both!(
+    a_transaction_sees_one_revision_and_its_writes,
+    a_transaction_happens_once_without_an_answer,
+    a_channel_follows_the_instances,
+    a_mirror_resumes_and_repairs_its_copy,
+);
+
+/// Adds 1 to a counter, and returns the new value.
+async fn count(namespace: &Namespace) -> Result<u32, Error> {
+    let counted = namespace.stm(async |tx| {
+        let next = tx.get_json::<u32>("counter").await?.unwrap_or(0) + 1;
+        tx.put_json("counter", &next)?;
+        Ok(next)
+    });
+    counted.await
+}
+
+async fn a_transaction_sees_one_revision_and_its_writes(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let client = cluster.client();
+    let mut counts: Vec<_> = join_all((0..20).map(|_| count(&client))).await.into_iter().flatten().collect();
+    counts.sort_unstable();
+    assert!(counts.into_iter().eq(1..=20));
+
+    let attempts = Cell::new(0);
+    let moved = client.stm(async |tx| {
+        let first = tx.get("k/a").await?;
+        if attempts.replace(attempts.get() + 1) == 0 {
+            client.put("k/a", "1").and(client.put("k/b", "1")).await?;
+        }
+        assert_eq!(tx.get("k/b").await?, first);
+        tx.delete("k/a");
+        tx.put("k/c", first.unwrap_or_default());
+        assert_eq!(tx.get("k/a").await?, None);
+        Ok(())
+    });
+    moved.await.unwrap();
+    let failed = client.stm(async |tx| {
+        tx.delete("k/b");
+        tx.get_json::<String>("k/c").await
+    });
+    assert!(matches!(failed.await, Err(Error::InvalidValue { .. })));
+    assert_eq!((attempts.get(), pairs(&client, "k/").await), (2, vec!["k/b=1".to_owned(), "k/c=1".to_owned()]));
+
+    client.delete_prefix(".stm/").await.unwrap();
+    assert_eq!(count(&client).await.unwrap(), 21, "deleted markers are replaced");
+}
+
+async fn a_transaction_happens_once_without_an_answer(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
+    proxy.catch("committed", Trap::LoseAnswer);
+    assert_eq!(count(&far).await.unwrap(), 1);
+    assert_eq!(proxy.caught(), 1);
+
+    // The transaction reads nothing, so only its marker can stop the delayed commit.
+    proxy.catch("committed", Trap::Delay);
+    far.stm(async |tx| tx.put_json("blind", &1)).await.unwrap();
+    proxy.release();
+    until("the server has answered the delayed commit", async || proxy.caught() == 2).await;
+    assert_eq!(near.get("blind").await.unwrap().unwrap().version, 1);
+    assert_eq!(pairs(&near, ".stm/").await.len(), 1, "one marker serves all");
+
+    // Without its marker, the outcome cannot be known.
+    near.delete_prefix(".stm/").await.unwrap();
+    proxy.catch("committed", Trap::LoseAnswer);
+    let outcome = count(&far).await;
+    assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+}
+
+async fn a_channel_follows_the_instances(program: Program) {
+    // Each instance is a server with another value of the same key.
+    let (first, second) = tokio::join!(Cluster::start(&program, 1), Cluster::start(&program, 1));
+    let client = first.client();
+    set(&client, "name", "first").await;
+    set(&second.client(), "name", "second").await;
+    let service = client.service("web").await.unwrap();
+    let mut kv = KvClient::new(service.channel());
+    let mut ask = async || {
+        let answer = kv.range(RangeRequest { key: "name".into(), ..Default::default() }).await.unwrap();
+        answer.into_inner().kvs.remove(0).value
+    };
+    let old = client.register("web", &first.endpoint(0), LONG).await.unwrap();
+    assert_eq!(ask().await, "first");
+    let new = client.register("web", &second.endpoint(0), LONG).await.unwrap();
+    until("the new instance gets calls", async || ask().await == "second").await;
+    old.close().await.unwrap();
+    let mut in_a_row = 0;
+    until("the old instance gets no calls", async || {
+        in_a_row = if ask().await == "second" { in_a_row + 1 } else { 0 };
+        in_a_row == 20
+    })
+    .await;
+    assert_eq!(service.addresses(), [second.endpoint(0)]);
+
+    let lease = client.list("web/").await.unwrap()[0].lease.unwrap();
+    client.lease().revoke(lease).await.unwrap();
+    until("it has registered again", async || pairs(&client, "web/").await.len() == 1 && new.is_registered()).await;
+    drop(new);
+    until("the dropped instance is gone", async || service.addresses().is_empty()).await;
+}
+
+async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
+    let (from, to) = tokio::join!(Cluster::start(&program, 1), Cluster::start(&program, 1));
+    let (source, copy) = (from.client(), to.client().namespace("copy/"));
+    let (target, proxy) = to.client_behind_proxy().await;
+    let start = || tokio::spawn(source.mirror("k/", &target.namespace("copy/")));
+    let equal = async || until("both are equal", async || pairs(&source, "k/").await == pairs(&copy, "k/").await).await;
+    for part in 0..3 {
+        (0..100)
+            .map(|n| source.put(format!("k/many/{part}/{n}"), ""))
+            .reduce(|all, put| all.and(put))
+            .unwrap()
+            .await
+            .unwrap();
+    }
+    set(&copy, "k/stale", "").await;
+    set(&copy, "other", "").await;
+    let mirror = start();
+    equal().await;
+    assert_eq!(source.delete_prefix("k/many/").await.unwrap().deleted, 300);
+    equal().await;
+
+    for (value, trap) in [("lost-answer", Trap::LoseAnswer), ("delayed", Trap::Delay)] {
+        proxy.catch(value, trap);
+        set(&source, "k/a", value).await;
+        equal().await;
+    }
+    set(&source, "k/a", "newer").await;
+    equal().await;
+    proxy.release();
+    until("the server has answered the delayed write", async || proxy.caught() == 2).await;
+    mirror.abort();
+    for value in ["1", "2"] {
+        set(&source, "k/a", value).await;
+    }
+    let mirror = start();
+    equal().await;
+    assert_eq!(copy.get("k/a").await.unwrap().unwrap().version, 5, "each change is applied once");
+
+    mirror.abort();
+    source.delete("k/a").await.unwrap();
+    source.kv().compact(set(&source, "k/b", "").await, true).await.unwrap();
+    let mirror = start();
+    equal().await;
+    assert!(!mirror.is_finished() && copy.get("other").await.unwrap().is_some());
+}
