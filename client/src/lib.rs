@@ -191,3 +191,9 @@ impl Client {
         maintenance::Maintenance::new(self.pool.clone())
     }
 }
+
+/// Compiles the examples of the guide and of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/client.md")]
+#[doc = include_str!("../README.md")]
+struct Documents;
