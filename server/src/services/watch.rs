@@ -45,7 +45,7 @@ pub async fn serve_permitted(
     let Some(changed) = call.engine.borrow().changed(call.stream) else { return };
     let mut requests = pin!(requests);
     let mut half_closed = false;
-    let mut progress = progress_ticks(call.engine.borrow().progress_interval());
+    let mut progress = progress_ticks(call.engine.borrow().options.progress_interval);
     while !call.sink.is_closed() {
         let reads = !half_closed && call.sink.credit() > 0;
         tokio::select! {

@@ -13,9 +13,11 @@ use crossbeam_queue::SegQueue;
 use daymark_storage::StorageError;
 use daymark_storage::mvcc::{Event, Keyspace, ReadError};
 use hashbrown::HashMap;
+use prost::Message;
 
 use super::chunk::{Chunk, Interests, MATCHES_MAX, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
+use super::packed::Packed;
 use super::watcher::{Flags, WatcherState};
 use super::{Engine, Key};
 use crate::error::Error;
@@ -90,6 +92,7 @@ pub struct CatchUp {
     scanned_to: i64,
     /// Whether the next scan continues the round.
     continues_round: bool,
+    packed: Packed,
 }
 
 /// One read of history.
@@ -134,6 +137,7 @@ impl CatchUp {
             reach: bounds::SCAN_REVISIONS,
             scanned_to: 0,
             continues_round: false,
+            packed: Packed::default(),
         }
     }
 
@@ -159,6 +163,7 @@ impl CatchUp {
 
     /// Drops the result of the last scan if no watcher has used it since the last tick.
     pub(super) fn on_tick(&mut self) {
+        self.packed.on_tick();
         if !mem::take(&mut self.is_used) && self.served.is_empty() {
             self.chunk = Chunk::default();
         }
@@ -253,12 +258,33 @@ impl Engine {
             let Some(key) = next else { continue };
             self.unparking.push_back(stream);
             if self.watchers.get(key).is_some_and(|watcher| watcher.state == WatcherState::Parked) {
+                self.send_packed(key);
                 self.update_state(key);
                 unparked += 1;
             }
         }
         if !self.unparking.is_empty() {
             self.mailbox.wake();
+        }
+    }
+
+    /// Sends a watcher the responses that were built for others of its group, as far as its stream has credit.
+    fn send_packed(&mut self, key: Key) {
+        let (watcher, compact_revision) = (&mut self.watchers[key], self.keyspace.compact_revision());
+        let sink = &self.streams[watcher.stream].sink;
+        let fragment_bytes = self.groups.fragment_bytes(watcher.group, &self.options);
+        while !watcher.flags.has(Flags::BOOKMARK)
+            && sink.credit() > 0
+            && let Some((payload, next)) =
+                self.catch_up.packed.get(watcher.group, watcher.next_revision, compact_revision)
+        {
+            let prefix =
+                self.headers.progress(self.keyspace.current_revision(), watcher.watch_id).encode_to_vec().into();
+            payload.fragments(prefix, fragment_bytes, |parts| sink.push(parts));
+            self.events_sent += payload.len() as u64;
+            watcher.flags.set(Flags::QUIET, false);
+            watcher.flags.set(Flags::FUTURE, false);
+            watcher.next_revision = next;
         }
     }
 
@@ -443,8 +469,11 @@ impl Engine {
         let group = self.watchers[run[0]].group;
         let with_prev = self.groups.rows[group].interest.flags.has(Flags::PREV_KV);
         let fragment_bytes = self.groups.fragment_bytes(group, &self.options);
+        let receivers = self.groups.rows[group].watchers as usize;
         while let Some(found) = matches.first() {
-            let (revision, receivers) = (responses.revision(found), run.len());
+            let revision = responses.revision(found);
+            let end = self.catch_up.packed.start_after(group, revision);
+            let before_end = &matches[..matches.partition_point(|found| responses.revision(found) < end)];
             // The payload is built for the first watcher with credit. There may be none.
             let mut payload = Payload::default();
             run.retain(|key| {
@@ -455,7 +484,7 @@ impl Engine {
                     return false;
                 }
                 if payload.is_empty() {
-                    payload = responses.pack(matches, with_prev, receivers, fragment_bytes);
+                    payload = responses.pack(before_end, with_prev, receivers, fragment_bytes);
                 }
                 watcher.flags.set(Flags::QUIET, false);
                 self.events_sent += payload.len() as u64;
@@ -466,6 +495,10 @@ impl Engine {
                 return;
             }
             matches = &matches[payload.len()..];
+            if run.len() < receivers && self.backlog.room() > 0 && payload.byte_len() <= bounds::RESPONSE_BYTES {
+                let next_revision = matches.first().map_or(up_to + 1, |found| responses.revision(found));
+                self.catch_up.packed.insert((group, revision), payload, next_revision, responses.prev_floor);
+            }
         }
         for key in run {
             let watcher = &mut self.watchers[key];

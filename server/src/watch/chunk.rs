@@ -116,7 +116,10 @@ impl Chunk {
         let bounds = KeyHistoryBounds { unchanged_keys_max: share, changes_max, bytes_max: BY_KEY_BYTES_MAX };
         let mut chunk = Self { from, next_revision: to + 1, ..Self::default() };
         let (mut read, mut bytes) = (HashSet::new(), 0);
-        for (group, interest) in &interests.groups {
+        // Neighbouring ranges share blocks of the backend.
+        let mut groups: Vec<_> = interests.groups.iter().collect();
+        groups.sort_unstable_by_key(|(_, interest)| *interest);
+        for (group, interest) in groups {
             let with_prev = interest.flags.has(Flags::PREV_KV);
             let Some(events) = keyspace.history_by_key(&interest.range(), from..=to, with_prev, bounds)? else { break };
             for event in events.into_iter().filter(|event| interest.wants(event)) {

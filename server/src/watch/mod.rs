@@ -11,6 +11,7 @@ pub mod deliver;
 pub mod encode;
 pub mod follow;
 pub mod gauges;
+mod packed;
 pub mod progress;
 pub mod ring;
 pub mod watcher;
@@ -128,7 +129,7 @@ pub struct Engine {
     keyspace: Arc<Keyspace>,
     mailbox: Arc<Mailbox>,
     headers: Headers,
-    options: Options,
+    pub options: Options,
     /// Counts the unread bytes of all streams.
     backlog: Arc<Backlog>,
     /// Stops the member and reports the reason.
@@ -310,11 +311,6 @@ impl Engine {
             events_sent: self.events_sent,
             backlog_bytes: self.backlog.bytes(),
         }
-    }
-
-    /// The interval of periodic progress responses.
-    pub fn progress_interval(&self) -> Duration {
-        self.options.progress_interval
     }
 
     /// Handles one request of a stream. It is answered at once even without credit, because the

@@ -13,7 +13,7 @@ use crate::limits;
 use crate::matcher::Matcher;
 
 /// Properties of a watcher or a group, one bit each.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flags(u16);
 
 impl Flags {
@@ -104,7 +104,7 @@ impl Watcher {
 
 /// What the watchers of a group have in common: key range and options. It is a third of the size of a [`KeyRange`],
 /// because most groups have only one watcher.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Interest {
     /// The start of the range, followed by its end if that is [`End::Before`].
     keys: Box<[u8]>,
@@ -114,10 +114,11 @@ pub struct Interest {
     pub flags: Flags,
 }
 
-/// The kinds of [`RangeEnd`].
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+/// The kinds of [`RangeEnd`]. The end of a prefix follows from its start.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Point,
+    Prefix,
     Before,
     Open,
 }
@@ -131,6 +132,7 @@ impl Interest {
     pub fn new(range: &KeyRange, flags: Flags) -> Self {
         let (end, end_key) = match &range.end {
             RangeEnd::Point => (End::Point, &[][..]),
+            end if *end == KeyRange::prefix(&range.start).end => (End::Prefix, &[][..]),
             RangeEnd::Before(end) => (End::Before, &end[..]),
             RangeEnd::Open => (End::Open, &[][..]),
         };
@@ -157,6 +159,7 @@ impl Interest {
         let mut start = Bytes::copy_from_slice(&self.keys);
         let end = match self.end {
             End::Point => RangeEnd::Point,
+            End::Prefix => return KeyRange::prefix(&start),
             End::Before => RangeEnd::Before(start.split_off(self.start_len as usize)),
             End::Open => RangeEnd::Open,
         };
@@ -173,6 +176,7 @@ impl Interest {
         let (start, end) = self.keys.split_at(self.start_len as usize);
         match self.end {
             End::Point => key == start,
+            End::Prefix => key.starts_with(start),
             End::Before => start <= key && key < end,
             End::Open => start <= key,
         }

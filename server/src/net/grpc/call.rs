@@ -303,8 +303,9 @@ impl<D: Handler> StreamingCall<D> {
         self.sink.is_given_up()
     }
 
-    pub fn has_message(&self) -> bool {
-        self.sink.has_message()
+    /// See [`Sink::queued_bytes`].
+    pub fn queued_bytes(&self) -> usize {
+        self.sink.queued_bytes()
     }
 
     /// The next message or the end of the call.

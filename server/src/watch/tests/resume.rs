@@ -1,12 +1,13 @@
-//! Watchers that start far in the past, and progress that follows a read.
+//! Watchers that start far in the past or wait for credit, and progress that follows a read.
 
 use std::net::SocketAddr;
+use std::task::Waker;
 
 use daymark_api::etcdserverpb as pb;
 
 use super::rules::from;
-use super::world::{Change, Client, World, on_key, on_range};
-use crate::request::Context;
+use super::world::{Change, Client, World, decode, on_key, on_range};
+use crate::request::{Context, NextMessage};
 
 /// Writes one transaction for each key, with a value of `bytes`.
 fn fill(world: &mut World, keys: impl Iterator<Item = String>, bytes: usize) {
@@ -80,6 +81,30 @@ fn a_delete_at_the_compact_revision_is_not_missed() {
     client.create(from(3, on_key("a")));
     world.run_until_idle();
     assert_eq!((revisions(&client), world.jobs), (vec![3, 10_004], 2));
+}
+
+/// The stream has credit for one response at a time.
+#[test]
+fn watchers_that_take_turns_share_their_responses() {
+    let mut world = World::new();
+    let client = world.open_with(1);
+    for _ in 0..10 {
+        client.create(on_key("a"));
+    }
+    fill(&mut world, (0..3).map(|_| "a".to_owned()), 100);
+    world.run_until_idle();
+    (0..10).for_each(|_| assert!(client.next().is_some_and(|response| response.created)));
+    let mut payloads = Vec::new();
+    for _ in 0..10 {
+        world.run_until_idle();
+        let NextMessage::Message(parts) = client.sink.take(Waker::noop()) else { panic!("a response") };
+        assert_eq!(decode(&parts).events.len(), 3);
+        payloads.push(parts[1].clone());
+    }
+    assert!(payloads.iter().all(|payload| payload.as_ptr() == payloads[0].as_ptr()));
+    drop(payloads);
+    world.run_with_ticks();
+    assert_eq!((client.next(), world.engine.borrow().stats().backlog_bytes), (None, 0));
 }
 
 #[test]
