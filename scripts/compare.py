@@ -139,7 +139,7 @@ ROWS = (
     Row("event-latency", "p99_us", "p99, us", 0.4),
     Row("fan-out", "seconds", "one change until the last of {watchers:,} watchers has it, s", None),
     Row("idle-watchers", "bytes", "{watchers:,} idle watchers, 100 a stream: memory of one, bytes", 0.18),
-    Row("resume", "seconds", "1,000 watchers resume after {missed_puts:,} other changes, s", 0.05),
+    Row("resume", "seconds", "1,000 watchers on 10 connections resume after {missed_puts:,} other changes, s", 0.05),
     Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None),
     Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None),
     Row("slow-readers", "growth_mb", "memory that they add, MB", None),

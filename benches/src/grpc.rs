@@ -114,6 +114,7 @@ impl From<h2::Error> for CallError {
 /// One HTTP/2 connection, opened again when it breaks.
 pub struct Connection {
     dialer: Dialer,
+    window_bytes: u32,
     current: Mutex<Sender>,
 }
 
@@ -127,8 +128,13 @@ struct Sender {
 
 impl Connection {
     pub async fn open(dialer: &Dialer) -> Result<Arc<Self>, CallError> {
-        let current = Mutex::new(Sender { requests: connect(dialer).await?, generation: 0 });
-        Ok(Arc::new(Self { dialer: dialer.clone(), current }))
+        Self::open_with_window(dialer, STREAM_WINDOW_BYTES).await
+    }
+
+    /// As [`Connection::open`], with another number of bytes that a stream receives before they are read.
+    pub async fn open_with_window(dialer: &Dialer, window_bytes: u32) -> Result<Arc<Self>, CallError> {
+        let current = Mutex::new(Sender { requests: connect(dialer, window_bytes).await?, generation: 0 });
+        Ok(Arc::new(Self { dialer: dialer.clone(), window_bytes, current }))
     }
 
     /// A client of this connection. Each of its unary calls has a deadline if there is a `timeout`.
@@ -172,11 +178,11 @@ impl AsyncWrite for OneBuffer {
     }
 }
 
-async fn connect(dialer: &Dialer) -> Result<client::SendRequest<Bytes>, CallError> {
+async fn connect(dialer: &Dialer, window_bytes: u32) -> Result<client::SendRequest<Bytes>, CallError> {
     let attempt = async {
         let socket = dialer.connect().await.map_err(|error| CallError::Broken(error.to_string()))?;
         let (requests, connection) = client::Builder::new()
-            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_window_size(window_bytes)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .enable_push(false)
             .handshake(OneBuffer(socket))
@@ -245,7 +251,7 @@ impl Client {
         let mut current = self.connection.current.lock().await;
         if current.generation == self.sender.generation {
             time::sleep(RECONNECT_PAUSE).await;
-            let requests = connect(&self.connection.dialer).await?;
+            let requests = connect(&self.connection.dialer, self.connection.window_bytes).await?;
             *current = Sender { requests, generation: current.generation + 1 };
         }
         self.sender = current.clone();

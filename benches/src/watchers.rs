@@ -29,6 +29,9 @@ use crate::{
 /// How often `settle` looks whether all events have arrived.
 const SETTLE_PERIOD: Duration = Duration::from_millis(2);
 
+/// HTTP/2's default. With a larger window the load generator would be busy storing what nobody reads.
+const NEVER_READ_WINDOW_BYTES: u32 = 65_535;
+
 /// Running watchers. They end when this is dropped.
 pub struct Watchers {
     connections: u32,
@@ -188,7 +191,9 @@ pub fn never_read(args: &CommonArgs, count: u32, create: WatchCreateRequest) -> 
     let streams = runtime.block_on(async {
         let mut streams = Vec::new();
         for address in target::addresses(args)?.iter().cycle().take(count as usize) {
-            let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
+            let connection = Connection::open_with_window(address, NEVER_READ_WINDOW_BYTES)
+                .await
+                .with_context(|| format!("cannot connect to {address}"))?;
             let mut stream = connection.client(None).await.stream(&request).await?;
             ensure!(!stream.next().await?.canceled, "the watch is refused");
             streams.push((connection, stream));

@@ -32,14 +32,17 @@ pub struct WatchResumeArgs {
     #[serde(skip)]
     common: CommonArgs,
     /// Watchers, each of a prefix of its own.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     watchers: u32,
-    /// Watch streams in all, on one connection.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Watch streams in all, each on a connection of its own.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     streams: u32,
     /// Events that each watcher has missed.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     events: u32,
+    /// Resume from the events of an earlier run that began at this revision, and put only other keys.
+    #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+    start_revision: Option<i64>,
     /// Bytes of a value.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(..=16_777_216))]
     val_size: u32,
@@ -48,6 +51,9 @@ pub struct WatchResumeArgs {
 /// Keys of each watched prefix, and other keys.
 const OWN_KEYS: u64 = 20;
 const OTHER_KEYS: u64 = 100_000;
+
+/// A prime above any number of watchers. Neighbouring prefixes are then no neighbours in history, which would be faster.
+const SCATTER: u64 = 2_654_435_761;
 
 fn prefix(watcher: u64) -> String {
     format!("bench-resume/{watcher:06}/")
@@ -69,7 +75,7 @@ impl Load for Missed {
         let own_before = |op: u64| (u128::from(op) * u128::from(self.own) / u128::from(self.total)) as u64;
         let key = match own_before(op) {
             own if own < own_before(op + 1) => {
-                format!("{}{}", prefix(own % self.watchers), own / self.watchers % OWN_KEYS)
+                format!("{}{}", prefix(own % self.watchers * SCATTER % self.watchers), own / self.watchers % OWN_KEYS)
             }
             _ => format!("bench-resume-others/{:06}", op % OTHER_KEYS),
         };
@@ -83,9 +89,11 @@ impl Load for Missed {
 pub fn run(args: &WatchResumeArgs) -> Result<()> {
     ensure!(args.common.duration.is_none(), "this load has no --duration: it makes --total puts of other keys");
     let (watchers, events) = (u64::from(args.watchers), u64::from(args.events));
-    let common = CommonArgs { total: args.common.total + watchers * events, ..args.common.clone() };
-    let (values, first_revision) = (Values::new(args.val_size, common.seed), AtomicI64::new(i64::MAX));
-    let missed = Arc::new(Missed { watchers, own: watchers * events, total: common.total, values, first_revision });
+    let own = if args.start_revision.is_some() { 0 } else { watchers * events };
+    let common = CommonArgs { total: args.common.total + own, ..args.common.clone() };
+    let (values, first_revision) =
+        (Values::new(args.val_size, common.seed), AtomicI64::new(args.start_revision.unwrap_or(i64::MAX)));
+    let missed = Arc::new(Missed { watchers, own, total: common.total, values, first_revision });
     let mut outcome = driver::run(&common, missed.clone())?;
     let start_revision = missed.first_revision.load(Ordering::Relaxed);
     let watch = |watcher| {
@@ -94,7 +102,8 @@ pub fn run(args: &WatchResumeArgs) -> Result<()> {
     };
     let (watches, begin) = ((0..watchers).map(watch).collect::<Vec<_>>(), Instant::now());
     let latency = move |_: usize, _: &_, nth| Ok((nth == events).then(|| begin.elapsed()));
-    let resumed = Watchers::start(&common, 1, args.streams, &watches, latency)?;
+    let streams = args.streams.min(args.watchers);
+    let resumed = Watchers::start(&common, streams, streams, &watches, latency)?;
     resumed.settle(watchers * events, common.stall_timeout);
     let watch = WatchReport { prefixes: args.watchers, ..resumed.report_catch_up(&mut outcome, begin, events) };
     Report { watch: Some(watch), ..Report::new("watch-resume", &common, args, outcome) }.publish(&common)
