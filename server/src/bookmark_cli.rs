@@ -25,7 +25,7 @@ use crate::config::values::duration_text;
     bin_name = "daymark bookmark",
     about = "Named bookmarks: a consumer resumes by name and gets the events that it missed",
     long_about = None,
-    after_help = "As with etcdctl, environment variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.",
+    after_help = "As with etcdctl, variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.",
     args_override_self = true
 )]
 pub struct BookmarkArgs {
@@ -206,7 +206,8 @@ fn event_json(event: &Event) -> Value {
             "create_revision": create_revision, "mod_revision": mod_revision, "version": version,
         })
     };
-    json!({ "type": event.r#type().as_str_name(), "kv": event.kv.as_ref().map(pair), "prev_kv": event.prev_kv.as_ref().map(pair) })
+    let [kv, prev_kv] = [&event.kv, &event.prev_kv].map(|found| found.as_ref().map(pair));
+    json!({ "type": event.r#type().as_str_name(), "kv": kv, "prev_kv": prev_kv })
 }
 
 fn bookmark_json(bookmark: &Bookmark) -> Value {
@@ -215,7 +216,8 @@ fn bookmark_json(bookmark: &Bookmark) -> Value {
     json!({
         "name": name, "id": id, "key": BASE64_STANDARD.encode(key), "range_end": BASE64_STANDARD.encode(range_end),
         "prev_kv": prev_kv, "lease": lease, "owner": owner, "state": bookmark.state().as_str_name(),
-        "revision": revision, "lag": bookmark.lag.map(lag), "max_lag": bookmark.max_lag.map(lag), "lost_reason": lost_reason,
+        "revision": revision, "lag": bookmark.lag.map(lag), "max_lag": bookmark.max_lag.map(lag),
+        "lost_reason": lost_reason,
     })
 }
 

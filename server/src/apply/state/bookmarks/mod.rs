@@ -30,8 +30,8 @@ use rows::{JournalRecord, Listing, Record, Totals};
 const BOOKMARKS_MAX: usize = 10_000;
 /// Most journals that contain one key. Each one costs a write of that key another row.
 const JOURNALS_OF_KEY_MAX: usize = 8;
-/// A revision that adds more bytes to a journal loses its bookmarks. Its events would be in memory together, in the write
-/// batch and in each response.
+/// A revision that adds more bytes to a journal loses its bookmarks. Its events would be in memory together, in the
+/// write batch and in each response.
 const REVISION_BYTES_MAX: i64 = 64 << 20;
 
 /// The bookmarks, and the journals that hold their events.
