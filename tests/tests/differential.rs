@@ -260,7 +260,8 @@ const NOT_ASKED: &[(&str, &str)] = &[
 fn every_text_of_the_error_table_is_asked_for() {
     let source = daymark_tests::package().join("../server/src/error.rs");
     let source = std::fs::read_to_string(source).expect("the table of errors");
-    let texts: Vec<_> = source.lines().filter_map(table_text).collect();
+    // etcd has no bookmarks; `bookmarks.rs` and the tests of their table ask for these texts.
+    let texts: Vec<_> = source.lines().filter_map(table_text).filter(|text| !text.contains("bookmark")).collect();
     assert!(texts.len() > 60, "the table was found: {} texts", texts.len());
     let mut asked: Vec<String> = refusals::rows().iter().chain(&refused_callers::rows()).filter_map(asserted).collect();
     asked.sort();

@@ -17,7 +17,7 @@ use prost::Message;
 
 use super::chunk::{Chunk, Interests, MATCHES_MAX, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
-use super::packed::Packed;
+use super::packed::{self, Packed};
 use super::watcher::{Flags, WatcherState};
 use super::{Engine, Key};
 use crate::error::Error;
@@ -219,6 +219,11 @@ impl CatchUp {
         self.pool.run(Box::new(move || job.read(&keyspace, to)));
     }
 
+    /// The lowest revision that a queued watcher needs and the ring has. `ring` is its span.
+    fn first_in_ring(&self, ring: Option<(i64, i64)>) -> Option<i64> {
+        ring.and_then(|(first, last)| self.first(first, last + 1))
+    }
+
     /// The lowest next revision in `from..to`.
     fn first(&self, from: i64, to: i64) -> Option<i64> {
         if from >= to {
@@ -236,7 +241,10 @@ impl Engine {
         self.serve_from_ring();
         self.start_scan();
         let CatchUp { served, gathered, .. } = &self.catch_up;
-        if !served.is_empty() || gathered.is_some() || self.first_in_ring().is_some() {
+        if !served.is_empty()
+            || gathered.is_some()
+            || self.catch_up.first_in_ring(self.ring.span(self.cursor)).is_some()
+        {
             self.mailbox.wake();
         }
     }
@@ -288,15 +296,9 @@ impl Engine {
         }
     }
 
-    /// The lowest revision that a queued watcher needs and the ring has.
-    fn first_in_ring(&self) -> Option<i64> {
-        let (first, last) = self.ring.span(self.cursor)?;
-        self.catch_up.first(first, last + 1)
-    }
-
     fn serve_from_ring(&mut self) {
-        let Some(from) = self.first_in_ring() else { return };
-        let Some((_, last)) = self.ring.span(self.cursor) else { return };
+        let ring = self.ring.span(self.cursor);
+        let (Some(from), Some((_, last))) = (self.catch_up.first_in_ring(ring), ring) else { return };
         let watchers = self.catch_up.take(from, last + 1);
         let watchers = self.start_serving(watchers);
         if watchers.is_empty() {
@@ -495,7 +497,8 @@ impl Engine {
                 return;
             }
             matches = &matches[payload.len()..];
-            if run.len() < receivers && self.backlog.room() > 0 && payload.byte_len() <= bounds::RESPONSE_BYTES {
+            let fits = self.backlog.room() >= packed::ROOM_BYTES_MIN && payload.byte_len() <= bounds::RESPONSE_BYTES;
+            if run.len() < receivers && fits {
                 let next_revision = matches.first().map_or(up_to + 1, |found| responses.revision(found));
                 self.catch_up.packed.insert((group, revision), payload, next_revision, responses.prev_floor);
             }

@@ -9,6 +9,8 @@ use super::encode::Payload;
 
 /// Most bytes of the kept events. They count twice in the backlog, as a list and in one piece.
 const BYTES_MAX: usize = 4 << 20;
+/// Payloads are kept only while the backlog has this much room, so that they take no credit from streams.
+pub const ROOM_BYTES_MIN: usize = 4 * BYTES_MAX;
 
 /// Payloads by group and first revision.
 ///
