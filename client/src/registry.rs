@@ -99,12 +99,18 @@ impl Instance {
         Ok(Registration { wanted, is_registered, task: tokio::spawn(self.keep(session, revision, unwanted, tell)) })
     }
 
-    /// Writes the key with a new lease. Returns the revision of that.
+    /// Writes the key with a new lease. Returns the revision of that. The lease may end before the put is answered, for
+    /// example while this process is paused. Then it takes another one.
     async fn enter(&self) -> Result<(Session, i64), Error> {
-        let session = self.namespace.session(self.ttl).await?;
-        let put = self.namespace.caller.persist(|| self.namespace.put_json(&self.key, &self.value).lease(&session));
-        let written = session.end().limit(put).await.unwrap_or(Err(Error::LeaseGone))?;
-        Ok((session, written.revision))
+        let (namespace, mut failures) = (&self.namespace, 0);
+        loop {
+            let session = namespace.session(self.ttl).await?;
+            let put = namespace.caller.persist(|| namespace.put_json(&self.key, &self.value).lease(&session));
+            match session.end().limit(put).await.unwrap_or(Err(Error::LeaseGone)) {
+                Err(error @ Error::LeaseGone) => namespace.caller.pause(&mut failures, &error).await,
+                written => return Ok((session, written?.revision)),
+            }
+        }
     }
 
     async fn keep(

@@ -153,7 +153,8 @@ async fn the_scheduler_gives_nothing_twice(program: Program) {
 async fn instances_disappear_with_their_processes(program: Program) {
     let mut cluster = Cluster::start(&program, 3).await;
     let service = cluster.client().namespace("services/").service("web").await.unwrap();
-    let listed = async |names: &[&str]| until("the instances are listed", async || service.addresses() == names).await;
+    let listed =
+        async |names: &[&str]| until(&format!("{names:?} are listed"), async || service.addresses() == names).await;
     let mut watcher = start(&cluster, "registry watch @ web");
     let [steady, killed, frozen] =
         ["a:1 300", "b:1 2", "c:1 2"].map(|instance| start(&cluster, &format!("registry serve @ web {instance}")));

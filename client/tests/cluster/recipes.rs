@@ -1,22 +1,23 @@
 //! Transactions, the registry and mirrors, with lost and delayed requests.
 
-use std::cell::Cell;
+use std::{cell::Cell, pin::pin, time::Duration};
 
 use daymark_client::{
-    Error, Namespace,
+    Client, Config, Error, Namespace,
     api::etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
 use futures_util::future::join_all;
 
 use crate::{
     members::{Cluster, LONG, Program, pairs, set, until},
-    proxy::Trap,
+    proxy::{Proxy, Trap},
 };
 
 against_both!(
     a_transaction_sees_one_revision_and_its_writes,
     a_transaction_happens_once_without_an_answer,
     a_channel_follows_the_instances,
+    a_registration_survives_the_loss_of_its_first_lease,
     a_mirror_resumes_and_repairs_its_copy,
 );
 
@@ -113,6 +114,28 @@ async fn a_channel_follows_the_instances(program: Program) {
     until("it has registered again", async || pairs(&client, "web/").await.len() == 1 && new.is_registered()).await;
     drop(new);
     until("the dropped instance is gone", async || service.addresses().is_empty()).await;
+}
+
+/// The lease of a process that is paused during its first put ends in the same way.
+async fn a_registration_survives_the_loss_of_its_first_lease(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let (direct, proxy) = (cluster.client(), Proxy::to(cluster.endpoint(0)).await);
+    let pause = Duration::from_secs(3);
+    let client =
+        Client::new(Config { backoff_min: pause, backoff_max: pause, ..Config::new([&proxy.address]) }).unwrap();
+    proxy.catch("web/a:1", Trap::LoseAnswer);
+    let mut registering = pin!(client.register("web", "a:1", LONG));
+    tokio::select! {
+        biased;
+        () = until("the answer is lost", async || proxy.caught() == 1) => {}
+        _ = &mut registering => panic!("the put has no answer yet"),
+    }
+    let lease = async || direct.get("web/a:1").await.unwrap().and_then(|entry| entry.lease);
+    until("the put is executed", async || lease().await.is_some()).await;
+    let first = lease().await.unwrap();
+    direct.lease().revoke(first).await.unwrap();
+    let _registration = registering.await.unwrap();
+    assert!(lease().await.is_some_and(|second| second != first));
 }
 
 async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
