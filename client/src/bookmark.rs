@@ -10,7 +10,7 @@ use daymark_api::{
 };
 use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
-use tonic::{Code, Status, Streaming, metadata::MetadataValue, transport::Channel};
+use tonic::{Code, Streaming, metadata::MetadataValue, transport::Channel};
 
 pub use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
 
@@ -19,7 +19,7 @@ use crate::{
     error::{ClientError, Result},
     key_range::KeyRange,
     retry,
-    watch::Update,
+    watch::{Update, end_of_stream},
 };
 
 /// Named bookmarks.
@@ -219,7 +219,7 @@ async fn open(
     });
     let requests = stream::iter([Request::Start(start.clone())]).chain(acknowledgements);
     let mut request = pool.request(requests.map(watch_request));
-    // A member without a leader ends the stream, so that the watcher goes on at another one.
+    // A member that has lost its leader then closes the stream, and the watcher reconnects to another member.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     let mut responses = client(channel).watch(request).await.map_err(end_of_stream)?.into_inner();
     let created = next_response(&mut responses).await?;
@@ -233,16 +233,6 @@ fn watch_request(request: Request) -> WatchRequest {
 async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse> {
     let response = responses.message().await.map_err(end_of_stream)?;
     response.ok_or_else(|| ClientError::Unavailable("the stream has ended".to_owned()))
-}
-
-/// The error of a stream that has ended. It is transient if a new stream may succeed.
-fn end_of_stream(status: Status) -> ClientError {
-    match ClientError::from(status) {
-        ClientError::Refused { code: Code::Unknown | Code::Internal | Code::Cancelled, message } => {
-            ClientError::Unavailable(message)
-        }
-        error => error,
-    }
 }
 
 fn client(channel: Channel) -> BookmarksClient<Channel> {

@@ -65,14 +65,17 @@ impl Tls {
     /// let config = Config::new(["store.example.com:2379"]).with_tls(tls);
     /// ```
     pub fn system_roots() -> Option<Self> {
-        const BUNDLES: [&str; 4] = [
+        // Go looks at the same files.
+        const BUNDLES: [&str; 6] = [
             "/etc/ssl/certs/ca-certificates.crt",
             "/etc/pki/tls/certs/ca-bundle.crt",
             "/etc/ssl/ca-bundle.pem",
+            "/etc/pki/tls/cacert.pem",
+            "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
             "/etc/ssl/cert.pem",
         ];
         let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-        let bundle = named.or_else(|| BUNDLES.iter().map(PathBuf::from).find(|bundle| bundle.is_file()))?;
+        let bundle = named.into_iter().chain(BUNDLES.map(PathBuf::from)).find(|bundle| bundle.exists())?;
         Some(Self { cacert: Some(bundle), ..Self::default() })
     }
 }

@@ -155,7 +155,7 @@ impl<T: Send + Sync + 'static> Controller<T> {
             let work = reconciler.work(&fenced, &reconcile, shutdown.clone());
             tokio::select! {
                 biased;
-                () = term.ended() => tracing::warn!(election = %name, %identity, "no longer leading"),
+                () = term.ended() => tracing::warn!(election = %name, %identity, "the term has ended"),
                 outcome = work => return close(session, outcome).await,
             }
         }

@@ -399,7 +399,7 @@ fn refusal(answer: &WatchResponse) -> Option<ClientError> {
 
 /// The error of a stream that ended. If a new stream may succeed, the error is a passing one, such as
 /// [`ClientError::Unavailable`]. Other errors end the watch.
-fn end_of_stream(status: Status) -> ClientError {
+pub(crate) fn end_of_stream(status: Status) -> ClientError {
     const PASSING: [Code; 5] = [Code::Unknown, Code::Internal, Code::Cancelled, Code::DeadlineExceeded, Code::Aborted];
     match ClientError::from(status) {
         ClientError::Refused { code, message } if PASSING.contains(&code) => ClientError::Unavailable(message),

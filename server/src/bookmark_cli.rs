@@ -117,7 +117,7 @@ impl BookmarkArgs {
         });
         done.or_else(|error| match error.downcast::<ClientError>() {
             Ok(error) => Err(self.reach.explain(error, "a user needs to read the range, and to own the bookmark")),
-            // The reader has gone, as after `| head`.
+            // A closed pipe, as after `| head`, is no failure.
             Err(error)
                 if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe) =>
             {

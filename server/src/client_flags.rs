@@ -14,16 +14,6 @@ use daymark_client::{Client, ClientError};
 
 use crate::config::values;
 
-/// Files with the trusted CAs of the system, as in Go. The first one that exists counts.
-const SYSTEM_AUTHORITIES: [&str; 6] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/tls/cacert.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-
 /// How long a member may take to answer a TLS handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -151,7 +141,11 @@ impl ClientFlags {
             return Ok(None);
         }
         let cacert = match &self.cacert {
-            None if !insecure_skip_verify => Some(system_authorities()?),
+            None if !insecure_skip_verify => {
+                Tls::system_roots()
+                    .context("an encrypted connection needs --cacert: this machine has no authorities of its own")?
+                    .cacert
+            }
             given => given.clone(),
         };
         Ok(Some(Tls { cacert, cert: self.cert.clone(), key: self.key.clone(), insecure_skip_verify }))
@@ -209,13 +203,6 @@ pub fn boolean(text: &str) -> Result<bool, String> {
 /// A duration in Go's notation.
 pub fn duration(text: &str) -> Result<Duration, String> {
     values::parse_duration(text).ok_or_else(|| "a duration is expected, as in 5s or 1m30s".to_owned())
-}
-
-fn system_authorities() -> anyhow::Result<PathBuf> {
-    let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let known = SYSTEM_AUTHORITIES.iter().map(PathBuf::from);
-    let found = named.into_iter().chain(known).find(|path| path.exists());
-    found.context("an encrypted connection needs --cacert: this machine has no authorities of its own")
 }
 
 /// Whether a member answers a TLS handshake, even if only with an alert.

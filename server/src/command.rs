@@ -56,7 +56,7 @@ pub enum Kind {
     BookmarkCreate = 40,
     BookmarkAdvance = 41,
     BookmarkDelete = 42,
-    /// Tells bookmarks the time, and deletes events that they no longer need.
+    /// Tells bookmarks the time, and deletes events that no bookmark needs.
     BookmarkTick = 43,
 }
 

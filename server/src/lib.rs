@@ -16,7 +16,7 @@ pub mod error;
 pub mod limits;
 #[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
 pub mod logging;
-#[allow(clippy::disallowed_methods, reason = "what the system says of limits is in files")]
+#[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
 pub mod machine;
 pub mod matcher;
 #[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]

@@ -1,7 +1,13 @@
-//! The memory that this process may use. `limits` splits it.
+//! The machine's clock, and the memory that this process may use. `limits` splits the memory.
 
 use std::fs;
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The time on the machine's clock, in seconds since 1970.
+pub fn unix_secs() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
 
 /// The memory of the machine in bytes, or the lowest limit of the container or service of this process.
 pub fn memory_bytes() -> u64 {

@@ -153,12 +153,13 @@ async fn a_frozen_member_costs_one_slow_call(program: Program) {
         .await;
 }
 
-/// Prints how many calls a minute succeed, if a client pauses for 50 ms after each one.
+/// Counts the calls that succeed in a minute, with a pause of 50 ms after each one. The control names only the running
+/// members. It calls in the same minute, so a busy machine slows both alike.
 #[tokio::test]
-#[ignore = "a measurement of two minutes"]
 async fn calls_a_minute_beside_a_frozen_member() {
     let cluster = Cluster::start(&Program::daymark(), 3).await;
-    let count = async |client: &Client, writes: bool| {
+    let member = cluster.follower().await;
+    let count = async |client: Client, writes: bool| {
         let (begun, mut count) = (Instant::now(), 0);
         while begun.elapsed() < Duration::from_secs(60) {
             count += u32::from(if writes { client.put("k", "v").await.is_ok() } else { client.get("k").await.is_ok() });
@@ -166,10 +167,13 @@ async fn calls_a_minute_beside_a_frozen_member() {
         }
         f64::from(count)
     };
-    let (reader, writer) = (connect(cluster.endpoints()), connect(cluster.endpoints()));
-    let usual = tokio::join!(count(&reader, false), count(&writer, true));
-    cluster.freeze(cluster.follower().await);
-    let frozen = tokio::join!(count(&reader, false), count(&writer, true));
+    let calls = async |endpoints: Vec<String>| {
+        tokio::join!(count(connect(&endpoints), false), count(connect(&endpoints), true))
+    };
+    let running = (0..3).filter(|other| *other != member).map(|other| cluster.endpoint(other)).collect();
+    cluster.freeze(member);
+    let (usual, frozen) = tokio::join!(calls(running), calls(cluster.endpoints()));
     println!("reads and writes: usually {usual:?}, beside a frozen member {frozen:?}");
+    assert!(usual.0 > 0.0 && usual.1 > 0.0);
     assert!(frozen.0 >= 0.9 * usual.0 && frozen.1 >= 0.9 * usual.1);
 }

@@ -10,7 +10,7 @@ mod thread;
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::request_op::Request as Op;
@@ -25,6 +25,7 @@ use crate::auth::table::AuthTable;
 use crate::budget::Budget;
 use crate::command::{self, Command, Identity};
 use crate::error::Error;
+use crate::machine::unix_secs;
 use crate::published::Published;
 use crate::published::leases::LeaseChange;
 use crate::published::mailbox::{Answer, AppliedBatch, BatchReplies, Mailbox, ReplyTo};
@@ -384,10 +385,6 @@ impl Applier {
         let woken = self.published.mailboxes.iter().zip(&self.wakes).filter(|(_, wake)| **wake);
         woken.for_each(|(mailbox, _): (&Arc<Mailbox>, _)| mailbox.wake());
     }
-}
-
-fn unix_secs() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// The single key that a command probably writes, to be read ahead with those of other commands. Keys that are only

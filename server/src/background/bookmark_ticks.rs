@@ -1,11 +1,12 @@
 //! Proposes the ticks that tell bookmarks the time and delete their old events. Only the leader does so, and only while
 //! a tick would change something, so idle bookmarks add nothing to the log.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::apply::state::bookmarks::rows::{self, Listing};
 use crate::command::{BookmarkTick, Kind};
 use crate::error::Error;
+use crate::machine;
 use crate::propose::Proposer;
 use crate::read::Reader;
 
@@ -13,11 +14,6 @@ use crate::read::Reader;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two ticks while old events are left. It leaves most of apply's time to clients.
 const TRIM_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Seconds since 1970.
-pub fn unix_secs() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
-}
 
 /// Runs until the bookmarks cannot be read, and returns that error.
 pub async fn run(reader: &Reader, proposer: &Proposer) -> Error {
@@ -38,7 +34,7 @@ pub async fn run(reader: &Reader, proposer: &Proposer) -> Error {
             };
             read_at = applied;
         }
-        let unix_secs = unix_secs();
+        let unix_secs = machine::unix_secs() as i64;
         if has_garbage || due.is_some_and(|due| due <= unix_secs) {
             // After a failure the tick stays due.
             has_garbage &= proposer.propose_own(Kind::BookmarkTick, &BookmarkTick { unix_secs }).await.is_ok();

@@ -11,9 +11,9 @@ use daymark_storage::wal::{Wal, WalStats};
 
 use super::certificates::OwnCertificates;
 use crate::apply::state::bookmarks::rows::Listing;
-use crate::background::bookmark_ticks::unix_secs;
 use crate::config::gates::FeatureGates;
 use crate::frontend::Shared;
+use crate::machine::unix_secs;
 use crate::metrics::exposition::Exposition;
 use crate::metrics::{HistogramSample, MemberMetrics, traffic};
 use crate::published::{DiskSpace, Published};
@@ -151,7 +151,7 @@ fn bookmarks(published: &Published, out: &mut Exposition) {
     const NAMED_MAX: usize = 100;
     // Requests report an error of storage, and stop the member.
     let Ok(listing) = published.keyspace.pin().tables().and_then(|tables| Listing::read(&tables)) else { return };
-    let mut bookmarks: Vec<Bookmark> = listing.bookmarks(unix_secs()).collect();
+    let mut bookmarks: Vec<Bookmark> = listing.bookmarks(unix_secs() as i64).collect();
     let mut counts = out.gauges("daymark_bookmarks", "bookmarks by state");
     for (state, label) in [(State::New, "new"), (State::Active, "active"), (State::Lost, "lost")] {
         counts.row(&[("state", &label)], bookmarks.iter().filter(|bookmark| bookmark.state() == state).count());

@@ -10,9 +10,10 @@ use tokio::time::Instant;
 
 use crate::apply::state::bookmarks::rows;
 use crate::auth::authorize;
-use crate::background::bookmark_ticks::{listing, unix_secs};
+use crate::background::bookmark_ticks::listing;
 use crate::command::{Identity, Kind};
 use crate::error::Error;
+use crate::machine::unix_secs;
 use crate::peers::{PeerReply, PeerRequest, ask_member};
 use crate::propose::Proposer;
 use crate::read::Reader;
@@ -60,7 +61,8 @@ impl Bookmarks {
     pub async fn list(&self, caller: Option<&Identity>, request: &pb::ListRequest) -> Result<pb::ListResponse, Error> {
         let mut bookmarks = Vec::new();
         if request.name.is_empty() {
-            bookmarks.extend(listing(&self.reader).await?.iter().flat_map(|listing| listing.bookmarks(unix_secs())));
+            bookmarks
+                .extend(listing(&self.reader).await?.iter().flat_map(|listing| listing.bookmarks(unix_secs() as i64)));
             let table = self.reader.published.auth.load();
             authorize::confirm(&table, caller)?;
             bookmarks.retain(|bookmark| authorize::bookmark(&table, caller, bookmark).is_ok());
@@ -69,7 +71,7 @@ impl Bookmarks {
             let tables = pin.tables()?;
             let record = rows::record(&tables, &request.name)?.ok_or(Error::BookmarkNotFound)?;
             authorize::bookmark(&self.reader.published.auth.load(), caller, &record.bookmark)?;
-            bookmarks.push(record.with_lag(rows::journal(&tables, record.journal)?.as_ref(), unix_secs()));
+            bookmarks.push(record.with_lag(rows::journal(&tables, record.journal)?.as_ref(), unix_secs() as i64));
         }
         Ok(pb::ListResponse { header: self.reader.current_header(), bookmarks })
     }

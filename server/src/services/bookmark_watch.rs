@@ -175,7 +175,7 @@ impl Position {
         let tables = pin.tables()?;
         let record = rows::record(&tables, &self.start.name)?;
         let record = live(record.as_ref(), self.start.id)?;
-        // A client that names no revision wants what is not acknowledged, whoever has acknowledged the rest.
+        // A watch without a start revision skips acknowledged events. A watch with one must not skip any.
         if record.bookmark.revision >= self.next_revision && self.start.start_revision != 0 {
             return Err(Error::BookmarkAhead);
         }

@@ -13,6 +13,7 @@ use crate::bootstrap::ids::derive_member_id;
 use crate::command::Identity;
 use crate::error::Error;
 use crate::limits;
+use crate::machine::unix_secs;
 use crate::peers::{Change, Changed};
 use crate::published::members::MemberList;
 
@@ -126,10 +127,6 @@ fn is_started(member: &pb::Member) -> bool {
 
 fn quorum(members: usize) -> usize {
     members / 2 + 1
-}
-
-fn unix_secs() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 impl Cluster {

@@ -267,7 +267,8 @@ impl Engine {
         StreamId(stream)
     }
 
-    /// Records who has opened a stream, before it has watchers. See [`Engine::cut_leaderless`] and [`Engine::on_read`].
+    /// Records the client's address for [`Engine::on_read`], and its need for a leader for [`Engine::cut_leaderless`].
+    /// The stream must not have watchers yet.
     pub fn set_caller(&mut self, stream: StreamId, context: &Context) {
         if let Some(state) = self.streams.get_mut(stream.0) {
             (state.requires_leader, state.peer) = (context.requires_leader, context.peer);
