@@ -136,14 +136,10 @@ struct SinkState {
     on_credit: Option<Rc<dyn Fn()>>,
     /// Whether the credit was used up and has not returned yet. Then `queue` is not empty.
     awaits_credit: bool,
-    /// The capacity that `queue` had when it last gave up its memory. The next burst is probably as long.
-    burst: usize,
 }
 
 /// An empty queue keeps its memory up to this capacity.
 const KEPT_CAPACITY: usize = 16;
-/// A queue that outgrows that capacity reserves up to this one at once.
-const BURST_MAX: usize = 128;
 
 /// The memory of a message beside its bytes. A long list of parts is on the heap.
 fn message_bytes(parts: &MessageParts) -> usize {
@@ -205,7 +201,6 @@ impl Sink {
                 reader: None,
                 on_credit: None,
                 awaits_credit: false,
-                burst: 0,
             })),
         }
     }
@@ -247,10 +242,6 @@ impl Sink {
             state.queued_bytes += bytes_of(&parts);
             if let Some(backlog) = &state.backlog {
                 backlog.bytes.fetch_add(message_bytes(&parts), Ordering::Relaxed);
-            }
-            if state.queue.len() == KEPT_CAPACITY {
-                let burst = state.burst;
-                state.queue.reserve(burst.saturating_sub(KEPT_CAPACITY));
             }
             state.queue.push_back(parts);
             state.reader.take()
@@ -323,9 +314,9 @@ impl Sink {
         self.shared.borrow().is_given_up
     }
 
-    /// For the transport: an upper bound for the bytes of the queued messages. It is 0 only if there is none.
-    pub fn queued_bytes(&self) -> usize {
-        self.shared.borrow().queued_bytes
+    /// For the transport: whether there is a message.
+    pub fn has_message(&self) -> bool {
+        !self.shared.borrow().queue.is_empty()
     }
 
     /// For the transport: the next message or the end, if there is one.
@@ -337,7 +328,7 @@ impl Sink {
                     state.queued_bytes -= bytes_of(&parts);
                     state.forget_message(&parts);
                     if state.queue.is_empty() && state.queue.capacity() > KEPT_CAPACITY {
-                        state.burst = std::mem::take(&mut state.queue).capacity().min(BURST_MAX);
+                        state.queue = VecDeque::new();
                     }
                     let refill = state.awaits_credit && state.queued_bytes <= state.bytes_max_now() / 2;
                     let call = if refill { state.on_credit.clone() } else { None };

@@ -303,9 +303,8 @@ impl<D: Handler> StreamingCall<D> {
         self.sink.is_given_up()
     }
 
-    /// See [`Sink::queued_bytes`].
-    pub fn queued_bytes(&self) -> usize {
-        self.sink.queued_bytes()
+    pub fn has_message(&self) -> bool {
+        self.sink.has_message()
     }
 
     /// The next message or the end of the call.

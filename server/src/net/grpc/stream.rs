@@ -66,7 +66,7 @@ impl<D: Handler> StreamSender<D> {
             }
             if self.chunks.is_empty() {
                 // Unread messages stay in the queue of the call, where they are counted.
-                let room = if self.call.queued_bytes() > 0 { ready!(self.send.poll_room(cx)) } else { Some(1) };
+                let room = if self.call.has_message() { ready!(self.send.poll_room(cx)) } else { Some(1) };
                 let Some(room) = room else { return Poll::Ready(None) };
                 self.gather(cx, room);
             }
@@ -108,10 +108,7 @@ impl<D: Handler> StreamSender<D> {
                 continue;
             }
             let copied = parts.iter().map(Bytes::len).filter(|bytes| *bytes < COPIED_BYTES_MAX).sum::<usize>();
-            // A buffer that grew with each message would be copied again and again.
-            let is_first_small = small.capacity() == 0 && copied == length;
-            let following = if is_first_small { self.call.queued_bytes().min(room).min(GATHER_BYTES) } else { 0 };
-            small.reserve(PREFIX_BYTES + copied + following);
+            small.reserve(PREFIX_BYTES + copied);
             framing::put_prefix(&mut small, length);
             for part in parts {
                 if part.len() < COPIED_BYTES_MAX {
