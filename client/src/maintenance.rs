@@ -1,9 +1,9 @@
-//! Status and alarms of members. Only the command line tool has the calls that change a member.
+//! Status, alarms, snapshots, defragmentation and leadership of members.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{
-    AlarmRequest, AlarmResponse, SnapshotRequest, StatusRequest, StatusResponse, alarm_request::AlarmAction,
-    maintenance_client::MaintenanceClient,
+    AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, MoveLeaderRequest, SnapshotRequest, StatusRequest,
+    StatusResponse, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
 };
 use tonic::transport::Channel;
 
@@ -71,6 +71,37 @@ impl Maintenance {
             async move { client(channel).alarm(request).await }
         })
         .await
+    }
+
+    /// Ends an alarm.
+    pub async fn alarm_disarm(&self, alarm: AlarmMember) -> Result<AlarmResponse> {
+        let AlarmMember { member_id, alarm } = alarm;
+        let message = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(message);
+            async move { client(channel).alarm(request).await }
+        })
+        .await
+    }
+
+    /// Frees the unused space of the member behind one configured endpoint. The call has no timeout, because its time
+    /// grows with the data.
+    pub async fn defragment(&self, endpoint: &str) -> Result<()> {
+        let channel = self.pool.to(endpoint)?;
+        let attempt = || async {
+            retry::answer(client(channel.clone()).defragment(self.pool.request(DefragmentRequest {}))).await
+        };
+        retry::with_token(&self.pool, attempt).await.map(drop)
+    }
+
+    /// Asks the leader, which is behind one configured endpoint, to hand the leadership to another voter.
+    pub async fn move_leader(&self, endpoint: &str, target_id: u64) -> Result<()> {
+        let channel = self.pool.to(endpoint)?;
+        let attempt = || async {
+            let request = self.pool.request(MoveLeaderRequest { target_id });
+            retry::once(&self.pool, client(channel.clone()).move_leader(request)).await
+        };
+        retry::with_token(&self.pool, attempt).await.map(drop)
     }
 }
 

@@ -20,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flags that etcdctl has for every command.
 #[derive(Args, Clone, Debug)]
 pub struct ClientFlags {
-    /// Addresses of members. A snapshot is taken from exactly one.
+    /// Client addresses of members, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// CA certificates for the member, PEM. Enables TLS.
@@ -112,6 +112,15 @@ impl ClientFlags {
 
     /// A client of the members. It needs a tokio runtime.
     pub fn client(&self) -> anyhow::Result<Client> {
+        let (config, token) = self.settings()?;
+        Ok(match token {
+            Some(token) => Client::with_token(config, token)?,
+            None => Client::new(config)?,
+        })
+    }
+
+    /// The settings of a client, and the token that replaces its user. This may ask for the password.
+    pub fn settings(&self) -> anyhow::Result<(Config, Option<&str>)> {
         ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
         let mut config = Config::new(self.endpoints.iter().map(|endpoint| endpoint.trim()));
         config.tls = self.tls()?;
@@ -124,12 +133,12 @@ impl ClientFlags {
             *setting = given.unwrap_or(*setting);
         }
         if let Some(token) = self.auth_jwt_token.as_deref().filter(|token| !token.is_empty()) {
-            return Ok(Client::with_token(config, token)?);
+            return Ok((config, Some(token)));
         }
         if let Some((user, password)) = self.credentials()? {
             config = config.with_user(user, password);
         }
-        Ok(Client::new(config)?)
+        Ok((config, None))
     }
 
     fn tls(&self) -> anyhow::Result<Option<Tls>> {

@@ -27,7 +27,8 @@ pub mod request;
 pub mod rpc;
 pub mod version;
 
-pub mod bookmark_cli;
+#[allow(clippy::disallowed_methods, reason = "commands wait for members, and read files")]
+pub mod cli;
 pub mod etcd_snapshot;
 
 pub mod auth;

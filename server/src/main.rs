@@ -2,28 +2,22 @@
 
 #![deny(clippy::unwrap_used)]
 
-use std::ffi::{CStr, OsString, c_char};
-use std::io::Write;
+use std::ffi::{CStr, c_char};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
 use anyhow::Context;
-use clap::Parser;
-use clap::error::ErrorKind;
 use tikv_jemallocator::Jemalloc;
 use tokio::signal::unix::{SignalKind, signal};
 
-use daymark_server::bookmark_cli::BookmarkArgs;
 use daymark_server::bootstrap::discovery;
 use daymark_server::bootstrap::start_error::remedy_of_stop;
-use daymark_server::config::flags::{self, ParseError, Parsed};
-use daymark_server::config::values::lookalike;
-use daymark_server::config::{self, Config};
-use daymark_server::etcd_snapshot::cli;
+use daymark_server::cli::{self, Invocation};
+use daymark_server::config::{self, Config, flags};
+use daymark_server::logging;
 use daymark_server::member::Member;
-use daymark_server::{logging, version};
 
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
@@ -39,97 +33,10 @@ pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_C
 
 fn main() -> ExitCode {
     let given: Vec<_> = std::env::args_os().skip(1).collect();
-    if given.first().is_some_and(|first| first == "bench") {
-        return bench(&given[1..]);
-    }
-    if given.first().is_some_and(|first| first == "bookmark") {
-        return exit_code(BookmarkArgs::read(&given[1..], std::env::vars_os()).run());
-    }
-    if let Some(arguments) = cli::arguments(&given, std::env::vars_os()) {
-        return snapshot(&arguments);
-    }
-    // The error names the position, not the text, which may be a password.
-    let text = |(position, argument): (usize, OsString)| {
-        argument.into_string().map_err(|_| ParseError::Flag(format!("argument {position} is not UTF-8")))
-    };
-    match (1..).zip(given).map(text).collect::<Result<Vec<_>, _>>().and_then(flags::parse) {
-        Ok(Parsed::Start(given)) => member(given),
-        Ok(Parsed::Help) => print(&flags::help()),
-        Ok(Parsed::Version) => print(&version::text()),
-        Err(ParseError::Flag(message)) => {
-            eprintln!("{message}; see daymark --help for the flags\n{}", flags::USAGE);
-            ExitCode::from(2)
-        }
-        Err(ParseError::Positional(argument)) => {
-            let form = match argument.chars().next().and_then(lookalike) {
-                Some(name) => format!("it begins with {name}: type --"),
-                None => "flags begin with dashes and take values as --name=value".into(),
-            };
-            eprintln!("'{argument}' is not a valid flag; {form}\n{}", flags::USAGE);
-            // etcd returns the same exit code.
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Parses the arguments of a sub-command. File names may be any bytes.
-fn parse<P: Parser>(arguments: &[OsString]) -> P {
-    let name = OsString::from("daymark");
-    P::try_parse_from([&name].into_iter().chain(arguments)).unwrap_or_else(|error| {
-        if error.kind() == ErrorKind::InvalidUtf8 {
-            // clap does not name the position. The argument itself may be a password.
-            for (position, _) in (1..).zip(std::env::args_os().skip(1)).filter(|(_, given)| given.to_str().is_none()) {
-                eprintln!("argument {position} is not UTF-8");
-            }
-        }
-        error.exit()
-    })
-}
-
-/// The load generator with its flags.
-#[derive(Parser)]
-#[command(bin_name = "daymark bench", about = "Load a server and measure it")]
-struct Bench {
-    #[command(flatten)]
-    arguments: daymark_benches::cli::BenchArgs,
-}
-
-fn bench(arguments: &[OsString]) -> ExitCode {
-    let Bench { arguments } = parse(arguments);
-    match daymark_benches::cli::run(&arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("daymark bench: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// `daymark snapshot` with its flags.
-#[derive(Parser)]
-#[command(
-    bin_name = "daymark snapshot",
-    about = "The state of a cluster as one file, in etcd's form",
-    args_override_self = true
-)]
-struct Snapshot {
-    #[command(subcommand)]
-    command: cli::SnapshotCommand,
-}
-
-fn snapshot(arguments: &[OsString]) -> ExitCode {
-    let Snapshot { command } = parse(arguments);
-    exit_code(cli::run(command))
-}
-
-/// Prints the error of a sub-command.
-fn exit_code(done: anyhow::Result<()>) -> ExitCode {
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("Error: {error:#}");
-            ExitCode::FAILURE
-        }
+    match cli::read(&given, std::env::vars_os()) {
+        Invocation::Member(flags) => member(flags),
+        Invocation::Command(command) => command.run(),
+        Invocation::Exit(code) => code,
     }
 }
 
@@ -171,12 +78,6 @@ fn member(given: flags::Given) -> ExitCode {
 fn refuse(error: &str, remedy: &str) -> ExitCode {
     logging::fatal("the member does not start", error, remedy);
     ExitCode::FAILURE
-}
-
-fn print(text: &str) -> ExitCode {
-    // A closed pipe, as after `| head`, is no failure.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    ExitCode::SUCCESS
 }
 
 /// A panic ends the process: after a broken invariant, a member must not go on.

@@ -184,9 +184,9 @@ fn bad_value(flag: &Flag, value: &str, why: &str) -> String {
     }
 }
 
-/// The text of `--help`.
+/// The part of `--help` that lists the flags.
 pub fn help() -> String {
-    let mut text = USAGE.to_owned();
+    let mut text = String::new();
     for group in GROUPS {
         if group.flags.iter().all(|flag| flag.handling == Handling::Silent) {
             continue;
@@ -208,18 +208,6 @@ pub fn help() -> String {
     );
     text
 }
-
-/// Follows the error if flags are wrong.
-pub const USAGE: &str = "Usage:
-  daymark [flags]            start a member
-  daymark --config-file f    start a member with the settings of a YAML file
-  daymark bookmark ...       create, watch, advance, list or delete: consumers that resume by name
-  daymark snapshot ...       save, status or restore: the state of a cluster as one file
-  daymark bench <load> ...   load a server and measure it
-  daymark --version          show versions
-  daymark -h | --help        show all flags
-  etcdctl put | get | ...    write and read keys, as with any client of etcd
-";
 
 /// Checks the form of a value. The error has the words of Go's flag package, and then what is expected.
 pub fn well_formed(kind: Kind, value: &str) -> Result<(), String> {
@@ -392,13 +380,6 @@ mod tests {
             count += 1;
         }
         assert!(count > 120, "only {count} names in the list");
-    }
-
-    #[test]
-    fn help_names_every_sub_command() {
-        for command in ["bench", "bookmark", "snapshot"] {
-            assert!(USAGE.contains(&format!("\n  daymark {command} ")), "{command}");
-        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, State};
 use daymark_client::watch::Update;
@@ -16,18 +16,11 @@ use daymark_client::{ClientError, KeyRange};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
-use crate::client_flags::{self, ClientFlags, duration};
+use super::output::{self, Form};
+use crate::client_flags::{ClientFlags, duration};
 use crate::config::values::duration_text;
 
-/// `daymark bookmark` with its flags.
-#[derive(Parser)]
-#[command(
-    bin_name = "daymark bookmark",
-    about = "Named bookmarks: a consumer resumes by name and gets the events that it missed",
-    long_about = None,
-    after_help = "As with etcdctl, variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.",
-    args_override_self = true
-)]
+#[derive(Args)]
 pub struct BookmarkArgs {
     #[command(subcommand)]
     command: Command,
@@ -89,24 +82,7 @@ struct CreateArgs {
     max_lag_time: Option<Duration>,
 }
 
-#[derive(ValueEnum, Copy, Clone, PartialEq)]
-enum Form {
-    #[value(alias = "table")]
-    Simple,
-    Json,
-}
-
 impl BookmarkArgs {
-    /// Parses the arguments after `bookmark`, and the variables of etcdctl. Exits if they are wrong.
-    pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
-        // The flags of the connection may stand before and after the sub-command.
-        let mut command = Self::command().mut_args(|argument| argument.global(true));
-        let arguments = [OsString::from("bookmark")].into_iter().chain(given.iter().cloned()).collect();
-        let arguments = client_flags::with_environment(&command, arguments, variables);
-        let matches = command.try_get_matches_from_mut(arguments).unwrap_or_else(|error| error.exit());
-        clap::FromArgMatches::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
-    }
-
     /// Runs the sub-command. The result goes to stdout.
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -243,13 +219,7 @@ fn table(bookmarks: &[Bookmark]) -> String {
             },
         ]);
     }
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
-    let line = |row: &[String; 7]| {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        format!("{}\n", cells.join("  ").trim_end())
-    };
-    rows.iter().map(line).collect()
+    output::table(&rows)
 }
 
 fn range_text(Bookmark { key, range_end, .. }: &Bookmark) -> String {

@@ -1,0 +1,48 @@
+//! How commands print: tables for people, JSON for programs.
+
+use std::io::{ErrorKind, Write};
+use std::process::ExitCode;
+
+use clap::ValueEnum;
+
+/// The value of `--write-out`.
+#[derive(ValueEnum, Copy, Clone, Debug, PartialEq)]
+pub enum Form {
+    #[value(alias = "table")]
+    Simple,
+    Json,
+}
+
+impl Form {
+    /// Prints the text or the JSON.
+    pub fn print(self, text: &str, json: &serde_json::Value) -> anyhow::Result<()> {
+        match self {
+            Self::Simple => print(text),
+            Self::Json => print(&format!("{json}\n")),
+        }
+    }
+}
+
+/// Writes to stdout. A closed pipe, as after `| head`, is no failure.
+pub fn print(text: &str) -> anyhow::Result<()> {
+    match std::io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// One line for each row, in aligned columns.
+pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..COLUMNS).map(width).collect();
+    let line = |row: &[String; COLUMNS]| {
+        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        format!("{}\n", cells.join("  ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
+/// 0 if all is well, else 1.
+pub fn exit_code(is_well: bool) -> ExitCode {
+    if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
