@@ -31,6 +31,19 @@ install_etcd_3_5() {
     is_version "$old_dir/etcd" 3.5.1
 }
 
+# Debian's. The package is only unpacked, because it would start an etcd on the ports that run.sh needs.
+install_etcd_3_4() {
+    local dir="$tools_dir/etcd-3.4" work
+    [ -x "$dir/etcd" ] && return 0
+    say "fetching etcd 3.4 into $dir"
+    work=$(mktemp -d)
+    (cd "$work" && { apt-get -qq download 'etcd-server=3.4.*' || { apt-get -qq update && apt-get -qq download 'etcd-server=3.4.*'; }; }) \
+        </dev/null >&2
+    dpkg-deb -x "$work"/etcd-server_*.deb "$work/files"
+    install -D "$work/files/usr/bin/etcd" "$dir/etcd"
+    rm -rf "$work"
+}
+
 # build_go DIR PACKAGE FILE: one program, put in place at once so that a broken build leaves none.
 build_go() {
     mkdir -p "$(dirname "$3")"
@@ -82,6 +95,14 @@ install_h2spec() {
     say "building h2spec"
     build_go "$source" github.com/summerwind/h2spec/cmd/h2spec "$dir/h2spec" || fail "h2spec could not be built"
     stamp "$source"/go.* >"$dir/built-from"
+}
+
+install_object_store() {
+    local source="$here/tests/tools/object-store" dir="$tools_dir/object-store"
+    is_built "$dir" "$source"/* && return 0
+    say "building an object store"
+    build_go "$source" . "$dir/store" || fail "the object store could not be built"
+    stamp "$source"/* >"$dir/built-from"
 }
 
 # What Go's library says of certificates.
@@ -235,6 +256,7 @@ if [ "${1:-}" = measuring ]; then
 fi
 # Not etcd-server, which would start an etcd on the ports that run.sh needs.
 install_packages etcd-client e2fsprogs mount openssl strace util-linux python3 python3-pip iproute2 curl
+install_etcd_3_4
 install_etcd_3_5
 [ "${DAYMARK_SUITES:-all}" = none ] || install_released
 if go=$(find_go); then
@@ -243,6 +265,7 @@ if go=$(find_go); then
     install_go_client
     install_h2spec
     install_judge
+    install_object_store
     if [ "${DAYMARK_SUITES:-all}" != none ]; then
         install_etcd_tests
         install_robustness

@@ -100,6 +100,13 @@ impl Auth {
         self.write(change, |mut client, request| async move { client.user_change_password(request).await }).await
     }
 
+    /// Sets the password of a user by its bcrypt hash in base64. etcd accepts this from version 3.5 on.
+    pub async fn user_change_password_hash(&self, name: &str, hash: &str) -> Result<()> {
+        let change =
+            AuthUserChangePasswordRequest { name: name.into(), password: String::new(), hashed_password: hash.into() };
+        self.write(change, |mut client, request| async move { client.user_change_password(request).await }).await
+    }
+
     /// Gives a user a role.
     pub async fn user_grant_role(&self, user: &str, role: &str) -> Result<()> {
         let grant = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };

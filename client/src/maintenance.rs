@@ -73,10 +73,19 @@ impl Maintenance {
         .await
     }
 
+    /// Raises an alarm. NOSPACE refuses writes that add data, CORRUPT all writes.
+    pub async fn alarm_activate(&self, alarm: AlarmMember) -> Result<AlarmResponse> {
+        self.change_alarm(AlarmAction::Activate, alarm).await
+    }
+
     /// Ends an alarm.
     pub async fn alarm_disarm(&self, alarm: AlarmMember) -> Result<AlarmResponse> {
+        self.change_alarm(AlarmAction::Deactivate, alarm).await
+    }
+
+    async fn change_alarm(&self, action: AlarmAction, alarm: AlarmMember) -> Result<AlarmResponse> {
         let AlarmMember { member_id, alarm } = alarm;
-        let message = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };
+        let message = AlarmRequest { action: action.into(), member_id, alarm };
         retry::write(&self.pool, |channel| {
             let request = self.pool.request(message);
             async move { client(channel).alarm(request).await }

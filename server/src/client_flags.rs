@@ -204,6 +204,46 @@ impl ClientFlags {
     }
 }
 
+/// The flags for a second cluster, into which a command writes.
+#[derive(Args, Clone, Debug)]
+pub struct TargetFlags {
+    /// Client addresses of its members, separated by commas.
+    #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',', required = true)]
+    to: Vec<String>,
+    /// Its CA certificates. Default: --cacert.
+    #[arg(long, value_name = "FILE")]
+    to_cacert: Option<PathBuf>,
+    /// The client certificate for it. Default: --cert.
+    #[arg(long, value_name = "FILE", requires = "to_key")]
+    to_cert: Option<PathBuf>,
+    /// Key of --to-cert.
+    #[arg(long, value_name = "FILE", requires = "to_cert")]
+    to_key: Option<PathBuf>,
+    /// The user there, as name:password. Default: --user.
+    #[arg(long, value_name = "USER")]
+    to_user: Option<String>,
+}
+
+impl TargetFlags {
+    /// The settings of its client. What is not given is taken from those of the first cluster.
+    pub fn settings(&self, first: &Config) -> anyhow::Result<Config> {
+        let endpoints: Vec<_> = self.to.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
+        let is_secure = |endpoint: &String| endpoint.starts_with("https://") || endpoint.starts_with("unixs:");
+        let wants_tls = self.to_cacert.is_some() || self.to_cert.is_some() || endpoints.iter().any(is_secure);
+        let tls = first.tls.clone().or_else(|| wants_tls.then(|| Tls::system_roots().unwrap_or_default()));
+        let tls = tls.map(|tls| Tls {
+            insecure_skip_verify: tls.insecure_skip_verify && self.to_cacert.is_none(),
+            cacert: self.to_cacert.clone().or(tls.cacert),
+            cert: self.to_cert.clone().or(tls.cert),
+            key: self.to_key.clone().or(tls.key),
+        });
+        let config = Config { endpoints, tls, ..first.clone() };
+        let Some(user) = &self.to_user else { return Ok(config) };
+        let (name, password) = user.split_once(':').context("--to-user has no password; give name:password")?;
+        Ok(config.with_user(name, password))
+    }
+}
+
 /// A boolean in Go's notation: `--flag`, `--flag=true`, `--flag=0`.
 pub fn boolean(text: &str) -> Result<bool, String> {
     values::parse_bool(text).ok_or_else(|| "true or false is expected".to_owned())

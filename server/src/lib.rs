@@ -31,6 +31,13 @@ pub mod version;
 pub mod cli;
 pub mod etcd_snapshot;
 
+#[allow(clippy::disallowed_methods, reason = "backups have times, and are files")]
+pub mod backup;
+pub mod blocking;
+#[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
+pub mod migrate;
+pub mod source;
+
 pub mod auth;
 
 #[allow(clippy::disallowed_methods, reason = "times for metrics and warnings, which decide nothing")]

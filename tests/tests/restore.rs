@@ -2,6 +2,12 @@
 //! Daymark's own. What was asked before is asked again and compared; files that are damaged or not what they should be
 //! are refused.
 
+mod restore {
+    pub mod backup;
+    pub mod migration;
+    pub mod running;
+}
+
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -275,7 +281,10 @@ fn a_save_follows_links_and_writes_into_pipes() {
     save(&server, &pipe);
     fs::write(at("from-pipe"), reader.join().expect("a reader")).expect("written");
     is_snapshot(&at("from-pipe"));
-    assert!(fails(&["status", path(&pipe)]).contains("is no regular file"), "nobody waits for a writer");
+    let (writer_pipe, bytes) = (pipe.clone(), fs::read(at("from-pipe")).expect("read"));
+    std::thread::spawn(move || fs::write(writer_pipe, bytes));
+    is_snapshot(&pipe);
+    assert!(fails(&["status", path(dir.path())]).contains("is no regular file"));
     assert!(fails(&["save", path(dir.path()), "--endpoints", &server.endpoint()]).contains("is a directory"));
 }
 

@@ -8,6 +8,7 @@ mod connection;
 mod health;
 mod http;
 mod manual;
+mod mirror;
 pub mod output;
 
 use std::ffi::OsString;
@@ -19,7 +20,7 @@ use clap::{Args, FromArgMatches, Subcommand};
 use crate::client_flags::{self, ClientFlags};
 use crate::config::flags::{self, Given, ParseError, Parsed};
 use crate::config::values::lookalike;
-use crate::{etcd_snapshot, version};
+use crate::{backup, etcd_snapshot, migrate, version};
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
@@ -31,6 +32,13 @@ pub enum Command {
     /// The state of a cluster as one file, in etcd's form.
     #[command(subcommand)]
     Snapshot(etcd_snapshot::cli::SnapshotCommand),
+    /// Continuous backups, and the restore of any time or revision.
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Move a running cluster into a new one with every revision: from etcd to Daymark, or back.
+    Migrate(migrate::MigrateArgs),
+    /// Keep a copy of a prefix in another cluster.
+    Mirror(mirror::MirrorArgs),
     /// Load a server and measure it.
     Bench(daymark_benches::cli::BenchArgs),
     /// Print the script that completes commands and flags in a shell.
@@ -49,6 +57,9 @@ impl Command {
             Self::Health(arguments) => arguments.run(),
             Self::Bookmark(arguments) => arguments.run().map(done),
             Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
+            Self::Backup(command) => command.run().map(done),
+            Self::Migrate(arguments) => arguments.run().map(done),
+            Self::Mirror(arguments) => arguments.run().map(done),
             Self::Bench(arguments) => daymark_benches::cli::run(&arguments).map(done).or_else(|error| {
                 eprintln!("daymark bench: {error:#}");
                 Ok(ExitCode::FAILURE)

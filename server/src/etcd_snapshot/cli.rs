@@ -28,7 +28,7 @@ pub enum SnapshotCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct StatusArgs {
-    /// The file.
+    /// The file, a pipe, or - for standard input.
     file: PathBuf,
     /// Output format.
     #[arg(short, long, value_enum, default_value = "simple")]

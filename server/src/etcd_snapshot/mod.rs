@@ -8,10 +8,11 @@
 )]
 
 pub mod cli;
-mod output;
-mod progress;
-mod reader;
-mod restore;
-mod save;
-mod status;
+pub(crate) mod input;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod reader;
+pub(crate) mod restore;
+pub(crate) mod save;
+pub(crate) mod status;
 pub mod writer;

@@ -31,7 +31,8 @@ impl Progress {
                 while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     let (done, all) = (bar.position(), bar.length().unwrap_or(0));
                     let of = if all > done { format!(" of {}", size(all)) } else { String::new() };
-                    eprintln!("{what}: {}{of} after {} s", size(done), begun.elapsed().as_secs());
+                    let amount = if done > 0 { format!("{}{of}", size(done)) } else { "still running".to_owned() };
+                    eprintln!("{what}: {amount} after {} s", begun.elapsed().as_secs());
                 }
             });
         }

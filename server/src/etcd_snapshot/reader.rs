@@ -70,7 +70,6 @@ impl EtcdFile {
     /// Opens a file. To check the checksum it reads the whole file.
     pub fn open(path: &Path, checksum: Checksum) -> anyhow::Result<(Self, Integrity)> {
         let disk = RealDisk::new();
-        // Opening a pipe would block until somebody writes to it.
         if let Ok(found) = std::fs::metadata(path) {
             ensure!(found.is_file(), "{} is no regular file: it cannot be read from any place on", path.display());
         }
@@ -130,6 +129,16 @@ impl EtcdFile {
             let kv = mvccpb::KeyValue::decode(value).with_context(|| format!("the record of revision {at}"))?;
             visit(Change { at, kv, is_delete })
         })
+    }
+
+    /// The revision of the state.
+    pub fn revision(&self) -> anyhow::Result<i64> {
+        let mut last = 1;
+        self.rows("key", |key, _| {
+            last = revision(key).with_context(|| format!("{key:02x?} is no revision"))?.0.main;
+            Ok(())
+        })?;
+        Ok(last.max(self.compact_revision()?))
     }
 
     /// The compact revision; -1: none.
@@ -244,7 +253,8 @@ fn checksums(file: &dyn DiskFile, length: u64) -> anyhow::Result<(Vec<u8>, Vec<u
     Ok((hasher.finalize().to_vec(), expected))
 }
 
-fn hex(bytes: &[u8]) -> String {
+/// Two hexadecimal digits for each byte.
+pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

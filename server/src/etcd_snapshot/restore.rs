@@ -4,6 +4,7 @@
 //! To restore a cluster, each member is restored from the same file with the same flags, and so starts with
 //! the same state. The cluster id depends on that state: members with different states do not connect.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -20,13 +21,14 @@ use daymark_storage::mvcc::import::{Import, Imported};
 use daymark_storage::mvcc::layout;
 use daymark_storage::snapshot;
 use daymark_storage::wal::{self, Identity, Vote, Wal, WalOptions};
-use hashbrown::HashSet;
 use sha1::{Digest, Sha1};
 
 use super::cli::{Form, unsigned};
+use super::input;
 use super::progress::Progress;
-use super::reader::{Checksum, EtcdFile, Integrity};
+use super::reader::{Change, Checksum, EtcdFile, Integrity};
 use super::status::size;
+use super::writer::Lease;
 use crate::apply::state::{alarms, auth, lease, members};
 use crate::bootstrap::host_names::HostNames;
 use crate::bootstrap::{identity, ids};
@@ -44,26 +46,10 @@ const TERM: u64 = 1;
 
 #[derive(Args, Clone, Debug)]
 pub struct RestoreArgs {
-    /// The file: from etcdctl or daymark snapshot save, or with --skip-hash-check member/snap/db of a stopped etcd.
+    /// The file, a pipe, or - for standard input. For member/snap/db of a stopped etcd add --skip-hash-check.
     file: PathBuf,
-    /// The new data directory. It must be empty or missing. Default: name.etcd
-    #[arg(long)]
-    data_dir: Option<PathBuf>,
-    /// Directory of the log. Default: inside --data-dir.
-    #[arg(long)]
-    wal_dir: Option<PathBuf>,
-    /// Name of the member.
-    #[arg(long, default_value = "default")]
-    name: String,
-    /// All members of the new cluster: name=peer-url, separated by commas. The same for each member.
-    #[arg(long, default_value = "default=http://localhost:2380")]
-    initial_cluster: String,
-    /// Distinguishes the new cluster from others with the same members.
-    #[arg(long, default_value = "etcd-cluster")]
-    initial_cluster_token: String,
-    /// Peer URLs of this member, as in --initial-cluster.
-    #[arg(long, default_value = "http://localhost:2380")]
-    initial_advertise_peer_urls: String,
+    #[command(flatten)]
+    member: NewMember,
     /// Accept a file without a checksum.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     skip_hash_check: Option<bool>,
@@ -83,66 +69,149 @@ pub struct RestoreArgs {
     _reach: WithoutEffect<ClientFlags>,
 }
 
+/// The flags of the member that is restored.
+#[derive(Args, Clone, Debug)]
+pub struct NewMember {
+    /// The new data directory. It must be empty or missing. Default: name.etcd
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// Directory of the log. Default: inside --data-dir.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Name of the member.
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// All members of the new cluster: name=peer-url, separated by commas. The same for each member.
+    #[arg(long, default_value = "default=http://localhost:2380")]
+    initial_cluster: String,
+    /// Distinguishes the new cluster from others with the same members.
+    #[arg(long, default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// Peer URLs of this member, as in --initial-cluster.
+    #[arg(long, default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
+}
+
+/// The revision at which a restored cluster continues.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Numbering {
+    /// That of the last change. History is kept.
+    Keep,
+    /// A revision that is higher by this number. All earlier ones count as compacted.
+    RaiseBy(i64),
+    /// This revision. All earlier ones count as compacted.
+    RaiseTo(i64),
+}
+
+/// The changes that follow those of a snapshot file.
+pub trait LaterChanges {
+    /// A revision that the restored state reaches at least.
+    fn last_revision(&self) -> i64;
+
+    /// Visits the changes after `revision` in order. Returns the leases that they name.
+    fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>>;
+}
+
 /// The warning before a restore that sets the revision back.
 const GOES_BACK: &str = "\
 warning: the revision goes back to that of the backup. Clients that go on and have seen later ones, as Kubernetes has, miss
-events and are not told. Unless nothing was written since the backup or all clients start anew, restore with
---bump-revision 1000000000 --mark-compacted, the same for each member.";
+events and are not told. Unless nothing was written since the backup or all clients start anew, use daymark backup restore,
+which raises the revision, or restore with --bump-revision 1000000000 --mark-compacted, the same for each member.";
 
-/// Creates the data directory.
+/// Runs `daymark snapshot restore`.
 pub fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let bumps = args.bump_revision > 0;
     ensure!(bumps == (args.mark_compacted == Some(true)), "--mark-compacted required if --bump-revision > 0");
-    let config = args.config()?;
-    let mut names = HostNames::of_system();
-    let (founder, members) = identity::identity_by_flags(&config, &mut |urls| names.resolve(urls))?;
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let wal_dir = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"));
-    check_free(&*disk, &config.data_dir, &wal_dir, config.wal_dir.is_some())?;
-    let checksum = if args.skips_checksum() { Checksum::Ignored } else { Checksum::Required };
-    let (file, integrity) = EtcdFile::open(&args.file, checksum)?;
-    if integrity == Integrity::Unknown {
-        eprintln!("the file's checksum is not looked at; its pages and records are");
-    }
+    let numbering = if bumps { Numbering::RaiseBy(i64::try_from(args.bump_revision)?) } else { Numbering::Keep };
+    let directory = args.member.directory()?;
+    let file = directory.open(&args.file, args.skips_checksum())?;
     if !bumps {
         eprintln!("{GOES_BACK}");
     }
-    let member = config.data_dir.join("member");
-    disk.create_dir_all(&member)?;
-    warn_of_low_disk_space(&*disk, &member, file.reader.byte_len());
-    let _lock = disk.lock(&config.data_dir)?;
-    // Another restore may have filled the directory meanwhile. A failure of this one must not remove that.
-    ensure!(disk.list(&member)?.is_empty(), "data-dir {:?} was filled by another restore", config.data_dir.display());
-    let made = || {
-        // The state gets its final name when it is complete. No member starts before that.
-        let unfinished = member.join(identity::RESTORING_DIR);
-        let applied = LogId { term: TERM, index: members.len() as u64 };
-        let (revision, digest) = import(&file, &unfinished, applied, &members, i64::try_from(args.bump_revision)?)?;
-        let identity = ids::restored_identity(founder, digest);
-        make_log(disk.clone(), &wal_dir, identity, applied)?;
-        disk.rename(&unfinished, &snapshot::recover(&*disk, &member)?.dir)?;
-        disk.sync_dir(&member)?;
-        anyhow::Ok((revision, identity))
-    };
-    let (revision, identity) = made().inspect_err(|_| {
-        // The directory was empty before. This frees a full disk, and the next attempt finds it empty.
-        let names = disk.list(&config.data_dir).unwrap_or_default();
-        for path in names.iter().map(|name| config.data_dir.join(name)).chain([wal_dir.clone()]) {
-            let _ = disk.remove_dir(&path).or_else(|_| disk.remove(&path));
-        }
-    })?;
-    let (cluster, me) = (identity.cluster_id, identity.member_id);
-    eprintln!("restored revision {revision} into {}", config.data_dir.display());
-    eprintln!(
-        "start the member with --name {} and this data directory; it is {me:x} of cluster {cluster:x}",
-        args.name
-    );
-    Ok(())
+    directory.fill(&file, None, numbering)
 }
 
 impl RestoreArgs {
     pub(super) fn skips_checksum(&self) -> bool {
         self.skip_hash_check == Some(true)
+    }
+}
+
+/// A data directory that is empty or missing, and the member that it is meant for.
+pub struct NewDirectory {
+    config: Config,
+    founder: Identity,
+    members: Vec<MemberInfo>,
+    wal_dir: PathBuf,
+}
+
+impl NewDirectory {
+    /// The path of the directory.
+    pub fn path(&self) -> &Path {
+        &self.config.data_dir
+    }
+
+    /// Opens a snapshot file. One that comes through a pipe is kept on the volume of the directory.
+    pub fn open(&self, path: &Path, skips_checksum: bool) -> anyhow::Result<EtcdFile> {
+        let checksum = if skips_checksum { Checksum::Ignored } else { Checksum::Required };
+        let (file, integrity) = input::open(path, self.path(), checksum)?;
+        if integrity == Integrity::Unknown {
+            eprintln!("the file's checksum is not looked at; its pages and records are");
+        }
+        Ok(file)
+    }
+
+    /// Writes the state and the log of the member. After a failure the directory is empty.
+    pub fn fill(&self, file: &EtcdFile, later: Option<&dyn LaterChanges>, numbering: Numbering) -> anyhow::Result<()> {
+        let Self { config, founder, members, wal_dir } = self;
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let member = config.data_dir.join("member");
+        disk.create_dir_all(&member)?;
+        warn_of_low_disk_space(&*disk, &member, file.reader.byte_len());
+        let _lock = disk.lock(&config.data_dir)?;
+        // Another restore may have filled the directory meanwhile. A failure of this one must not remove that.
+        ensure!(
+            disk.list(&member)?.is_empty(),
+            "data-dir {:?} was filled by another restore",
+            config.data_dir.display()
+        );
+        let made = || {
+            // The state gets its final name when it is complete. No member starts before that.
+            let unfinished = member.join(identity::RESTORING_DIR);
+            let applied = LogId { term: TERM, index: members.len() as u64 };
+            let (revision, digest) = import(file, later, &unfinished, applied, members, numbering)?;
+            let identity = ids::restored_identity(*founder, digest);
+            make_log(disk.clone(), wal_dir, identity, applied)?;
+            disk.rename(&unfinished, &snapshot::recover(&*disk, &member)?.dir)?;
+            disk.sync_dir(&member)?;
+            anyhow::Ok((revision, identity))
+        };
+        let (revision, identity) = made().inspect_err(|_| {
+            // The directory was empty before. This frees a full disk, and the next attempt finds it empty.
+            let names = disk.list(&config.data_dir).unwrap_or_default();
+            for path in names.iter().map(|name| config.data_dir.join(name)).chain([wal_dir.clone()]) {
+                let _ = disk.remove_dir(&path).or_else(|_| disk.remove(&path));
+            }
+        })?;
+        let (cluster, me) = (identity.cluster_id, identity.member_id);
+        eprintln!("restored revision {revision} into {}", config.data_dir.display());
+        eprintln!(
+            "start the member with --name {} and this data directory; it is {me:x} of cluster {cluster:x}",
+            config.name
+        );
+        Ok(())
+    }
+}
+
+impl NewMember {
+    /// Checks the flags, and that nothing would be overwritten.
+    pub fn directory(&self) -> anyhow::Result<NewDirectory> {
+        let config = self.config()?;
+        let mut names = HostNames::of_system();
+        let (founder, members) = identity::identity_by_flags(&config, &mut |urls| names.resolve(urls))?;
+        let wal_dir = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"));
+        check_free(&RealDisk::new(), &config.data_dir, &wal_dir, config.wal_dir.is_some())?;
+        Ok(NewDirectory { config, founder, members, wal_dir })
     }
 
     /// The configuration of a member with the same flags.
@@ -196,40 +265,58 @@ fn warn_of_low_disk_space(disk: &dyn Disk, dir: &Path, file_bytes: u64) {
 /// Creates the state. Returns its revision and its digest.
 fn import(
     file: &EtcdFile,
+    later: Option<&dyn LaterChanges>,
     dir: &Path,
     applied: LogId,
     members: &[MemberInfo],
-    bump: i64,
+    numbering: Numbering,
 ) -> anyhow::Result<(i64, u32)> {
     let backend = RocksBackend::open(RocksOptions { waits_for_space: false, ..RocksOptions::new(dir) })?;
-    let compact = file.compact_revision()?;
+    let compact_of_file = file.compact_revision()?;
+    let compact = match later {
+        // History would be written only to be dropped.
+        Some(later) if numbering != Numbering::Keep => compact_of_file.max(later.last_revision()),
+        _ => compact_of_file,
+    };
     let mut import = Import::begin(backend.clone(), compact)?;
     let progress = Progress::begin("restoring", file.reader.byte_len());
     file.changes(|change| {
         progress.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
-        let (at, kv) = (change.at, &change.kv);
-        if kv.key.is_empty() && at.main <= compact {
-            // etcd's tools raise a revision with such a record.
-            return Ok(());
-        }
-        let done = if change.is_delete {
-            Imported::Delete
-        } else {
-            ensure!(kv.mod_revision == at.main, "the record of revision {at} says it is of {}", kv.mod_revision);
-            let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
-            Imported::Put { value: &kv.value, create_revision, version, lease }
-        };
-        Ok(import.change(at, &kv.key, done)?)
+        // etcd's tools raise a revision with such a record.
+        let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
+        if is_filler { Ok(()) } else { import_change(&mut import, &change) }
     })?;
-    import_leases(file, &mut import)?;
+    drop(progress);
+    let mut leases = file.leases()?;
+    if let Some(later) = later {
+        let revision = import.revision().max(compact_of_file);
+        leases.extend(later.visit(revision, &mut |change| import_change(&mut import, &change))?);
+    }
+    let _progress = Progress::begin("indexing", 0);
+    import_leases(leases, &mut import)?;
     auth::import(&mut import, &file.auth()?)?;
     for alarm in file.alarms()? {
         alarms::import(&mut import, &alarm)?;
     }
     members::import(&mut import, applied, members)?;
-    let revision = import.revision().max(compact) + bump;
+    let revision = import.revision().max(compact);
+    let bump = match numbering {
+        Numbering::Keep => 0,
+        Numbering::RaiseBy(bump) => bump,
+        Numbering::RaiseTo(raised) => (raised - revision).max(1),
+    };
     import.finish(applied, bump)?;
-    Ok((revision, digest(&*backend)?))
+    Ok((revision + bump, digest(&*backend)?))
+}
+
+fn import_change(import: &mut Import, Change { at, kv, is_delete }: &Change) -> anyhow::Result<()> {
+    let done = if *is_delete {
+        Imported::Delete
+    } else {
+        ensure!(kv.mod_revision == at.main, "the record of revision {at} says it is of {}", kv.mod_revision);
+        Imported::Put { value: &kv.value, create_revision: kv.create_revision, version: kv.version, lease: kv.lease }
+    };
+    Ok(import.change(*at, &kv.key, done)?)
 }
 
 /// The digest of everything that all members have in common. The small tables contain the hash of the
@@ -250,10 +337,10 @@ fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
     Ok(ids::first_u64(&hash.finalize()) as u32)
 }
 
-fn import_leases(file: &EtcdFile, import: &mut Import) -> anyhow::Result<()> {
-    let mut known = HashSet::new();
-    for (number, record) in file.leases()?.into_iter().enumerate() {
-        known.insert(record.id);
+/// Of several records of one lease, the last one counts.
+fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> {
+    let known: BTreeMap<u64, Lease> = leases.into_iter().map(|lease| (lease.id.cast_unsigned(), lease)).collect();
+    for (number, record) in known.values().enumerate() {
         let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
         lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;
     }
@@ -263,7 +350,7 @@ fn import_leases(file: &EtcdFile, import: &mut Import) -> anyhow::Result<()> {
         Ok(())
     })?;
     for (id, key) in leased {
-        match known.contains(&id) {
+        match known.contains_key(&id.cast_unsigned()) {
             true => lease::import_attachment(import, id, &key)?,
             // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease
             // with the same id would not have the key attached.
@@ -350,7 +437,7 @@ mod tests {
             has_vote: true,
         };
         let (file, _) = EtcdFile::open(&file, Checksum::Ignored).expect("a snapshot");
-        import(&file, &db, LogId { term: 1, index: 1 }, &[me], 0).expect("restored");
+        import(&file, None, &db, LogId { term: 1, index: 1 }, &[me], Numbering::Keep).expect("restored");
         let backend = RocksBackend::open(RocksOptions::new(db)).expect("it opens");
         let (keyspace, _writer) = Keyspace::open(backend).expect("it opens");
         let restored = keyspace.read(0).and_then(|now| now.get(b"k")).expect("read").expect("it is there");

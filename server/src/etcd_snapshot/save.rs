@@ -2,20 +2,25 @@
 
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use daymark_client::Client;
 use daymark_storage::disk::{Disk, RealDisk};
 use sha2::{Digest, Sha256};
-use tokio::runtime::{Builder, Runtime};
 
 use super::cli::Form;
 use super::output::Output;
 use super::progress::Progress;
 use super::status::size;
+use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
 
 const CHECKSUM_BYTES: usize = 32;
+
+/// The remedy for a missing permission.
+pub const NEEDS_ROOT: &str = "only a user with the role root may save the state";
 
 #[derive(Args, Clone, Debug)]
 pub struct SaveArgs {
@@ -28,21 +33,26 @@ pub struct SaveArgs {
     write_out: Form,
 }
 
-/// Saves a snapshot.
+/// Runs `daymark snapshot save`.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     args.reach.check_one_member()?;
+    let runtime = Background::start()?;
+    let client = runtime.wait(async { args.reach.client() })?;
     let output = Output::open(&args.file)?;
-    let version = match fetch(args, &output) {
-        Ok(version) => version,
-        Err(error) => {
-            output.discard();
-            return Err(error);
-        }
-    };
     // The snapshot itself may go to standard output.
     let is_file = output.dir().is_some();
+    let version = save_to(output, |writer| {
+        let answer = receive(&client, args.reach.endpoint()?, writer);
+        let limit = args.reach.limit().unwrap_or(Duration::MAX);
+        let answer = runtime.wait(async { tokio::time::timeout(limit, answer).await });
+        answer.with_context(|| format!("no snapshot within the {limit:?} of --command-timeout"))?.map_err(|error| {
+            match error.downcast() {
+                Ok(error) => args.reach.explain(error, NEEDS_ROOT),
+                Err(error) => error,
+            }
+        })
+    })?;
     let tell = |line: String| if is_file { println!("{line}") } else { eprintln!("{line}") };
-    output.keep()?;
     tell(format!("Snapshot saved at {}", args.file.display()));
     if !version.is_empty() {
         tell(format!("Server version {version}"));
@@ -50,47 +60,42 @@ pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Receives the snapshot. Returns the version of the member.
-fn fetch(args: &SaveArgs, output: &Output) -> anyhow::Result<String> {
-    // The connection has its own thread, because it must answer the member while this thread waits for the
-    // disk or for the reader of a pipe.
-    let connection = runtime()?;
-    let client = {
-        let _inside = connection.enter();
-        args.reach.client()?
-    };
-    std::thread::spawn(move || connection.block_on(std::future::pending::<()>()));
-    let (mut file, mut tail, mut begun) = (output.writer(), Tail::default(), false);
-    let progress = Progress::begin("saving", 0);
-    let each = |piece: bytes::Bytes, remaining: u64| -> std::io::Result<()> {
-        if !std::mem::replace(&mut begun, true) {
-            let all = piece.len() as u64 + remaining;
-            progress.set_length(all);
-            check_disk_space(output, all)?;
+/// Takes one piece of a snapshot, and the number of bytes that follow it.
+pub type PieceWriter<'a> = dyn FnMut(&[u8], u64) -> std::io::Result<()> + 'a;
+
+/// Lets `fill` write into the output. The output is kept only if that succeeds.
+pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let mut has_begun = false;
+    let filled = fill(&mut |piece, remaining| {
+        if !std::mem::replace(&mut has_begun, true) {
+            check_disk_space(&output, piece.len() as u64 + remaining)?;
         }
-        file.write_all(&piece)?;
+        output.writer().write_all(piece)
+    });
+    match filled {
+        Ok(_) => output.keep()?,
+        Err(_) => output.discard(),
+    }
+    filled
+}
+
+/// Receives a snapshot from one member, and checks it. Returns the version of the member. `write` may block, so the
+/// client must belong to a [`Background`] runtime.
+pub async fn receive(client: &Client, endpoint: &str, write: &mut PieceWriter<'_>) -> anyhow::Result<String> {
+    let mut tail = Tail::default();
+    let progress = Progress::begin("saving", 0);
+    let each = |piece: bytes::Bytes, remaining: u64| {
+        if tail.bytes == 0 {
+            progress.set_length(piece.len() as u64 + remaining);
+        }
+        write(&piece, remaining)?;
         tail.add(&piece);
         progress.add(piece.len() as u64);
         Ok(())
     };
-    let maintenance = client.maintenance();
-    let answer = runtime()?.block_on(async {
-        let answer = maintenance.snapshot(args.reach.endpoint()?, each);
-        match args.reach.limit() {
-            None => Ok(answer.await),
-            Some(limit) => tokio::time::timeout(limit, answer)
-                .await
-                .with_context(|| format!("no snapshot within the {limit:?} of --command-timeout")),
-        }
-    });
-    let version =
-        answer?.map_err(|error| args.reach.explain(error, "only a user with the role root may save the state"))?;
+    let version = client.maintenance().snapshot(endpoint, each).await?;
     tail.check()?;
     Ok(version)
-}
-
-fn runtime() -> std::io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build()
 }
 
 /// Fails early if the disk has too little space.

@@ -6,7 +6,8 @@ use std::path::Path;
 use daymark_storage::codec::crc32c_append;
 use hashbrown::HashSet;
 
-use super::reader::{Checksum, EtcdFile, Integrity};
+use super::input;
+use super::reader::{Checksum, Integrity};
 
 /// A summary of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct Status {
 
 /// Reads and checks the whole file, and returns its summary.
 pub fn status(path: &Path) -> anyhow::Result<Status> {
-    let (file, integrity) = EtcdFile::open(path, Checksum::IfThere)?;
+    let (file, integrity) = input::open(path, &std::env::temp_dir(), Checksum::IfThere)?;
     if integrity == Integrity::Unknown {
         eprintln!(
             "the file has no checksum, so that a damaged value would not be noticed; a saved snapshot has one unless it was cut \
@@ -111,7 +112,7 @@ impl Status {
 }
 
 /// A readable size in steps of a thousand: `25 kB`, `1.2 MB`.
-pub(super) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");

@@ -1,0 +1,45 @@
+//! The metric of `daymark backup run`, so that an alert notices when backups stop.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use anyhow::Context;
+use http::{Response, header::CONTENT_TYPE};
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+
+use crate::blocking::Background;
+
+const NAME: &str = "daymark_backup_last_success_timestamp_seconds";
+
+/// The longest life of a connection, and the pause after one could not be accepted.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Answers every request at this address with the gauge.
+pub fn serve(runtime: &Background, address: SocketAddr, last_success_secs: Arc<AtomicI64>) -> anyhow::Result<()> {
+    let listener =
+        runtime.wait(TcpListener::bind(address)).with_context(|| format!("could not listen on {address}"))?;
+    let answer = move |_| {
+        let help = "The time up to which the cluster can be restored; 0 if it cannot.";
+        let value = last_success_secs.load(Ordering::Relaxed);
+        let mut answer = Response::new(format!("# HELP {NAME} {help}\n# TYPE {NAME} gauge\n{NAME} {value}\n"));
+        answer.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("text/plain; version=0.0.4"));
+        std::future::ready(Ok::<_, Infallible>(answer))
+    };
+    runtime.spawn(async move {
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(CONNECTION_TIMEOUT).await;
+                continue;
+            };
+            let service = service_fn(answer.clone());
+            let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
+            tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
+        }
+    });
+    Ok(())
+}

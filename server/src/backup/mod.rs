@@ -1,0 +1,139 @@
+//! `daymark backup`: records every change of a cluster in a directory or an object store, and restores any revision or
+//! second from there. It is a client, so it also works with etcd.
+//!
+//! ```text
+//! revisions   100 ─────────── 180 ─────────── 260 ─────────── 340
+//! changes     ├── 101..180 ──┤├── 181..260 ──┤├── 261..340 ──┤       one file a minute, without gaps
+//! full        ▲ 100                     ▲ 231                         one file a day
+//! ```
+//!
+//! A restore takes the newest full backup before its revision, and adds the changes after that. `docs/formats/backup.md`
+//! describes the files.
+
+mod catalog;
+mod changes;
+mod metrics;
+mod place;
+mod recorder;
+mod restore;
+mod s3;
+mod signature;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::ensure;
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+
+use self::catalog::{Catalog, Time};
+use self::place::Place;
+use self::recorder::{Recorder, Schedule};
+use self::restore::RestoreArgs;
+use crate::blocking::Background;
+use crate::client_flags::{ClientFlags, duration};
+use crate::etcd_snapshot::status::size;
+
+/// The sub-commands of `daymark backup`.
+#[derive(Subcommand, Clone, Debug)]
+pub enum BackupCommand {
+    /// Back up a running cluster, of Daymark or etcd, until stopped: first everything, then the changes.
+    Run(RunArgs),
+    /// Show which times and revisions can be restored.
+    List(ListArgs),
+    /// Create the data directory of one member from backups. For a cluster, repeat it for each member.
+    Restore(RestoreArgs),
+}
+
+/// The flags of `daymark backup run`.
+#[derive(Args, Clone, Debug)]
+pub struct RunArgs {
+    /// A directory, or s3://BUCKET/PREFIX. Use one place for one cluster.
+    #[arg(long, value_name = "PLACE")]
+    to: String,
+    /// Time between two files of changes. A disaster loses at most this much.
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = duration)]
+    every: Duration,
+    /// Most time between two full backups.
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    full_every: Duration,
+    /// How far back a restore can go. Older files are deleted.
+    #[arg(long, value_name = "DURATION", default_value = "168h", value_parser = duration)]
+    keep: Duration,
+    /// Save what has changed since the last run, and exit. For cron and other schedulers.
+    #[arg(long)]
+    once: bool,
+    /// Serve the time of the last success at /metrics on this address, as in 0.0.0.0:2383.
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "once")]
+    listen_metrics: Option<SocketAddr>,
+    #[command(flatten)]
+    store: s3::Flags,
+    #[command(flatten, next_help_heading = "Connection")]
+    reach: ClientFlags,
+}
+
+/// The flags of `daymark backup list`.
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    /// A directory, or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "PLACE")]
+    from: String,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value = "table")]
+    write_out: Form,
+    #[command(flatten)]
+    store: s3::Flags,
+}
+
+#[derive(ValueEnum, Copy, Clone, Debug, PartialEq, Eq)]
+enum Form {
+    #[value(alias = "simple")]
+    Table,
+    Json,
+}
+
+impl BackupCommand {
+    /// Runs the sub-command. The result goes to stdout, messages go to stderr.
+    pub fn run(&self) -> anyhow::Result<()> {
+        let runtime = Background::start()?;
+        match self {
+            Self::Run(args) => run(args, &runtime),
+            Self::List(args) => list(args, &runtime),
+            Self::Restore(args) => restore::restore(args, &runtime),
+        }
+    }
+}
+
+fn run(args: &RunArgs, runtime: &Background) -> anyhow::Result<()> {
+    ensure!(!args.every.is_zero() && !args.full_every.is_zero(), "--every and --full-every must be above 0");
+    let place = Place::open(&args.to, &args.store, runtime)?;
+    place.create()?;
+    let schedule = Schedule { every: args.every, full_every: args.full_every, keep: args.keep };
+    let recorder = Recorder::new(runtime, &args.reach, place, schedule)?;
+    if let Some(address) = args.listen_metrics {
+        metrics::serve(runtime, address, recorder.last_success())?;
+    }
+    if args.once { recorder.run_once() } else { recorder.run() }
+}
+
+fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
+    let catalog = Catalog::read(&Place::open(&args.from, &args.store, runtime)?)?;
+    let spans = catalog.spans();
+    if args.write_out == Form::Json {
+        let end = |time: Time, revision: i64| json!({ "time": time.to_string(), "revision": revision });
+        let spans = spans.iter().map(|span| {
+            let (from, to) = (end(span.from_time, span.from_revision), end(span.to_time, span.to_revision));
+            json!({ "from": from, "to": to, "full_backups": span.full_backups, "bytes": span.bytes })
+        });
+        println!("{}", json!({ "spans": spans.collect::<Vec<_>>() }));
+        return Ok(());
+    }
+    ensure!(!spans.is_empty(), "{} has no backups", args.from);
+    println!("{:<22}{:<22}{:<28}{:<14}SIZE", "FROM", "TO", "REVISIONS", "FULL BACKUPS");
+    for span in spans {
+        let (from, to) = (span.from_time.to_string(), span.to_time.to_string());
+        let revisions = format!("{} to {}", span.from_revision, span.to_revision);
+        println!("{from:<22}{to:<22}{revisions:<28}{:<14}{}", span.full_backups, size(span.bytes));
+    }
+    Ok(())
+}

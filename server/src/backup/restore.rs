@@ -1,0 +1,215 @@
+//! `daymark backup restore`: chooses the files for a time or a revision, and restores a member from them.
+
+use std::path::Path;
+use std::sync::mpsc;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use daymark_api::mvccpb::event::EventType;
+use daymark_storage::mvcc::Revision;
+
+use super::catalog::{Catalog, Entry, Time};
+use super::changes::{Changes, Mark};
+use super::place::Place;
+use super::s3;
+use crate::blocking::Background;
+use crate::client_flags::boolean;
+use crate::etcd_snapshot::progress::Progress;
+use crate::etcd_snapshot::reader::Change;
+use crate::etcd_snapshot::restore::{LaterChanges, NewDirectory, NewMember, Numbering};
+use crate::etcd_snapshot::writer::Lease;
+
+/// A restored cluster continues at least this far above the newest revision in the backups: eleven days of 1,000 writes
+/// a second.
+const REVISION_GAP: i64 = 1_000_000_000;
+
+/// The flags of `daymark backup restore`.
+#[derive(Args, Clone, Debug)]
+pub struct RestoreArgs {
+    /// A directory or s3://BUCKET/PREFIX with backups; or one snapshot as a file, a pipe, or - for standard input.
+    #[arg(long, value_name = "PLACE")]
+    from: String,
+    /// Restore the state at this time, as in "2026-03-01 14:05" (local) or 2026-03-01T14:05Z. Default: the newest.
+    #[arg(long, value_parser = Time::parse)]
+    time: Option<Time>,
+    /// Restore the state at this revision.
+    #[arg(long, conflicts_with = "time", value_parser = clap::value_parser!(i64).range(1..))]
+    revision: Option<i64>,
+    #[command(flatten)]
+    member: NewMember,
+    /// Keep the revision and the history. Clients that have seen later revisions then miss events in silence.
+    #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
+    keep_revision: bool,
+    /// Raise the revision by this number, as etcdutl does. Default: by at least 1000000000.
+    #[arg(long, value_name = "REVISIONS", value_parser = clap::value_parser!(i64).range(1..))]
+    bump_revision: Option<i64>,
+    /// Without effect: a raised revision always counts as compacted.
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    mark_compacted: Option<bool>,
+    /// Accept a single snapshot without a checksum.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    skip_hash_check: Option<bool>,
+    #[command(flatten)]
+    store: s3::Flags,
+}
+
+/// Runs `daymark backup restore`.
+pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
+    let directory = args.member.directory()?;
+    if args.keep_revision {
+        eprintln!("warning: with --keep-revision, clients that have seen later revisions miss events and are not told");
+    }
+    let given = args.keep_revision.then_some(Numbering::Keep).or(args.bump_revision.map(Numbering::RaiseBy));
+    let path = Path::new(&args.from);
+    if args.from == "-" || path.metadata().is_ok_and(|found| !found.is_dir()) {
+        ensure!(args.time.is_none() && args.revision.is_none(), "a single snapshot has no --time or --revision");
+        let file = directory.open(path, args.skip_hash_check == Some(true))?;
+        return directory.fill(&file, None, given.unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
+    }
+    let place = Place::open(&args.from, &args.store, runtime)?;
+    let catalog = Catalog::read(&place)?;
+    let (series, revision) = choose(&place, &catalog, args)?;
+    // Rounded, so that all members get the same number even if backups are still being written.
+    let newest = catalog.entries().iter().map(Entry::revision).max().unwrap_or_default();
+    let numbering = given.unwrap_or(Numbering::RaiseTo((newest / REVISION_GAP + 2) * REVISION_GAP));
+    let is_exact = args.time.is_some() || args.revision.is_some();
+    fill(&directory, &place, &catalog, Wanted { series, revision, is_exact }, numbering)
+}
+
+/// The state to restore.
+#[derive(Copy, Clone)]
+struct Wanted {
+    series: u32,
+    revision: i64,
+    /// Otherwise a later revision will do.
+    is_exact: bool,
+}
+
+/// The series and the revision that the flags ask for.
+fn choose(place: &Place, catalog: &Catalog, args: &RestoreArgs) -> anyhow::Result<(u32, i64)> {
+    let spans = catalog.spans();
+    let newest = spans.iter().max_by_key(|span| span.to_time).with_context(|| format!("{place} has no backups"))?;
+    let see = "daymark backup list shows what they have";
+    if let Some(revision) = args.revision {
+        let span = spans.iter().rfind(|span| (span.from_revision..=span.to_revision).contains(&revision));
+        let span = span.with_context(|| format!("the backups do not have revision {revision}; {see}"))?;
+        return Ok((span.series, revision));
+    }
+    let Some(time) = args.time else {
+        let later = catalog.series(newest.series).find(|entry| entry.revision() > newest.to_revision);
+        if let Some(later) = later {
+            let (name, last) = (later.name(), newest.to_revision);
+            bail!("a file before {name} is missing; --revision {last} restores what comes before the gap");
+        }
+        eprintln!("the newest backup is of {}, revision {}", newest.to_time, newest.to_revision);
+        return Ok((newest.series, newest.to_revision));
+    };
+    let span = spans.iter().rfind(|span| span.from_time <= time);
+    let span = span.with_context(|| format!("the backups begin after {time}; {see}"))?;
+    let (end, last) = (span.to_time, span.to_revision);
+    ensure!(time <= end, "the backups do not have {time}; the last one before it is of {end}: --revision {last}");
+    // A file has the marks since the file before it.
+    let mut files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();
+    files.truncate(files.partition_point(|entry| entry.time <= time) + 1);
+    for file in files.into_iter().rev() {
+        let is_before = |mark: &Mark| mark.unix_millis <= time.0;
+        if let Some(mark) = Changes::read(place, file)?.marks.into_iter().rfind(is_before) {
+            eprintln!(
+                "the last state that is known at {time} is of {}, revision {}",
+                Time(mark.unix_millis),
+                mark.revision
+            );
+            return Ok((span.series, mark.revision.max(span.from_revision)));
+        }
+    }
+    Ok((span.series, span.from_revision))
+}
+
+/// Restores from the newest full backup that will do.
+fn fill(
+    directory: &NewDirectory,
+    place: &Place,
+    catalog: &Catalog,
+    wanted: Wanted,
+    numbering: Numbering,
+) -> anyhow::Result<()> {
+    let covers = |full: &&Entry| {
+        full.is_full() && (full.revision()..=catalog.span_of(full).to_revision).contains(&wanted.revision)
+    };
+    let mut failure = anyhow::anyhow!("the backups do not have revision {}", wanted.revision);
+    for full in catalog.series(wanted.series).rev().filter(covers) {
+        let name = full.name();
+        eprintln!("reading {name}");
+        let usable = place.snapshot(&name, full.bytes, directory.path()).and_then(|file| {
+            let revision = file.revision()?;
+            let is_too_new = wanted.is_exact && revision > wanted.revision;
+            ensure!(!is_too_new, "it has changes up to revision {revision}, the earliest that it can restore");
+            ensure!(revision >= full.revision(), "it ends at revision {revision}");
+            Ok(file)
+        });
+        match usable {
+            Ok(file) => {
+                let later = Later { place, files: catalog.changes_after(full), last: wanted.revision };
+                return directory.fill(&file, Some(&later), numbering);
+            }
+            Err(error) => failure = error.context(format!("{name} cannot be used")),
+        }
+        eprintln!("{failure:#}; looking for an older full backup");
+    }
+    Err(failure)
+}
+
+/// The files of changes after a full backup, up to a revision.
+struct Later<'a> {
+    place: &'a Place,
+    files: Vec<Entry>,
+    last: i64,
+}
+
+impl LaterChanges for Later<'_> {
+    fn last_revision(&self) -> i64 {
+        self.last
+    }
+
+    fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>> {
+        let mut reached = revision;
+        let adds = |file: &&Entry| {
+            let is_needed = reached < self.last && reached < file.revision();
+            reached = reached.max(file.revision());
+            is_needed
+        };
+        let files: Vec<_> = self.files.iter().filter(adds).collect();
+        let progress = Progress::begin("adding changes", files.iter().map(|file| file.bytes).sum());
+        let (mut leases, mut reached) = (Vec::new(), revision);
+        std::thread::scope(|scope| {
+            // The next file is fetched and unpacked meanwhile.
+            let (sender, read) = mpsc::sync_channel(1);
+            scope.spawn(move || {
+                files.into_iter().all(|file| sender.send((file, Changes::read(self.place, file))).is_ok())
+            });
+            for (file, changes) in read {
+                let (changes, after) = (changes?, reached);
+                let mut at = Revision { main: reached, sub: 0 };
+                for event in changes.events {
+                    let is_delete = event.r#type() == EventType::Delete;
+                    let kv = event.kv.with_context(|| format!("{} has an event without a key", file.name()))?;
+                    if kv.mod_revision <= after || kv.mod_revision > self.last {
+                        continue;
+                    }
+                    at = if kv.mod_revision == at.main {
+                        Revision { sub: at.sub + 1, ..at }
+                    } else {
+                        Revision::first_of(at.main + 1)
+                    };
+                    ensure!(kv.mod_revision == at.main, "{} lacks revision {}", file.name(), at.main);
+                    visit(Change { at, kv, is_delete })?;
+                }
+                reached = at.main;
+                leases.extend(changes.leases);
+                progress.add(file.bytes);
+            }
+            ensure!(reached >= self.last, "the changes end at revision {reached}, not {}", self.last);
+            Ok(leases)
+        })
+    }
+}

@@ -1,0 +1,65 @@
+//! `daymark mirror`: keeps a copy of a prefix in another cluster, which has clients and revisions of its own.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+
+use anyhow::ensure;
+use clap::Args;
+use daymark_api::etcdserverpb::RangeResponse;
+use daymark_client::kv::GetOptions;
+use daymark_client::{Client, ClientError, KeyRange};
+
+use crate::blocking::Background;
+use crate::client_flags::{ClientFlags, TargetFlags};
+use crate::source;
+
+#[derive(Args)]
+pub struct MirrorArgs {
+    /// The keys that are copied; '' for all.
+    prefix: OsString,
+    /// Put this before each key in the target.
+    #[arg(long, value_name = "PREFIX", default_value = "")]
+    to_namespace: OsString,
+    /// Start although the target has keys of its own with the prefix. They are deleted.
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten, next_help_heading = "Target")]
+    target: TargetFlags,
+    #[command(flatten, next_help_heading = "Source")]
+    source: ClientFlags,
+}
+
+impl MirrorArgs {
+    /// Runs until it is stopped, or until a cluster refuses it.
+    pub fn run(&self) -> anyhow::Result<()> {
+        let (config, token) = self.source.settings()?;
+        let target = self.target.settings(&config)?;
+        let (prefix, namespace) = (self.prefix.as_bytes(), self.to_namespace.as_bytes());
+        // The library reports outages and retries.
+        tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
+        Background::start()?.wait(async {
+            let target_token = token.filter(|_| target.credentials.is_none());
+            let (source, target) = (source::connect(config, token)?, source::connect(target, target_token)?);
+            let copied = [namespace, prefix].concat();
+            let (original, copy) = (count(&source, prefix).await?, count(&target, &copied).await?);
+            let id = |page: &RangeResponse| page.header.map(|header| header.cluster_id);
+            let overlaps = copied.starts_with(prefix) || prefix.starts_with(&copied);
+            ensure!(id(&original) != id(&copy) || !overlaps, "source and target are the same keys of one cluster");
+            let target = target.namespace(namespace);
+            let is_mirror = target.get([b".mirror/", prefix].concat()).await?.is_some();
+            ensure!(
+                copy.count == 0 || is_mirror || self.overwrite,
+                "the target has {} keys with this prefix, which a mirror would delete: give --overwrite or --to-namespace",
+                copy.count
+            );
+            eprintln!("mirroring {} keys and their changes; stop it with Ctrl-C", original.count);
+            let Err(error) = source.mirror(prefix, &target).await;
+            Err(error.into())
+        })
+    }
+}
+
+async fn count(client: &Client, prefix: &[u8]) -> Result<RangeResponse, ClientError> {
+    let options = GetOptions { count_only: true, ..GetOptions::default() };
+    client.kv().get_with(KeyRange::prefix(prefix.to_vec()), options).await
+}

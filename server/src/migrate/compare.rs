@@ -1,0 +1,47 @@
+//! Compares all keys of two clusters at one revision.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use daymark_client::kv::GetOptions;
+use daymark_client::{Client, KeyRange};
+use prost::Message;
+
+use crate::source;
+
+/// Pages aim at this size, and have at most this many keys.
+const PAGE_BYTES: usize = 2 << 20;
+const PAGE_KEYS_MAX: usize = 2_000;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Fails if a key differs in its value, revisions, version or lease.
+pub async fn all_keys(old: &Client, new: &Client, revision: i64) -> anyhow::Result<()> {
+    let (mut start, mut limit, mut keys, mut reported_at) = (source::ANY_KEY, 16, 0, Instant::now());
+    loop {
+        let options = GetOptions { revision, limit: limit as i64, ..GetOptions::default() };
+        let copy = new.kv().get_with(KeyRange::From(start.clone()), options).await.context("the new cluster")?;
+        // etcd walks through a whole range to count it, whatever the limit. So the old cluster gets a range with an end.
+        let end = copy.kvs.last().filter(|_| copy.more).map(|last| Bytes::from([&last.key[..], &[0]].concat()));
+        let range = end.clone().map_or(KeyRange::From(start.clone()), |end| KeyRange::Between(start, end));
+        let options = GetOptions { revision, limit: limit as i64 + 1, ..GetOptions::default() };
+        let original = old.kv().get_with(range, options).await.context("the old cluster")?.kvs;
+        if let Some(at) = (0..original.len().max(copy.kvs.len())).find(|&at| original.get(at) != copy.kvs.get(at)) {
+            let key =
+                original.get(at).into_iter().chain(copy.kvs.get(at)).map(|kv| &kv.key[..]).min().unwrap_or_default();
+            bail!("the clusters differ in the key {} at revision {revision}", key.escape_ascii());
+        }
+        keys += original.len();
+        let Some(end) = end else {
+            eprintln!("compared: all {keys} keys are equal at revision {revision}");
+            return Ok(());
+        };
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            eprintln!("comparing: {keys} of {} keys", keys as i64 + copy.count - original.len() as i64);
+            reported_at = Instant::now();
+        }
+        let bytes: usize = original.iter().map(Message::encoded_len).sum();
+        (start, limit) = (end, (limit * PAGE_BYTES / bytes.max(1)).clamp(1, PAGE_KEYS_MAX.min(limit * 4)));
+    }
+}

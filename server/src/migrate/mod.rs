@@ -1,0 +1,315 @@
+//! `daymark migrate`: moves a running cluster into another one, from etcd to Daymark or back, with every revision.
+//!
+//! The new cluster starts from a snapshot of the old one. Then each revision of the old cluster becomes one transaction
+//! in the new one, which so gives it the same number. Both sides only use etcd's API. For the switch, the alarm CORRUPT
+//! stops the old cluster: no other state of etcd refuses deletes and the expiry of leases, too.
+
+mod compare;
+mod leases;
+mod replay;
+mod transaction;
+mod users;
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
+use daymark_client::{Client, ClientError, Config};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use self::replay::{Backlog, Replay};
+use self::users::Users;
+use crate::blocking::Background;
+use crate::client_flags::{ClientFlags, TargetFlags};
+use crate::etcd_snapshot::output::Output;
+use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
+use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
+use crate::source;
+
+/// Time between two lines about the progress.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The switch begins only when the new cluster is at most this far behind.
+const LAG_MAX: Duration = Duration::from_millis(500);
+/// If the new cluster has not caught up after this time, the old one takes writes again.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Time between two looks for the new cluster. Its shortest leases expire two seconds after its start.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The flags of `daymark migrate`.
+#[derive(Args, Clone, Debug)]
+pub struct MigrateArgs {
+    /// Save a snapshot here, and wait for a new cluster that is restored from it. Without it, continue a migration.
+    #[arg(long, value_name = "FILE")]
+    snapshot: Option<PathBuf>,
+    /// Switch as soon as the new cluster has caught up. Default: when the line "switch" is typed.
+    #[arg(long)]
+    switch: bool,
+    /// A shell command that leads the clients to the new cluster. It runs right after the switch.
+    #[arg(long, value_name = "COMMAND")]
+    then: Option<String>,
+    #[command(flatten, next_help_heading = "New cluster")]
+    target: TargetFlags,
+    #[command(flatten, next_help_heading = "Old cluster")]
+    source: ClientFlags,
+}
+
+/// The two clusters.
+struct Clusters {
+    runtime: Background,
+    old: Client,
+    old_endpoints: Vec<String>,
+    new: Client,
+    /// The alarm that may stop the old cluster.
+    fence: Cell<Option<AlarmMember>>,
+}
+
+impl MigrateArgs {
+    /// Follows the old cluster until the switch. Messages go to stderr.
+    pub fn run(&self) -> anyhow::Result<()> {
+        let runtime = Background::start()?;
+        runtime.wait(self.migrate(&runtime))
+    }
+
+    async fn migrate(&self, runtime: &Background) -> anyhow::Result<()> {
+        let (old, token) = self.source.settings()?;
+        let new = Config { backoff_max: POLL_INTERVAL, ..self.target.settings(&old)? };
+        let new_token = token.filter(|_| new.credentials.is_none());
+        let clusters = Clusters {
+            runtime: runtime.clone(),
+            old_endpoints: old.endpoints.clone(),
+            old: source::connect(old, token)?,
+            new: source::connect(new.clone(), new_token)?,
+            fence: Cell::default(),
+        };
+        // Transactions keep their order only on one connection.
+        let member =
+            |endpoint: &String| source::connect(Config { endpoints: vec![endpoint.clone()], ..new.clone() }, new_token);
+        let members = new.endpoints.iter().map(member).collect::<Result<_, _>>()?;
+
+        let begun = source::header(&clusters.old).await.map_err(|error| self.source.explain(error, NEEDS_ROOT))?;
+        let (mut users, mut saved) = (Users::default(), None);
+        if let Some(path) = &self.snapshot {
+            // The watch begins first, so a compaction during the restore does no harm.
+            let backlog = Backlog::after(&clusters.old, begun.revision).await?;
+            let file = clusters.save(path).await?;
+            users = Users::copied(file.auth()?);
+            saved = Some((backlog, file.revision()?));
+            eprintln!("{}", next_steps(path));
+        }
+        let found = clusters.wait_for_new(saved.is_some()).await?;
+        ensure!(found.cluster_id != begun.cluster_id, "--to and --endpoints lead to the same cluster");
+        let leases = leases::Leases::keep(&clusters.old, &clusters.new).await?;
+        // Nothing is written before it is sure that this cluster is a copy.
+        let (backlog, is_compared) = match saved {
+            Some((backlog, revision)) => {
+                let hint = "restore it from this snapshot with daymark snapshot restore, without --bump-revision";
+                let at = found.revision;
+                ensure!(at == revision, "the new cluster is at revision {at}, the snapshot at {revision}: {hint}");
+                (backlog, false)
+            }
+            None => {
+                let backlog = Backlog::after(&clusters.old, found.revision).await?;
+                compare::all_keys(&clusters.old, &clusters.new, found.revision).await.context(replay::START_AGAIN)?;
+                (backlog, true)
+            }
+        };
+        let (position, applied) = watch::channel(found.revision);
+        let mut replay = Replay::new(&clusters.old, members, backlog, leases, position);
+        let switch = async {
+            let paused_at = tokio::select! {
+                // This one ends when the replay has nothing left to do.
+                stopped = self.stop_old(&clusters, applied.clone(), users, is_compared) => stopped?,
+                Err(error) = replay.follow() => return Err(error),
+                never = clusters.report(applied.clone()) => match never {},
+            };
+            timeout(PAUSE_MAX, replay.finish()).await.context("the new cluster does not answer")??;
+            Ok(paused_at)
+        };
+        let paused_at = match switch.await {
+            Ok(paused_at) => paused_at,
+            Err(error) => {
+                clusters.release().await.with_context(|| format!("{error:#}"))?;
+                return Err(error.context("not switched, the old cluster still serves"));
+            }
+        };
+        let (revision, pause) = (*applied.borrow(), paused_at.elapsed().as_secs_f64());
+        println!(
+            "switched at revision {revision} after {pause:.2} s: lead the clients to the new cluster, and stop the old one"
+        );
+        self.then.as_deref().map_or(Ok(()), run_command)
+    }
+
+    /// Waits for the order to switch, stops the writes of the old cluster, and waits for its last revision. Returns
+    /// when the writes stopped.
+    async fn stop_old(
+        &self,
+        clusters: &Clusters,
+        mut applied: watch::Receiver<i64>,
+        mut users: Users,
+        mut is_compared: bool,
+    ) -> anyhow::Result<Instant> {
+        let mut orders = (!self.switch).then(orders);
+        loop {
+            let attempt = async {
+                if !is_compared {
+                    while !clusters.catches_up(&mut applied, LAG_MAX).await? {}
+                    let revision = *applied.borrow();
+                    compare::all_keys(&clusters.old, &clusters.new, revision).await?;
+                    is_compared = true;
+                }
+                if let Some(orders) = &mut orders {
+                    eprintln!("ready: type switch to stop the writes of the old cluster and end the migration");
+                    if orders.recv().await.is_none() {
+                        eprintln!("standard input has ended; to switch, start again with --switch and no --snapshot");
+                        std::future::pending::<()>().await;
+                    }
+                }
+                clusters.switch(&mut applied, &mut users).await
+            };
+            match attempt.await {
+                Ok(stopped) => return Ok(stopped),
+                Err(error) if may_pass(&error) || error.is::<Postponed>() => eprintln!("not switched: {error:#}"),
+                Err(error) => return Err(error),
+            }
+            clusters.release().await?;
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+}
+
+/// The reason why the switch has to be tried again.
+#[derive(Debug)]
+struct Postponed(&'static str);
+
+impl std::fmt::Display for Postponed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
+impl Clusters {
+    /// Saves a snapshot of the old cluster, and opens it.
+    async fn save(&self, path: &Path) -> anyhow::Result<EtcdFile> {
+        let output = Output::open(path)?;
+        ensure!(output.dir().is_some(), "--snapshot needs a file");
+        let (receive, path) = (self.snapshot().await?, path.to_owned());
+        let save = move || {
+            save::save_to(output, receive)?;
+            Ok(EtcdFile::open(&path, Checksum::Ignored)?.0)
+        };
+        tokio::task::spawn_blocking(save).await?
+    }
+
+    /// A blocking function that receives a current snapshot of the old cluster.
+    async fn snapshot(
+        &self,
+    ) -> anyhow::Result<impl FnOnce(&mut save::PieceWriter) -> anyhow::Result<()> + Send + use<>> {
+        let endpoint = source::member_with(&self.old, &self.old_endpoints, &source::header(&self.old).await?).await?;
+        let (runtime, client) = (self.runtime.clone(), self.old.clone());
+        Ok(move |write: &mut save::PieceWriter| runtime.wait(save::receive(&client, &endpoint, write)).map(drop))
+    }
+
+    /// The first answer of the new cluster.
+    async fn wait_for_new(&self, may_wait: bool) -> anyhow::Result<ResponseHeader> {
+        let mut reported_at = Instant::now();
+        loop {
+            match source::header(&self.new).await.context("the new cluster") {
+                Err(error) if may_wait && may_pass(&error) => {
+                    if reported_at.elapsed() >= 6 * REPORT_INTERVAL {
+                        eprintln!("still waiting for {error:#}");
+                        reported_at = Instant::now();
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Whether the new cluster gets the current revision of the old one within `limit`.
+    async fn catches_up(&self, applied: &mut watch::Receiver<i64>, limit: Duration) -> anyhow::Result<bool> {
+        let revision = source::header(&self.old).await?.revision;
+        Ok(timeout(limit, applied.wait_for(|applied| *applied >= revision)).await.is_ok())
+    }
+
+    async fn switch(&self, applied: &mut watch::Receiver<i64>, users: &mut Users) -> anyhow::Result<Instant> {
+        users.copy(self).await?;
+        while !self.catches_up(applied, LAG_MAX).await? {}
+        let fence =
+            AlarmMember { member_id: source::header(&self.old).await?.member_id, alarm: AlarmType::Corrupt.into() };
+        eprintln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
+        let paused_at = Instant::now();
+        self.fence.set(Some(fence));
+        self.old.maintenance().alarm_activate(fence).await?;
+        ensure!(self.catches_up(applied, PAUSE_MAX).await?, Postponed("the new cluster has not caught up in time"));
+        ensure!(users.are_current(&self.old).await?, Postponed("users or roles have just changed"));
+        Ok(paused_at)
+    }
+
+    /// Lets the old cluster take writes again, if it was stopped.
+    async fn release(&self) -> anyhow::Result<()> {
+        let Some(fence) = self.fence.get() else { return Ok(()) };
+        let released = self.old.maintenance().alarm_disarm(fence).await;
+        released.context("the old cluster may still refuse writes: run daymark alarm disarm there")?;
+        self.fence.set(None);
+        Ok(())
+    }
+
+    /// Tells how far the new cluster is.
+    async fn report(&self, applied: watch::Receiver<i64>) -> Infallible {
+        loop {
+            let revision = *applied.borrow();
+            match source::header(&self.old).await {
+                Ok(old) => {
+                    eprintln!("following: revision {revision} of {}, {} behind", old.revision, old.revision - revision)
+                }
+                Err(error) => eprintln!("following: revision {revision}; the old cluster does not answer: {error}"),
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether another attempt may succeed.
+fn may_pass(error: &anyhow::Error) -> bool {
+    // The last two follow changes of users.
+    const PASSING: [&str; 4] = ["too many requests", "has been compacted", "auth store is old", "invalid auth token"];
+    error.downcast_ref::<ClientError>().is_some_and(|error| {
+        error.outcome_unknown()
+            || matches!(error, ClientError::Unreachable(_))
+            || PASSING.iter().any(|words| source::says(error, words))
+    })
+}
+
+fn next_steps(snapshot: &Path) -> String {
+    format!(
+        "saved {0}. Leave this running. For each new member, run\n\n  daymark snapshot restore {0} --data-dir DIR --name NAME \
+         --initial-advertise-peer-urls URL --initial-cluster MEMBERS\n\nor the same with etcdutl, and start it. Keep clients \
+         away from it. Waiting for the new cluster.",
+        snapshot.display()
+    )
+}
+
+/// Yields for each line "switch" on standard input.
+fn orders() -> mpsc::UnboundedReceiver<()> {
+    let (sender, orders) = mpsc::unbounded_channel();
+    std::thread::spawn(move || {
+        std::io::stdin()
+            .lines()
+            .map_while(Result::ok)
+            .filter(|line| line.trim() == "switch")
+            .try_for_each(|_| sender.send(()))
+    });
+    orders
+}
+
+fn run_command(command: &str) -> anyhow::Result<()> {
+    let status = std::process::Command::new("sh").args(["-c", command]).status().context("could not run sh")?;
+    ensure!(status.success(), "the switch is complete, but the command of --then has failed ({status})");
+    Ok(())
+}

@@ -1,0 +1,300 @@
+//! Applies the revisions of the old cluster to the new one, in order and each once. The answer to each transaction has
+//! to name the expected revision, so a write by anybody else ends the migration.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use daymark_client::kv::GetOptions;
+use daymark_client::watch::{Update, WatchOptions, Watcher};
+use daymark_client::{Client, ClientError, KeyRange};
+use futures_util::future::join_all;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+
+use super::leases::Leases;
+use super::may_pass;
+use super::transaction::Revision;
+use crate::source;
+
+/// The remedy if the new cluster is no copy of the old one.
+pub const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";
+
+/// Memory for revisions that wait: a quarter of an hour at 1,000 writes of 1 KiB a second. Later ones wait in the history
+/// of the old cluster.
+const BACKLOG_BYTES_MAX: u32 = 1 << 30;
+/// The most transactions, and their bytes, that are under way at once. They share the syncs of the new cluster.
+const WINDOW_MAX: usize = 256;
+const WINDOW_BYTES_MAX: usize = 4 << 20;
+/// The bounds of the gap between two transactions, if there is one.
+const GAP_MIN: Duration = Duration::from_micros(20);
+const GAP_MAX: Duration = Duration::from_micros(400);
+/// Time between two alignments of leases and of the compact revision.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The revisions that have arrived from the old cluster, with the memory that they take.
+pub struct Backlog(mpsc::UnboundedReceiver<Result<(Revision, OwnedSemaphorePermit), ClientError>>);
+
+impl Backlog {
+    /// Collects the revisions after this one.
+    pub async fn after(old: &Client, revision: i64) -> anyhow::Result<Self> {
+        let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
+        let mut watcher: Watcher = old.watch().start(KeyRange::All, options).await.context("the old cluster")?;
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let memory = Arc::new(Semaphore::new(BACKLOG_BYTES_MAX as usize));
+        tokio::spawn(async move {
+            loop {
+                let events = match watcher.next().await {
+                    Ok(Some(Update::Events(events))) => events,
+                    Ok(_) => continue,
+                    Err(error) => return sender.send(Err(error)).ok(),
+                };
+                for revision in Revision::split(events) {
+                    let bytes = u32::try_from(revision.bytes()).unwrap_or(u32::MAX).min(BACKLOG_BYTES_MAX);
+                    sender.send(Ok((revision, memory.clone().acquire_many_owned(bytes).await.ok()?))).ok()?;
+                }
+            }
+        });
+        Ok(Self(receiver))
+    }
+}
+
+/// Makes the new cluster follow the old one.
+pub struct Replay {
+    old: Client,
+    /// The members of the new cluster. The first one is used until it fails.
+    members: VecDeque<Client>,
+    backlog: Backlog,
+    leases: Leases,
+    /// The revision of the new cluster. `next` begins right after it.
+    position: watch::Sender<i64>,
+    next: VecDeque<Revision>,
+    /// How many transactions are under way at once. It shrinks if the server reorders them.
+    window: usize,
+    /// The time between two of them. It grows if the server reorders them, as etcd does with those that arrive together.
+    gap: Duration,
+    /// Whether transactions may have been applied beyond `position`.
+    is_in_doubt: bool,
+    /// The compact revision that was copied last.
+    compacted: i64,
+}
+
+impl Replay {
+    /// `position` has the revision of the new cluster, and is told of each later one.
+    pub fn new(
+        old: &Client,
+        members: VecDeque<Client>,
+        backlog: Backlog,
+        leases: Leases,
+        position: watch::Sender<i64>,
+    ) -> Self {
+        let (old, next) = (old.clone(), VecDeque::new());
+        Self {
+            old,
+            members,
+            backlog,
+            leases,
+            position,
+            next,
+            window: WINDOW_MAX,
+            gap: Duration::ZERO,
+            is_in_doubt: false,
+            compacted: 1,
+        }
+    }
+
+    /// Follows through restarts and elections of both clusters. Ends only if the new cluster cannot be a copy any more.
+    pub async fn follow(&mut self) -> anyhow::Result<Infallible> {
+        let (mut aligned_at, mut last_failure) = (Instant::now(), String::new());
+        loop {
+            self.receive().await?;
+            let mut step = self.send().await;
+            if step.is_ok() && !self.is_in_doubt && aligned_at.elapsed() >= UPKEEP_INTERVAL {
+                step = self.align().await;
+                aligned_at = Instant::now();
+            }
+            match step {
+                Ok(()) => last_failure.clear(),
+                Err(error) if may_pass(&error) => {
+                    let failure = format!("{error:#}");
+                    if failure != last_failure {
+                        eprintln!("trying again: {failure}");
+                    }
+                    (last_failure, self.is_in_doubt) = (failure, true);
+                    self.members.rotate_left(1);
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Copies what takes no revision, after the last revision of the stopped old cluster.
+    pub async fn finish(&mut self) -> anyhow::Result<()> {
+        self.align().await?;
+        let (old, new) =
+            (source::header(&self.old).await?.revision, source::header(self.new_cluster()).await?.revision);
+        ensure!(old == self.revision(), "the old cluster has taken writes again");
+        self.check_revision(new, old)
+    }
+
+    fn new_cluster(&self) -> &Client {
+        &self.members[0]
+    }
+
+    fn revision(&self) -> i64 {
+        *self.position.borrow()
+    }
+
+    /// Fills `next`. Waits a while if that is empty.
+    async fn receive(&mut self) -> anyhow::Result<()> {
+        while self.next.len() < WINDOW_MAX {
+            let received = match self.next.is_empty() {
+                true => tokio::time::timeout(UPKEEP_INTERVAL, self.backlog.0.recv()).await.ok().flatten(),
+                false => self.backlog.0.try_recv().ok(),
+            };
+            let Some(received) = received else { break };
+            let (revision, _) = received.context("the watch of the old cluster has ended").context(START_AGAIN)?;
+            let expected = self.next.back().map_or(self.revision(), |last| last.number) + 1;
+            // The snapshot has the first few already.
+            if revision.number >= expected {
+                ensure!(revision.number == expected, "the old cluster has not sent revision {expected}");
+                self.next.push_back(revision);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the next revisions, and takes those out of `next` that were applied.
+    async fn send(&mut self) -> anyhow::Result<()> {
+        if self.is_in_doubt {
+            self.settle().await?;
+        }
+        let count = self.batch_len();
+        let batch = || self.next.iter().take(count);
+        let leases = batch().flat_map(|revision| &revision.changes).map(|change| change.kv.lease);
+        self.leases.grant(leases.filter(|id| *id != 0)).await?;
+        let transactions = match self.next.front() {
+            None => return Ok(()),
+            Some(large) if large.is_large() => match large.ended_lease(self.new_cluster()).await? {
+                Some(id) => {
+                    self.leases.revoke(id).await?;
+                    return self.settle().await;
+                }
+                None => vec![large.large_transaction(self.new_cluster()).await?],
+            },
+            Some(_) => {
+                let previous = [None].into_iter().chain(batch().map(Some));
+                batch().zip(previous).map(|(revision, previous)| revision.transaction(previous)).collect()
+            }
+        };
+        let kv = self.new_cluster().kv();
+        let send = async |transaction| {
+            // The timers of the runtime are too coarse. The connections have their own thread.
+            std::thread::sleep(self.gap);
+            kv.txn(transaction).await
+        };
+        let answers = join_all(transactions.into_iter().map(send)).await;
+        let before = self.revision();
+        for (applied, answer) in answers.into_iter().enumerate() {
+            let expected = self.revision() + 1;
+            let answer = answer.with_context(|| format!("the new cluster has not taken revision {expected}"))?;
+            if !answer.succeeded {
+                (self.window, self.gap) = (2 * applied + 2, (2 * self.gap).clamp(GAP_MIN, GAP_MAX));
+                if applied == 0 {
+                    // An earlier attempt may have arrived late.
+                    self.settle().await?;
+                }
+                ensure!(self.revision() > before, "the clusters differ before revision {expected}; {START_AGAIN}");
+                return Ok(());
+            }
+            self.check_revision(answer.header.map_or(0, |header| header.revision), expected)?;
+            self.advance();
+        }
+        if count > 1 {
+            (self.window, self.gap) = (WINDOW_MAX.min(self.window.max(2 * count)), self.gap * 7 / 8);
+        }
+        Ok(())
+    }
+
+    /// How many of the next revisions can be under way together.
+    fn batch_len(&self) -> usize {
+        let (mut bytes, mut touched) = (0, BTreeSet::new());
+        let candidates = || self.next.iter().take(self.window);
+        for (before, revision) in candidates().enumerate() {
+            if revision.is_large() || bytes > WINDOW_BYTES_MAX {
+                return before.max(1);
+            }
+            // The key may be missing because its put has not been applied either, so this is no witness for the next one.
+            let witness = revision.witness();
+            if witness.is_delete && touched.contains(&witness.kv.key) {
+                return before + 1;
+            }
+            touched.extend(revision.changes.iter().map(|change| &change.kv.key));
+            bytes += revision.bytes();
+        }
+        candidates().count()
+    }
+
+    /// Finds out which revisions were applied without an answer.
+    async fn settle(&mut self) -> anyhow::Result<()> {
+        let found = source::header(self.new_cluster()).await?.revision;
+        while let Some(revision) = self.next.front().filter(|revision| revision.number <= found) {
+            let (witness, options) =
+                (revision.witness(), GetOptions { revision: revision.number, ..GetOptions::default() });
+            let stored = self.new_cluster().kv().get_with(KeyRange::Key(witness.kv.key.clone()), options).await?.kvs;
+            if stored.first() != Some(&witness.kv).filter(|_| !witness.is_delete) {
+                break;
+            }
+            self.advance();
+        }
+        self.is_in_doubt = false;
+        self.check_revision(found, self.revision())
+    }
+
+    fn advance(&mut self) {
+        self.next.pop_front();
+        self.position.send_modify(|revision| *revision += 1);
+    }
+
+    fn check_revision(&self, found: i64, expected: i64) -> anyhow::Result<()> {
+        if found != expected {
+            bail!(
+                "the new cluster is at revision {found} instead of {expected}, because a client has written to it or a \
+                 lease has expired there; {START_AGAIN}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Copies the leases and the compact revision.
+    async fn align(&mut self) -> anyhow::Result<()> {
+        self.leases.align().await?;
+        let compacted = self.compact_revision_of_old().await?.min(self.revision());
+        if compacted > self.compacted {
+            match self.new_cluster().kv().compact(compacted, false).await {
+                Err(error) if !source::is_compacted(&error) => return Err(error.into()),
+                _ => self.compacted = compacted,
+            }
+        }
+        Ok(())
+    }
+
+    /// Only a refused watch names it. The read comes first, because a watch that is accepted reads history.
+    async fn compact_revision_of_old(&self) -> Result<i64, ClientError> {
+        let (key, revision) = (KeyRange::Key(source::ANY_KEY), self.compacted);
+        match self.old.kv().get_with(key.clone(), GetOptions { revision, ..GetOptions::default() }).await {
+            Err(error) if source::is_compacted(&error) => {}
+            outcome => return outcome.map(|_| revision),
+        }
+        let options = WatchOptions { start_revision: revision, ..WatchOptions::default() };
+        let refused = async { self.old.watch().start(key, options).await?.next().await };
+        match tokio::time::timeout(UPKEEP_INTERVAL, refused).await {
+            Ok(Err(ClientError::Compacted { compact_revision })) => Ok(compact_revision),
+            Ok(outcome) => outcome.map(|_| revision),
+            Err(_) => Err(ClientError::TimedOut(UPKEEP_INTERVAL)),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Turns the events of one revision into a transaction that has the same events.
+//!
+//! Many transactions are under way at once, and a server may reorder them. So each one has two guards: it runs only
+//! after the one before it, and only once.
+
+use bytes::Bytes;
+use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
+use daymark_client::kv::{DeleteOptions, GetOptions, PutOptions};
+use daymark_client::txn::{Compare, Is, Op, Txn};
+use daymark_client::{Client, ClientError, KeyRange};
+
+/// The default of `--max-txn-ops`. A transaction and those above it share this number.
+const OPS_MAX: usize = 128;
+/// The operations of each level of a nested transaction. Four levels fit.
+const OPS_OF_LEVEL: usize = 32;
+/// Fewer deletes than this are not worth the question whether they are a range.
+const RANGE_KEYS_MIN: usize = 8;
+
+/// The changes of one revision. There is at least one.
+pub struct Revision {
+    pub number: i64,
+    pub changes: Vec<Change>,
+}
+
+/// The put or the delete of a key.
+pub struct Change {
+    pub kv: KeyValue,
+    pub is_delete: bool,
+}
+
+impl Revision {
+    /// Splits the events of whole revisions.
+    pub fn split(events: Vec<Event>) -> Vec<Self> {
+        let mut revisions: Vec<Self> = Vec::new();
+        for event in events {
+            let change = Change { is_delete: event.r#type() == EventType::Delete, kv: event.kv.unwrap_or_default() };
+            match revisions.last_mut().filter(|last| last.number == change.kv.mod_revision) {
+                Some(last) => last.changes.push(change),
+                None => revisions.push(Self { number: change.kv.mod_revision, changes: vec![change] }),
+            }
+        }
+        revisions
+    }
+
+    /// The size of its keys and values, with what surrounds them in memory.
+    pub fn bytes(&self) -> usize {
+        self.changes.iter().map(|change| change.kv.key.len() + change.kv.value.len() + size_of::<Change>()).sum()
+    }
+
+    /// Whether it has too many changes for a plain transaction. It is then sent alone.
+    pub fn is_large(&self) -> bool {
+        self.changes.len() > OPS_MAX
+    }
+
+    /// The change that shows best that this revision was applied: a put, if there is one.
+    pub fn witness(&self) -> &Change {
+        self.changes.iter().find(|change| !change.is_delete).unwrap_or(&self.changes[0])
+    }
+
+    /// The transaction, guarded against a repetition, and against overtaking `previous`. If the witness of that one is a
+    /// delete, its key must exist already.
+    pub fn transaction(&self, previous: Option<&Self>) -> Txn {
+        let after = previous.map(|previous| match previous.witness() {
+            Change { kv, is_delete: true } => Compare::missing(kv.key.clone()),
+            Change { kv, .. } => Compare::mod_revision(KeyRange::Key(kv.key.clone()), Is::Equal, kv.mod_revision),
+        });
+        self.guarded(self.changes.iter().map(op).collect()).when(after)
+    }
+
+    /// The transaction of a large revision, in which deletes of neighbouring keys are ranges. It reads the keys of
+    /// `cluster`, which must be at the revision before.
+    pub async fn large_transaction(&self, cluster: &Client) -> Result<Txn, ClientError> {
+        let mut ops = Vec::new();
+        let ascend = |one: &Change, next: &Change| one.is_delete && next.is_delete && one.kv.key < next.kv.key;
+        // A stack, with the first run on top.
+        let mut runs: Vec<_> = self.changes.chunk_by(ascend).rev().collect();
+        while let Some(run) = runs.pop() {
+            if run.len() < RANGE_KEYS_MIN {
+                ops.extend(run.iter().map(op));
+                continue;
+            }
+            let (first, last) = (&run[0].kv.key, &run[run.len() - 1].kv.key);
+            let range = KeyRange::Between(first.clone(), Bytes::from([&last[..], &[0]].concat()));
+            let has_put =
+                self.changes.iter().any(|change| !change.is_delete && (first..=last).contains(&&change.kv.key));
+            let count = GetOptions { count_only: true, ..GetOptions::default() };
+            if !has_put && cluster.kv().get_with(range.clone(), count).await?.count == run.len() as i64 {
+                ops.push(Op::delete(range, DeleteOptions::default()));
+            } else {
+                let (front, back) = run.split_at(run.len() / 2);
+                runs.extend([back, front]);
+            }
+        }
+        let levels = if ops.len() > OPS_MAX { OPS_OF_LEVEL } else { OPS_MAX };
+        while ops.len() > levels {
+            ops = ops.chunks(OPS_OF_LEVEL).map(|ops| Op::txn(Txn::new().then(ops.iter().cloned()))).collect();
+        }
+        Ok(self.guarded(ops))
+    }
+
+    /// The lease whose end deletes exactly the keys of this revision in `cluster`, if there is one. Its keys may be
+    /// more than fit into a request.
+    pub async fn ended_lease(&self, cluster: &Client) -> Result<Option<i64>, ClientError> {
+        let first = cluster.kv().get(KeyRange::Key(self.changes[0].kv.key.clone())).await?.kvs.pop();
+        let Some(id) = first.map(|kv| kv.lease).filter(|id| *id != 0) else { return Ok(None) };
+        let mut keys = cluster.lease().time_to_live(id, true).await?.keys;
+        keys.sort_unstable();
+        let deleted = self.changes.iter().map(|change| change.is_delete.then_some(&change.kv.key[..]));
+        Ok(deleted.eq(keys.iter().map(|key| Some(&key[..]))).then_some(id))
+    }
+
+    fn guarded(&self, ops: Vec<Op>) -> Txn {
+        let Change { kv, is_delete } = self.witness();
+        let key = KeyRange::Key(kv.key.clone());
+        let once = match is_delete {
+            true => Compare::version(key, Is::Greater, 0),
+            false => Compare::version(key, Is::Equal, kv.version - 1),
+        };
+        Txn::new().when([once]).then(ops)
+    }
+}
+
+fn op(Change { kv, is_delete }: &Change) -> Op {
+    match is_delete {
+        true => Op::delete(KeyRange::Key(kv.key.clone()), DeleteOptions::default()),
+        false => Op::put(kv.key.clone(), kv.value.clone(), PutOptions { lease: kv.lease, ..PutOptions::default() }),
+    }
+}

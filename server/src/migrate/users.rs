@@ -1,0 +1,143 @@
+//! Copies the changes of users and roles before the switch. No watch reports them, and only a snapshot has the hashes of
+//! passwords.
+
+use anyhow::{Context, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use daymark_api::authpb::{self, permission::Type};
+use daymark_client::auth::{Access, Auth};
+use daymark_client::{Client, KeyRange};
+use prost::Message;
+
+use super::Clusters;
+use crate::apply::state::auth::PinnedAuth;
+use crate::etcd_snapshot::input::TemporaryFile;
+use crate::etcd_snapshot::reader::Checksum;
+use crate::source;
+
+/// The users and roles that the new cluster is known to have.
+#[derive(Default)]
+pub struct Users {
+    copied: Option<PinnedAuth>,
+    /// The revision of users and roles in the old cluster when they were last found equal.
+    revision: Option<u64>,
+}
+
+impl Users {
+    /// Those of the snapshot that the new cluster is restored from.
+    pub fn copied(auth: PinnedAuth) -> Self {
+        Self { revision: Some(auth.revision), copied: Some(auth) }
+    }
+
+    /// Whether nothing has changed since [`Users::copy`], as far as the old cluster tells.
+    pub async fn are_current(&self, old: &Client) -> anyhow::Result<bool> {
+        Ok(source::auth_revision(old).await?.is_none_or(|revision| Some(revision) == self.revision))
+    }
+
+    /// Makes the users and roles of the new cluster equal to those of the old one.
+    pub(super) async fn copy(&mut self, clusters: &Clusters) -> anyhow::Result<()> {
+        let revision = source::auth_revision(&clusters.old).await?;
+        if revision.is_some() && revision == self.revision {
+            return Ok(());
+        }
+        let (old, new) = (clusters.old.auth(), clusters.new.auth());
+        if [old.user_list().await?, old.role_list().await?, new.user_list().await?, new.role_list().await?]
+            .concat()
+            .is_empty()
+        {
+            self.revision = revision;
+            return Ok(());
+        }
+        eprintln!("reading users and roles from another snapshot");
+        let receive = clusters.snapshot().await?;
+        let read = move || {
+            let file = TemporaryFile::create(&std::env::temp_dir())?;
+            receive(&mut |piece, _| file.write(piece))?;
+            file.open(Checksum::Ignored)?.0.auth()
+        };
+        let wanted = tokio::task::spawn_blocking(read).await??;
+        let copy = async {
+            copy_roles(&wanted, &new).await?;
+            self.copy_users(&wanted, &clusters.new).await?;
+            remove_others(&wanted, &new).await
+        };
+        copy.await.context("could not copy users and roles")?;
+        // Both calls are refused, or change nothing, if the state is right already.
+        let switched = if wanted.is_enabled { new.enable().await } else { new.disable().await };
+        switched.or_else(|error| if source::says(&error, "not enabled") { Ok(()) } else { Err(error) })?;
+        *self = Self::copied(wanted);
+        Ok(())
+    }
+
+    async fn copy_users(&self, wanted: &PinnedAuth, cluster: &Client) -> anyhow::Result<()> {
+        let new = cluster.auth();
+        let existing = new.user_list().await?;
+        for (key, record) in &wanted.users {
+            let (user, name) = (authpb::User::decode(&record[..])?, str::from_utf8(key)?);
+            let known = self.copied.as_ref().and_then(|copied| authpb::User::decode(&copied.users.get(key)?[..]).ok());
+            let has_password = !user.options.is_some_and(|options| options.no_password);
+            if !existing.iter().any(|other| other == name) {
+                match has_password {
+                    true => new.user_add(name, &format!("{:x}", rand::random::<u128>())).await?,
+                    false => new.user_add_without_password(name).await?,
+                }
+            }
+            if has_password && known.is_none_or(|known| known.password != user.password) {
+                // etcd 3.4 would ignore the hash, and set an empty password.
+                let takes_hashes = source::auth_revision(cluster).await?.is_some();
+                ensure!(takes_hashes, "etcd 3.4 cannot take the new password of {name}: start again with --snapshot");
+                new.user_change_password_hash(name, &BASE64_STANDARD.encode(&user.password)).await?;
+            }
+            let roles = new.user_get(name).await?;
+            for role in user.roles.iter().filter(|role| !roles.contains(role)) {
+                new.user_grant_role(name, role).await?;
+            }
+            for role in roles.iter().filter(|role| !user.roles.contains(role)) {
+                new.user_revoke_role(name, role).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn copy_roles(wanted: &PinnedAuth, new: &Auth) -> anyhow::Result<()> {
+    let existing = new.role_list().await?;
+    for (name, record) in &wanted.roles {
+        let (role, name) = (authpb::Role::decode(&record[..])?, str::from_utf8(name)?);
+        if !existing.iter().any(|other| other == name) {
+            new.role_add(name).await?;
+        }
+        // The role root may do everything, and shows a permission that is not stored.
+        let permissions = if name == "root" { continue } else { new.role_get(name).await? };
+        for permission in permissions.iter().filter(|permission| !role.key_permission.contains(permission)) {
+            new.role_revoke_permission(name, range(permission)).await?;
+        }
+        for permission in role.key_permission.iter().filter(|permission| !permissions.contains(permission)) {
+            let access = match permission.perm_type() {
+                Type::Read => Access::Read,
+                Type::Write => Access::Write,
+                Type::Readwrite => Access::ReadWrite,
+            };
+            new.role_grant_permission(name, access, range(permission)).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn remove_others(wanted: &PinnedAuth, new: &Auth) -> anyhow::Result<()> {
+    for name in new.user_list().await?.iter().filter(|name| !wanted.users.contains_key(name.as_bytes())) {
+        new.user_delete(name).await?;
+    }
+    for name in new.role_list().await?.iter().filter(|name| !wanted.roles.contains_key(name.as_bytes())) {
+        new.role_delete(name).await?;
+    }
+    Ok(())
+}
+
+fn range(permission: &authpb::Permission) -> KeyRange {
+    let key = permission.key.clone();
+    match &permission.range_end[..] {
+        [] => KeyRange::Key(key),
+        [0] => KeyRange::From(key),
+        _ => KeyRange::Between(key, permission.range_end.clone()),
+    }
+}

@@ -1,0 +1,261 @@
+//! `daymark migrate` under load, and `daymark mirror`. `DAYMARK_MIGRATION_KEYS` and `DAYMARK_MIGRATION_RATE` set the size
+//! of the store and the writes of a second.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use daymark_client::auth::Access;
+use daymark_client::kv::{DeleteOptions, PutOptions};
+use daymark_client::txn::{Op, Txn};
+use daymark_client::{Client, ClientError, Config, KeyRange};
+use daymark_tests::process::{Dialect, Program, Server};
+use daymark_tests::{etcd, setting, skip, wire::runtime};
+use futures_util::{StreamExt, stream};
+use tokio::time::{interval, sleep};
+
+use super::running::{Running, client, daymark, events, keys, revision, run};
+use crate::path;
+
+const WRITERS: u64 = 20;
+const FLAGS: [&str; 2] = ["--quota-backend-bytes=8000000000", "--bcrypt-cost=4"];
+
+/// Restores the directory of a member, with the tool of its own program.
+async fn restore(program: &Program, file: &Path, server: &Server) {
+    let peer = format!("http://{}", server.peer_endpoint());
+    let mut tool = if program.dialect == Dialect::Daymark { daymark(&[]) } else { Command::new(etcd::tool("etcdutl")) };
+    tool.args(["snapshot", "restore", path(file), "--data-dir", path(server.data_dir())]);
+    tool.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
+    run(&mut tool).await.expect("restored");
+}
+
+/// Starts a member while the writers go on.
+async fn start(mut server: Server) -> Server {
+    let start = move || {
+        server.restart();
+        server
+    };
+    tokio::task::spawn_blocking(start).await.expect("it starts")
+}
+
+async fn put_many(client: &Client, count: u64, put: impl Fn(u64) -> Op) {
+    let txn = |first| Txn::new().then((first..count.min(first + 100)).map(&put));
+    let send = async |first| drop(client.kv().txn(txn(first)).await.expect("put"));
+    stream::iter((0..count).step_by(100)).for_each_concurrent(8, send).await;
+}
+
+/// Updates, creates and deletes keys until the store refuses it. Returns the last revision that was acknowledged, and when.
+async fn write(client: Client, writer: u64, key_count: u64) -> (i64, Instant) {
+    let mut ticks = interval(Duration::from_secs(WRITERS) / setting("DAYMARK_MIGRATION_RATE", 100) as u32);
+    let mut last = (0, Instant::now());
+    for n in 0_u64.. {
+        ticks.tick().await;
+        let (kv, short_lived) = (client.kv(), format!("event/{writer}"));
+        let header = match n % 10 {
+            0 => kv.put(short_lived, "").await.map(|answer| answer.header),
+            1 => kv.delete(short_lived).await.map(|answer| answer.header),
+            _ => {
+                let key = format!("pod/{:07}", (n * WRITERS + writer) * 7919 % key_count);
+                kv.put(key, format!("{n:0256}")).await.map(|answer| answer.header)
+            }
+        };
+        match header {
+            Ok(header) => last = (header.expect("a header").revision, Instant::now()),
+            Err(error) if error.to_string().contains("corrupt cluster") => break,
+            // Users have just changed.
+            Err(error) => assert!(error.to_string().contains("auth"), "{error}"),
+        }
+    }
+    last
+}
+
+/// Revisions with more changes than fit into a transaction or a request, and a lease that expires.
+async fn unusual_revisions(client: &Client) {
+    let short = client.lease().grant(2, 0).await.expect("granted").id;
+    client.kv().put_with("short", "", PutOptions { lease: short, ..PutOptions::default() }).await.expect("put");
+    let lease = client.lease().grant(600, 0).await.expect("granted").id;
+    let put = |key: String, lease| Op::put(key, "", PutOptions { lease, ..PutOptions::default() });
+    put_many(client, 4_000, |n| put(format!("mixed/{n:01000}"), if n % 2 == 0 { lease } else { 0 })).await;
+    client.lease().revoke(lease).await.expect("revoked");
+    client.kv().delete(KeyRange::prefix("mixed/")).await.expect("deleted");
+    put_many(client, 400, |n| put(format!("group/{:02}/{}", n / 4, n % 4), 0)).await;
+    let delete = |group| {
+        Op::delete(
+            KeyRange::between(format!("group/{group:02}/1"), format!("group/{group:02}/9")),
+            DeleteOptions::default(),
+        )
+    };
+    client.kv().txn(Txn::new().then((0..100).map(delete).chain([put("done".into(), 0)]))).await.expect("deleted");
+    while client.get("short").await.expect("read").is_some() {
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn leases(client: &Client) -> Vec<(i64, i64, usize)> {
+    let mut leases = Vec::new();
+    for lease in client.lease().list().await.expect("listed").leases {
+        let lease = client.lease().time_to_live(lease.id, true).await.expect("known");
+        leases.push((lease.id, lease.granted_ttl, lease.keys.len()));
+    }
+    leases.sort_unstable();
+    leases
+}
+
+async fn migrates(from: &Program, to: &Program) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (file, switched) = (dir.path().join("old.db"), dir.path().join("switched"));
+    let old_server = Server::start(from, &FLAGS);
+    let auth = client(&old_server).auth();
+    for user in ["root", "changed", "gone"] {
+        auth.user_add(user, "old").await.expect("added");
+    }
+    auth.role_add("root").await.expect("added");
+    auth.user_grant_role("root", "root").await.expect("granted");
+    auth.enable().await.expect("enabled");
+    let log_in = |endpoint: String, user, password| {
+        Client::new(Config::new([endpoint]).with_user(user, password)).expect("a client")
+    };
+    let old = log_in(old_server.endpoint(), "root", "old");
+    let key_count = setting("DAYMARK_MIGRATION_KEYS", 2_000);
+    put_many(&old, key_count, |n| Op::put(format!("pod/{n:07}"), vec![n as u8; 256], PutOptions::default())).await;
+    // Its owner renews it only in the old cluster.
+    let kept = old.lease().grant(5, 0).await.expect("granted").id;
+    let _keeper = old.lease().keep_alive(kept).await.expect("kept");
+    old.kv().put_with("kept", "", PutOptions { lease: kept, ..PutOptions::default() }).await.expect("put");
+    let (loaded_at, loaded) = (Instant::now(), revision(&old).await);
+    let writers: Vec<_> = (0..WRITERS).map(|writer| tokio::spawn(write(old.clone(), writer, key_count))).collect();
+
+    let new_server = Server::prepare(to, &dir.path().join("new"), &FLAGS);
+    let mut command =
+        daymark(&["migrate", "--user=root:old", "--endpoints", &old_server.endpoint(), "--snapshot", path(&file)]);
+    command.args(["--to", &new_server.endpoint(), "--then", &format!("touch {}", path(&switched))]);
+    let mut migration = Running::start(&mut command);
+    migration.says("Waiting for the new cluster", 1).await;
+    // The revisions after the snapshot are gone before the new cluster exists.
+    sleep(Duration::from_millis(500)).await;
+    let compacted = revision(&old).await - 5;
+    old.kv().compact(compacted, true).await.expect("compacted");
+    restore(to, &file, &new_server).await;
+    let mut new_server = start(new_server).await;
+    migration.says("ready: type switch", 1).await;
+    unusual_revisions(&old).await;
+    new_server.kill();
+    let new_server = start(new_server).await;
+    old.lease().grant(900, 77).await.expect("granted");
+    let auth = old.auth();
+    auth.role_add("reader").await.expect("added");
+    auth.role_grant_permission("reader", Access::Read, KeyRange::prefix("pod/")).await.expect("granted");
+    auth.user_add("added", "new").await.expect("added");
+    auth.user_change_password("changed", "new").await.expect("changed");
+    for user in ["added", "changed"] {
+        auth.user_grant_role(user, "reader").await.expect("granted");
+    }
+    auth.user_delete("gone").await.expect("deleted");
+    let new = log_in(new_server.endpoint(), "root", "old");
+    migration.type_line("switch");
+    assert!(migration.end().await.success() && switched.exists(), "{}", migration.said());
+    let first = new.kv().put("first", "").await.expect("put").header.expect("a header").revision;
+    let resumed_at = Instant::now();
+    let _keeper = new.lease().keep_alive(kept).await.expect("it has not expired");
+
+    let written = futures_util::future::try_join_all(writers).await.expect("the writers end");
+    let (last, stopped_at) = written.into_iter().max().expect("writers");
+    let (pause, rate) = (resumed_at - stopped_at, (last - loaded) as f64 / (stopped_at - loaded_at).as_secs_f64());
+    println!("{}{key_count} keys, {rate:.0} writes a second: writes paused for {pause:.2?}", migration.said());
+    assert!(pause < Duration::from_secs(5), "{pause:?}");
+    assert_eq!((revision(&old).await, first), (last, last + 1));
+    assert_eq!(keys(&new, last).await, keys(&old, last).await);
+    assert_eq!(events(&new, compacted + 1, last).await, events(&old, compacted + 1, last).await);
+    let gone = new.kv().compact(compacted, false).await.expect_err("it is compacted there, too");
+    assert!(gone.to_string().contains("has been compacted"), "{gone}");
+    assert_eq!(leases(&new).await, [(77, 900, 0), (kept, 5, 1)]);
+    assert_eq!(new.auth().user_list().await.expect("listed"), ["added", "changed", "root"]);
+    for user in ["added", "changed"] {
+        let reader = log_in(new_server.endpoint(), user, "new").kv();
+        reader.get("pod/0000001").await.expect("it may read");
+        assert!(matches!(reader.get("kept").await, Err(ClientError::Refused { .. })));
+    }
+}
+
+#[test]
+fn etcd_3_7_moves_to_daymark_under_load() {
+    if let Some(oracle) = etcd::oracle_or_skip("etcd_3_7_moves_to_daymark_under_load") {
+        runtime().block_on(migrates(&oracle, &Program::daymark()));
+    }
+}
+
+#[test]
+fn etcd_3_4_moves_to_daymark_under_load() {
+    let binary = etcd::tools_directory().join("etcd-3.4/etcd");
+    if !binary.is_file() {
+        return skip::missing_tool("etcd_3_4_moves_to_daymark_under_load", "etcd 3.4", "run ./test.sh");
+    }
+    runtime().block_on(migrates(&Program { binary, dialect: Dialect::Etcd35, resolv_conf: None }, &Program::daymark()));
+}
+
+#[test]
+fn daymark_moves_back_to_etcd_under_load() {
+    if let Some(oracle) = etcd::oracle_or_skip("daymark_moves_back_to_etcd_under_load") {
+        runtime().block_on(migrates(&Program::daymark(), &oracle));
+    }
+}
+
+#[test]
+fn only_an_untouched_copy_is_switched_to() {
+    let [old_server, new_server, other_server] = [(); 3].map(|()| Server::start(&Program::daymark(), &[]));
+    let migrate = |to: &Server| daymark(&["migrate", "--endpoints", &old_server.endpoint(), "--to", &to.endpoint()]);
+    runtime().block_on(async {
+        let (old, new, other) = (client(&old_server), client(&new_server), client(&other_server));
+        for key in ["a", "b", "c"] {
+            old.kv().put(key, "old").await.expect("put");
+        }
+        other.kv().put("a", "other").await.expect("put");
+        let refused = run(migrate(&other_server).arg("--switch")).await.expect_err("another history");
+        assert!(refused.contains("the clusters differ in the key a") && revision(&other).await == 2, "{refused}");
+        let refused = run(migrate(&old_server).arg("--switch")).await.expect_err("itself");
+        assert!(refused.contains("the same cluster"), "{refused}");
+
+        // An empty cluster is a copy of revision 1. A second run continues where the first one was killed.
+        for key in ["d", "e"] {
+            let mut migration = Running::start(&mut migrate(&new_server));
+            old.kv().put(key, "old").await.expect("put");
+            migration.says("ready", 1).await;
+            assert_eq!(events(&new, 2, revision(&old).await).await, events(&old, 2, revision(&old).await).await);
+        }
+        let mut migration = Running::start(&mut migrate(&new_server));
+        migration.says("ready", 1).await;
+        new.kv().put("too early", "").await.expect("put");
+        migration.type_line("switch");
+        assert!(!migration.end().await.success());
+        assert!(migration.said().contains("a client has written to it"));
+        old.kv().put("f", "old").await.expect("the old cluster takes writes again");
+    });
+}
+
+#[test]
+fn a_mirror_deletes_no_keys_unasked() {
+    let [source_server, target_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
+    let mirror =
+        |to: &Server| daymark(&["mirror", "app/", "--endpoints", &source_server.endpoint(), "--to", &to.endpoint()]);
+    runtime().block_on(async {
+        let (source, target) = (client(&source_server), client(&target_server));
+        source.put("app/1", "copied").await.expect("put");
+        target.put("app/own", "").await.expect("put");
+        assert!(run(&mut mirror(&target_server)).await.expect_err("refused").contains("--overwrite"));
+        assert!(run(&mut mirror(&source_server)).await.expect_err("refused").contains("the same keys"));
+        // The second run finds the keys of the first one.
+        for key in ["app/2", "app/3"] {
+            let mut running = Running::start(mirror(&target_server).args(["--to-namespace", "east/"]));
+            running.says("mirroring", 1).await;
+            source.put(key, "followed").await.expect("put");
+            let arrives = async {
+                while target.get(format!("east/{key}")).await.expect("read").is_none() {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(60), arrives).await.expect("it arrives");
+        }
+        assert_eq!(target.list("east/app/").await.expect("listed").into_iter().count(), 3);
+        assert!(target.get("app/own").await.expect("read").is_some());
+    });
+}
