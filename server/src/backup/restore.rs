@@ -14,9 +14,10 @@ use super::place::Place;
 use super::s3;
 use crate::blocking::Background;
 use crate::client_flags::boolean;
+use crate::etcd_snapshot::import::{LaterChanges, Numbering};
 use crate::etcd_snapshot::progress::Progress;
 use crate::etcd_snapshot::reader::Change;
-use crate::etcd_snapshot::restore::{LaterChanges, NewDirectory, NewMember, Numbering};
+use crate::etcd_snapshot::restore::{NewDirectory, NewMember};
 use crate::etcd_snapshot::writer::Lease;
 
 /// A restored cluster continues at least this far above the newest revision in the backups: eleven days of 1,000 writes

@@ -8,6 +8,7 @@
 )]
 
 pub mod cli;
+pub(crate) mod import;
 pub(crate) mod input;
 pub(crate) mod output;
 pub(crate) mod progress;

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use aws_lc_rs::digest;
 use daymark_api::{authpb, etcdserverpb as pb, mvccpb};
 use daymark_storage::StorageError;
 use daymark_storage::bbolt::{BboltReader, Bucket};
 use daymark_storage::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use daymark_storage::mvcc::Revision;
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::progress::Progress;
 use super::writer::Lease;
@@ -133,11 +133,10 @@ impl EtcdFile {
 
     /// The revision of the state.
     pub fn revision(&self) -> anyhow::Result<i64> {
-        let mut last = 1;
-        self.rows("key", |key, _| {
-            last = revision(key).with_context(|| format!("{key:02x?} is no revision"))?.0.main;
-            Ok(())
-        })?;
+        let last = match self.bucket("key").map(|bucket| self.reader.last_key(bucket)).transpose()?.flatten() {
+            Some(key) => revision(&key).with_context(|| format!("{key:02x?} is no revision"))?.0.main,
+            None => 1,
+        };
         Ok(last.max(self.compact_revision()?))
     }
 
@@ -236,7 +235,7 @@ fn refuse_packed(file: &dyn DiskFile, path: &Path) -> anyhow::Result<()> {
 /// The SHA-256 of the database, and the one stored after it.
 fn checksums(file: &dyn DiskFile, length: u64) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
     let progress = Progress::begin("checking", length);
-    let (mut hasher, mut at) = (Sha256::new(), 0);
+    let (mut hasher, mut at) = (digest::Context::new(&digest::SHA256), 0);
     let mut buffer = vec![0; READ_BYTES];
     while at < length {
         let wanted = buffer.len().min((length - at) as usize);
@@ -250,7 +249,7 @@ fn checksums(file: &dyn DiskFile, length: u64) -> anyhow::Result<(Vec<u8>, Vec<u
     }
     let mut expected = vec![0; CHECKSUM_BYTES as usize];
     file.read_at(&mut expected, length)?;
-    Ok((hasher.finalize().to_vec(), expected))
+    Ok((hasher.finish().as_ref().to_vec(), expected))
 }
 
 /// Two hexadecimal digits for each byte.

@@ -4,8 +4,6 @@
 //! To restore a cluster, each member is restored from the same file with the same flags, and so starts with
 //! the same state. The cluster id depends on that state: members with different states do not connect.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -14,32 +12,21 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use daymark_raft::MemberInfo;
 use daymark_storage::LogId;
-use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
-use daymark_storage::backend::{self, Backend, Family, Span};
 use daymark_storage::disk::{Disk, RealDisk};
-use daymark_storage::mvcc::import::{Import, Imported};
-use daymark_storage::mvcc::layout;
 use daymark_storage::snapshot;
 use daymark_storage::wal::{self, Identity, Vote, Wal, WalOptions};
-use sha1::{Digest, Sha1};
 
 use super::cli::{Form, unsigned};
+use super::import::{LaterChanges, Numbering, ROOM_BESIDE_STATE_BYTES, import};
 use super::input;
-use super::progress::Progress;
-use super::reader::{Change, Checksum, EtcdFile, Integrity};
+use super::reader::{Checksum, EtcdFile, Integrity};
 use super::status::size;
-use super::writer::Lease;
-use crate::apply::state::{alarms, auth, lease, members};
 use crate::bootstrap::host_names::HostNames;
 use crate::bootstrap::{identity, ids};
 use crate::client_flags::{ClientFlags, WithoutEffect, boolean};
 use crate::config::Config;
 use crate::config::flags::{self, ParseError, Parsed};
 use crate::limits;
-use crate::published::leases::LeaseRecord;
-
-/// Disk space that is needed in addition to the state, for the first log file and the temporary files of merges.
-const ROOM_BESIDE_STATE_BYTES: u64 = limits::WAL_SEGMENT_BYTES + (128 << 20);
 
 /// The term of the entries before the start of a restored log.
 const TERM: u64 = 1;
@@ -90,26 +77,6 @@ pub struct NewMember {
     /// Peer URLs of this member, as in --initial-cluster.
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-}
-
-/// The revision at which a restored cluster continues.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Numbering {
-    /// That of the last change. History is kept.
-    Keep,
-    /// A revision that is higher by this number. All earlier ones count as compacted.
-    RaiseBy(i64),
-    /// This revision. All earlier ones count as compacted.
-    RaiseTo(i64),
-}
-
-/// The changes that follow those of a snapshot file.
-pub trait LaterChanges {
-    /// A revision that the restored state reaches at least.
-    fn last_revision(&self) -> i64;
-
-    /// Visits the changes after `revision` in order. Returns the leases that they name.
-    fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>>;
 }
 
 /// The warning before a restore that sets the revision back.
@@ -262,104 +229,6 @@ fn warn_of_low_disk_space(disk: &dyn Disk, dir: &Path, file_bytes: u64) {
     }
 }
 
-/// Creates the state. Returns its revision and its digest.
-fn import(
-    file: &EtcdFile,
-    later: Option<&dyn LaterChanges>,
-    dir: &Path,
-    applied: LogId,
-    members: &[MemberInfo],
-    numbering: Numbering,
-) -> anyhow::Result<(i64, u32)> {
-    let backend = RocksBackend::open(RocksOptions { waits_for_space: false, ..RocksOptions::new(dir) })?;
-    let compact_of_file = file.compact_revision()?;
-    let compact = match later {
-        // History would be written only to be dropped.
-        Some(later) if numbering != Numbering::Keep => compact_of_file.max(later.last_revision()),
-        _ => compact_of_file,
-    };
-    let mut import = Import::begin(backend.clone(), compact)?;
-    let progress = Progress::begin("restoring", file.reader.byte_len());
-    file.changes(|change| {
-        progress.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
-        // etcd's tools raise a revision with such a record.
-        let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
-        if is_filler { Ok(()) } else { import_change(&mut import, &change) }
-    })?;
-    drop(progress);
-    let mut leases = file.leases()?;
-    if let Some(later) = later {
-        let revision = import.revision().max(compact_of_file);
-        leases.extend(later.visit(revision, &mut |change| import_change(&mut import, &change))?);
-    }
-    let _progress = Progress::begin("indexing", 0);
-    import_leases(leases, &mut import)?;
-    auth::import(&mut import, &file.auth()?)?;
-    for alarm in file.alarms()? {
-        alarms::import(&mut import, &alarm)?;
-    }
-    members::import(&mut import, applied, members)?;
-    let revision = import.revision().max(compact);
-    let bump = match numbering {
-        Numbering::Keep => 0,
-        Numbering::RaiseBy(bump) => bump,
-        Numbering::RaiseTo(raised) => (raised - revision).max(1),
-    };
-    import.finish(applied, bump)?;
-    Ok((revision + bump, digest(&*backend)?))
-}
-
-fn import_change(import: &mut Import, Change { at, kv, is_delete }: &Change) -> anyhow::Result<()> {
-    let done = if *is_delete {
-        Imported::Delete
-    } else {
-        ensure!(kv.mod_revision == at.main, "the record of revision {at} says it is of {}", kv.mod_revision);
-        Imported::Put { value: &kv.value, create_revision: kv.create_revision, version: kv.version, lease: kv.lease }
-    };
-    Ok(import.change(*at, &kv.key, done)?)
-}
-
-/// The digest of everything that all members have in common. The small tables contain the hash of the
-/// keyspace, so the keys need not be read.
-fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
-    let (everything, mut hash) = (Span { start: b"", end: None }, Sha1::new());
-    for family in [Family::Lease, Family::Meta] {
-        backend::for_each(state, family, everything, &mut |key, value| {
-            if !layout::OWN_KEYS.contains(&key) {
-                for part in [key, value] {
-                    hash.update((part.len() as u64).to_le_bytes());
-                    hash.update(part);
-                }
-            }
-            ControlFlow::Continue(())
-        })?;
-    }
-    Ok(ids::first_u64(&hash.finalize()) as u32)
-}
-
-/// Of several records of one lease, the last one counts.
-fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> {
-    let known: BTreeMap<u64, Lease> = leases.into_iter().map(|lease| (lease.id.cast_unsigned(), lease)).collect();
-    for (number, record) in known.values().enumerate() {
-        let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
-        lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;
-    }
-    let mut leased = Vec::new();
-    import.leased(&mut |key, id| {
-        leased.push((id, key.to_vec()));
-        Ok(())
-    })?;
-    for (id, key) in leased {
-        match known.contains_key(&id.cast_unsigned()) {
-            true => lease::import_attachment(import, id, &key)?,
-            // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease
-            // with the same id would not have the key attached.
-            false => import.take_lease(&key)?,
-        }
-    }
-    Ok(())
-}
-
 /// Creates an empty log that starts after the entries in the state. The member continues in its first segment.
 #[allow(clippy::disallowed_methods, reason = "each member has a salt of its own")]
 fn make_log(disk: Arc<dyn Disk>, dir: &Path, identity: Identity, begins_behind: LogId) -> anyhow::Result<()> {
@@ -386,12 +255,7 @@ fn make_log(disk: Arc<dyn Disk>, dir: &Path, identity: Identity, begins_behind: 
 
 #[cfg(test)]
 mod tests {
-    use daymark_api::mvccpb;
-    use daymark_storage::bbolt::BboltWriter;
-    use daymark_storage::disk::OpenMode;
-    use daymark_storage::mvcc::Keyspace;
     use daymark_storage::sim_disk::SimDisk;
-    use prost::Message;
 
     use super::*;
 
@@ -403,46 +267,5 @@ mod tests {
         make_log(Arc::new(disk.clone()), Path::new("/wal"), identity, LogId { term: 1, index: 1 }).expect("made");
         let files = disk.contents();
         assert_ne!(files[Path::new("/wal/0000000000000001.wal")][96..104], [0; 8]);
-    }
-
-    /// If the key still named the lease, it would survive a new lease with that id.
-    #[test]
-    fn a_restored_key_whose_lease_is_missing_has_none() {
-        let (dir, disk) = (tempfile::tempdir().expect("a directory"), RealDisk::new());
-        let kv = mvccpb::KeyValue {
-            key: "k".into(),
-            value: "v".into(),
-            create_revision: 2,
-            mod_revision: 2,
-            version: 1,
-            lease: 7,
-        };
-        let fill = |mut writer: BboltWriter| {
-            let mut keys = writer.bucket(b"key");
-            keys.put(b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", &kv.encode_to_vec());
-            keys.finish();
-            writer.finish()
-        };
-        let (extent, _) = fill(BboltWriter::draft());
-        let (_, bytes) = fill(BboltWriter::new(extent));
-        let (file, db) = (dir.path().join("file"), dir.path().join("db"));
-        disk.open(&file, OpenMode::CreateNew).and_then(|file| file.write_at(&bytes, 0)).expect("written");
-
-        let me = MemberInfo {
-            id: 1,
-            name: String::new(),
-            peer_urls: Vec::new(),
-            client_urls: Vec::new(),
-            is_learner: false,
-            has_vote: true,
-        };
-        let (file, _) = EtcdFile::open(&file, Checksum::Ignored).expect("a snapshot");
-        import(&file, None, &db, LogId { term: 1, index: 1 }, &[me], Numbering::Keep).expect("restored");
-        let backend = RocksBackend::open(RocksOptions::new(db)).expect("it opens");
-        let (keyspace, _writer) = Keyspace::open(backend).expect("it opens");
-        let restored = keyspace.read(0).and_then(|now| now.get(b"k")).expect("read").expect("it is there");
-        assert_eq!((&restored.value[..], restored.lease), (&b"v"[..], 0));
-        let history = keyspace.history(2, 2, None, false, usize::MAX).expect("read");
-        assert_eq!(history.events_by_revision[0].1[0].kv.lease, 0);
     }
 }

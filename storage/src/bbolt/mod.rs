@@ -17,7 +17,7 @@ mod sorter;
 mod writer;
 
 pub use reader::{BboltReader, Bucket};
-pub use sorter::{Key, Record, Sorted, Sorter};
+pub use sorter::{Key, Record, SortKey, Sorted, Sorter};
 pub use writer::{BboltWriter, BucketWriter, Extent};
 
 pub const PAGE_BYTES: usize = 4096;

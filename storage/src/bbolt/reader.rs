@@ -106,6 +106,24 @@ impl BboltReader {
         })
     }
 
+    /// The last key of a bucket. It reads only the pages on the way there.
+    pub fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>> {
+        let mut place = bucket.place.clone();
+        for _ in 0..LEVELS_MAX {
+            let BucketRoot::Page(id) = place else { break };
+            let page = self.page(id)?;
+            let Some((BRANCH, count @ 1..)) = page.head() else { break };
+            let (below, _) = page.branch(count - 1).ok_or_else(|| self.broken(id, "an element leads out of it"))?;
+            place = BucketRoot::Page(below);
+        }
+        let mut last = None;
+        self.walk(&place, &mut |_, key, _| {
+            last = Some(key.to_vec());
+            Ok(())
+        })?;
+        Ok(last)
+    }
+
     fn walk(&self, place: &BucketRoot, visit: &mut VisitElement<'_>) -> Result<()> {
         let mut walk = Walk { reader: self, seen: Vec::new(), last_key: None };
         match place {

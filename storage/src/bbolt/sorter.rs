@@ -6,33 +6,76 @@ use std::collections::BinaryHeap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
+
+use crate::codec::{u32_at, u64_at};
 use crate::disk::{Disk, DiskFile, unnamed_file};
 use crate::error::{Result, StorageError};
 
 /// Number of bytes that are read ahead from each run.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-/// Size of a record's header in a run: key, length, stored length.
-const HEAD_BYTES: usize = 20;
+/// Size of a record's header in a run: length of the key, length, stored length. The key and the record follow.
+const HEAD_BYTES: usize = 12;
 
-/// Accepts records in any order. Keys must be unique; a record is at most 4 GiB.
-pub struct Sorter<'a> {
+/// Accepts records in any order. Those with equal keys keep their order. A record is at most 4 GiB.
+pub struct Sorter<'a, K = Key> {
     disk: &'a dyn Disk,
     dir: PathBuf,
     memory_bytes: usize,
     /// Disk space that is left for runs with complete records.
     space_bytes: u64,
-    places: Vec<BufferedRecord>,
+    places: Vec<BufferedRecord<K>>,
     bytes: Vec<u8>,
+    /// Memory that the keys in `places` point to.
+    key_bytes: usize,
     runs: Vec<Arc<dyn DiskFile>>,
 }
 
 /// The sort key: two numbers, the first one is more significant.
 pub type Key = (i64, u32);
 
+/// What records can be sorted by.
+pub trait SortKey: Ord + Clone {
+    /// Appends the key as it is stored in a run.
+    fn encode(&self, out: &mut Vec<u8>);
+    /// Reads what [`SortKey::encode`] has written.
+    fn decode(bytes: &[u8]) -> Self;
+    /// Memory that the key points to.
+    fn heap_bytes(&self) -> usize;
+}
+
+impl SortKey for Key {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0.to_le_bytes());
+        out.extend_from_slice(&self.1.to_le_bytes());
+    }
+
+    fn decode(bytes: &[u8]) -> Self {
+        (u64_at(bytes, 0).cast_signed(), u32_at(bytes, 8))
+    }
+
+    fn heap_bytes(&self) -> usize {
+        0
+    }
+}
+
+impl SortKey for Bytes {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self);
+    }
+
+    fn decode(bytes: &[u8]) -> Self {
+        Self::copy_from_slice(bytes)
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.len()
+    }
+}
+
 /// A record in memory.
-#[derive(Copy, Clone)]
-struct BufferedRecord {
-    key: Key,
+struct BufferedRecord<K> {
+    key: K,
     at: usize,
     length: u32,
     /// Bytes that are always written.
@@ -40,42 +83,43 @@ struct BufferedRecord {
 }
 
 /// The records of a [`Sorter`], in the order of their keys.
-pub struct Sorted {
-    places: Vec<BufferedRecord>,
+pub struct Sorted<K = Key> {
+    places: Vec<BufferedRecord<K>>,
     bytes: Vec<u8>,
     runs: Vec<Arc<dyn DiskFile>>,
 }
 
 /// A sorted record.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Record<'a> {
-    pub key: Key,
+pub struct Record<'a, K = Key> {
+    pub key: K,
     /// The record, or its beginning if there was not enough space.
     pub bytes: &'a [u8],
     /// Length of the complete record.
     pub length: usize,
 }
 
-impl Record<'_> {
+impl<K> Record<'_, K> {
     /// Whether the record is complete.
     pub fn is_whole(&self) -> bool {
         self.bytes.len() == self.length
     }
 }
 
-impl<'a> Sorter<'a> {
+impl<'a, K: SortKey> Sorter<'a, K> {
     /// Sorts with about `memory_bytes` of memory and with unnamed files in `dir`. Runs of complete records may take
     /// about `space_bytes` on disk. Further runs hold only the first `kept` bytes of each record, see `push`.
     pub fn new(disk: &'a dyn Disk, dir: &Path, memory_bytes: usize, space_bytes: u64) -> Self {
         let (places, bytes, runs) = (Vec::new(), Vec::new(), Vec::new());
-        Self { disk, dir: dir.into(), memory_bytes, space_bytes, places, bytes, runs }
+        Self { disk, dir: dir.into(), memory_bytes, space_bytes, places, bytes, key_bytes: 0, runs }
     }
 
     /// Adds a record. If disk space is short, only its first `kept` bytes are stored.
-    pub fn push(&mut self, key: Key, record: &[u8], kept: usize) -> Result<()> {
+    pub fn push(&mut self, key: K, record: &[u8], kept: usize) -> Result<()> {
         if !self.places.is_empty() && self.waiting_bytes() + record.len() > self.memory_bytes {
             self.write_run()?;
         }
+        self.key_bytes += key.heap_bytes();
         self.places.push(BufferedRecord { key, at: self.bytes.len(), length: record.len() as u32, kept: kept as u32 });
         self.bytes.extend_from_slice(record);
         Ok(())
@@ -88,12 +132,12 @@ impl<'a> Sorter<'a> {
     }
 
     /// Ends the input.
-    pub fn finish(mut self) -> Result<Sorted> {
+    pub fn finish(mut self) -> Result<Sorted<K>> {
         if !self.runs.is_empty() {
             self.write_run()?;
             return Ok(Sorted { places: Vec::new(), bytes: Vec::new(), runs: self.runs });
         }
-        self.places.sort_unstable_by_key(|place| place.key);
+        self.sort();
         // Free unused memory, because the result may be kept for long.
         self.places.shrink_to_fit();
         self.bytes.shrink_to_fit();
@@ -102,7 +146,12 @@ impl<'a> Sorter<'a> {
 
     /// Memory that the waiting records take. In a run they take less.
     fn waiting_bytes(&self) -> usize {
-        self.bytes.len() + self.places.len() * size_of::<BufferedRecord>()
+        self.bytes.len() + self.key_bytes + self.places.len() * size_of::<BufferedRecord<K>>()
+    }
+
+    fn sort(&mut self) {
+        self.places
+            .sort_unstable_by(|one, other| (&one.key, one.at, one.length).cmp(&(&other.key, other.at, other.length)));
     }
 
     fn write_run(&mut self) -> Result<()> {
@@ -111,15 +160,18 @@ impl<'a> Sorter<'a> {
         if is_whole {
             self.space_bytes -= waiting;
         }
-        self.places.sort_unstable_by_key(|place| place.key);
+        self.sort();
         let file = unnamed_file(self.disk, &self.dir)?;
         let (mut out, mut offset) = (Vec::with_capacity(READ_AHEAD_BYTES * 2), 0);
-        for BufferedRecord { key: (main, sub), at, length, kept } in self.places.drain(..) {
+        let mut encoded = Vec::new();
+        for BufferedRecord { key, at, length, kept } in self.places.drain(..) {
             let written = if is_whole { length } else { kept };
-            out.extend_from_slice(&main.to_le_bytes());
-            for field in [sub, length, written] {
+            encoded.clear();
+            key.encode(&mut encoded);
+            for field in [encoded.len() as u32, length, written] {
                 out.extend_from_slice(&field.to_le_bytes());
             }
+            out.extend_from_slice(&encoded);
             out.extend_from_slice(&self.bytes[at..][..written as usize]);
             if out.len() >= READ_AHEAD_BYTES {
                 file.write_at(&out, offset)?;
@@ -129,39 +181,40 @@ impl<'a> Sorter<'a> {
         }
         file.write_at(&out, offset)?;
         self.bytes.clear();
+        self.key_bytes = 0;
         self.runs.push(file);
         Ok(())
     }
 }
 
-impl Sorted {
+impl<K: SortKey> Sorted<K> {
     /// Reads the records from the first one on.
-    pub fn read(&self) -> Result<Merge<'_>> {
-        let runs = self.runs.iter().map(|file| Run::open(file.clone())).collect::<Result<Vec<_>>>()?;
-        let heads = runs.iter().enumerate().filter_map(|(run, at)| Some(Reverse((at.key?, run)))).collect();
+    pub fn read(&self) -> Result<Merge<'_, K>> {
+        let mut runs = self.runs.iter().map(|file| Run::open(file.clone())).collect::<Result<Vec<Run<K>>>>()?;
+        let heads = runs.iter_mut().enumerate().filter_map(|(run, at)| Some(Reverse((at.key.take()?, run)))).collect();
         Ok(Merge { sorted: self, next_place: 0, runs, heads, shown: None })
     }
 
-    fn record(&self, place: &BufferedRecord) -> Record<'_> {
+    fn record(&self, place: &BufferedRecord<K>) -> Record<'_, K> {
         let length = place.length as usize;
-        Record { key: place.key, bytes: &self.bytes[place.at..][..length], length }
+        Record { key: place.key.clone(), bytes: &self.bytes[place.at..][..length], length }
     }
 }
 
 /// A position in the sorted records.
-pub struct Merge<'a> {
-    sorted: &'a Sorted,
+pub struct Merge<'a, K = Key> {
+    sorted: &'a Sorted<K>,
     /// Index of the next record, if there are no runs.
     next_place: usize,
-    runs: Vec<Run>,
+    runs: Vec<Run<K>>,
     /// The current key of each run, except for the run whose record was returned last.
-    heads: BinaryHeap<Reverse<(Key, usize)>>,
+    heads: BinaryHeap<Reverse<(K, usize)>>,
     shown: Option<usize>,
 }
 
-impl Merge<'_> {
+impl<K: SortKey> Merge<'_, K> {
     /// The next record; none at the end.
-    pub fn next_record(&mut self) -> Result<Option<Record<'_>>> {
+    pub fn next_record(&mut self) -> Result<Option<Record<'_, K>>> {
         if self.runs.is_empty() {
             let sorted = self.sorted;
             let place = sorted.places.get(self.next_place);
@@ -170,7 +223,7 @@ impl Merge<'_> {
         }
         if let Some(run) = self.shown.take() {
             self.runs[run].advance()?;
-            self.heads.extend(self.runs[run].key.map(|key| Reverse((key, run))));
+            self.heads.extend(self.runs[run].key.take().map(|key| Reverse((key, run))));
         }
         let Some(Reverse((key, run))) = self.heads.pop() else { return Ok(None) };
         self.shown = Some(run);
@@ -180,19 +233,19 @@ impl Merge<'_> {
 }
 
 /// A position in one sorted run.
-struct Run {
+struct Run<K> {
     file: Arc<dyn DiskFile>,
     offset: u64,
     ahead: Vec<u8>,
     used: usize,
-    /// None at the end.
-    key: Option<Key>,
+    /// None at the end, and after it was taken.
+    key: Option<K>,
     /// The stored part of the record.
     record: Vec<u8>,
     length: usize,
 }
 
-impl Run {
+impl<K: SortKey> Run<K> {
     fn open(file: Arc<dyn DiskFile>) -> Result<Self> {
         let mut run = Self { file, offset: 0, ahead: Vec::new(), used: 0, key: None, record: Vec::new(), length: 0 };
         run.advance()?;
@@ -205,13 +258,13 @@ impl Run {
             self.key = None;
             return Ok(());
         }
-        let [main, rest] = [&head[..8], &head[8..]];
-        let field = |at: usize| u32::from_le_bytes(rest[at..at + 4].try_into().expect("four bytes"));
-        self.key = Some((i64::from_le_bytes(main.try_into().expect("eight bytes")), field(0)));
-        self.length = field(4) as usize;
+        self.length = u32_at(&head, 4) as usize;
         let mut record = std::mem::take(&mut self.record);
-        record.resize(field(8) as usize, 0);
-        let whole = self.read(&mut record)?;
+        record.resize(u32_at(&head, 0) as usize, 0);
+        let mut whole = self.read(&mut record)?;
+        self.key = Some(K::decode(&record));
+        record.resize(u32_at(&head, 8) as usize, 0);
+        whole &= self.read(&mut record)?;
         self.record = record;
         if whole { Ok(()) } else { Err(StorageError::Invariant { what: "a sorted run ends inside a record".into() }) }
     }
@@ -261,9 +314,9 @@ mod tests {
             let mut sorter = Sorter::new(&disk, Path::new("/data"), memory_bytes, space_bytes);
             let (mut kept_bytes, mut had_room) = (0, true);
             for (key, length) in shuffled {
-                had_room &= sorter.has_space_for(*length + size_of::<BufferedRecord>());
+                had_room &= sorter.has_space_for(*length + size_of::<BufferedRecord<Key>>());
                 sorter.push(*key, &vec![key.1 as u8; *length], *length / 3).unwrap();
-                kept_bytes += HEAD_BYTES + *length / 3;
+                kept_bytes += HEAD_BYTES + 12 + *length / 3;
             }
             let sorted = sorter.finish().unwrap();
             prop_assert!(disk.written_bytes() <= space_bytes + kept_bytes as u64);

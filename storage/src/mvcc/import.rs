@@ -91,6 +91,19 @@ impl Import {
         Ok(())
     }
 
+    /// Adds the newest change of a key below the compact revision. Such changes come before all others, each key once,
+    /// in any order. In the order of their keys, the backend need not merge them.
+    pub fn compacted_change(&mut self, at: Revision, key: &[u8], change: Imported<'_>) -> Result<()> {
+        if self.last.is_some() || at.main >= self.compact_revision {
+            return Err(self.wrong(&format!("revision {at} is not among the first, compacted ones")));
+        }
+        self.check(at, key, &change)?;
+        if change != Imported::Delete {
+            self.add(at, key, change, Record::None);
+        }
+        if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
+    }
+
     /// Sets a row in a table of another module.
     pub fn row(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         self.batch.put(family, key, value);
