@@ -1,5 +1,6 @@
 //! Logs problems between members for the operator: which members are missing while there is no leader, members of
-//! another cluster, and clocks that differ. Each problem is logged once and then rarely. This file only logs.
+//! another cluster, and clocks that differ. Each problem is logged once and then rarely. Metrics repeat the
+//! explanation of another cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,12 +114,25 @@ impl PeerMonitor {
         let members = self.published.known_members();
         let Some(member) = members.iter().find(|member| member.id == member_id) else { return };
         for url in &member.peer_ur_ls {
-            let Ok(theirs) = ask::ask(url, self.tls.as_deref(), ASK_TIMEOUT).await else { continue };
+            let Ok(mut theirs) = ask::ask(url, self.tls.as_deref(), ASK_TIMEOUT).await else { continue };
             let ours =
                 ClusterInfo { cluster_id: self.published.cluster_id, members: members.clone(), removed: Vec::new() };
             if theirs.cluster_id != ours.cluster_id {
                 let them = format!("{} ({url})", name(member));
-                let (error, remedy) = cluster_mismatch::explain(&ours, &theirs, &them, &self.me);
+                // A founder that names only itself serves at once. It has never served here, so it is the wrong one.
+                let serves_alone = theirs.members.len() == 1
+                    && member.client_ur_ls.is_empty()
+                    && cluster_mismatch::runs(&theirs)
+                    && cluster_mismatch::runs(&ours);
+                if serves_alone {
+                    theirs.members[0].client_ur_ls.clear();
+                }
+                let (error, mut remedy) = cluster_mismatch::explain(&ours, &theirs, &them, &self.me);
+                if serves_alone {
+                    remedy
+                        .push_str("; it serves as a cluster of its own, so first save what clients have written to it");
+                }
+                self.published.diagnosis.note_other_cluster(member_id, &error, &remedy);
                 if logged.is_due(Subject::OtherCluster(member_id, remedy.clone()), REMINDER) {
                     tracing::error!(error, remedy, "a member does not belong to this cluster");
                 }

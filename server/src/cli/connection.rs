@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
-use daymark_client::config::Config;
+use daymark_client::config::{Config, Tls};
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
 use futures_util::future::select_ok;
@@ -38,7 +38,14 @@ impl ConnectionArgs {
         // A lookup of a host name may still wait for its answer.
         runtime.shutdown_background();
         outcome.map_err(|error| match error.downcast::<ClientError>() {
-            Ok(error) => self.flags.explain(error, "this command needs a user with the role root"),
+            Ok(error) => {
+                let is_silent = !matches!(error, ClientError::Refused { .. } | ClientError::Config(_));
+                let error = self.flags.explain(error, "this command needs a user with the role root");
+                match is_silent && error.chain().count() == 1 {
+                    true => anyhow::anyhow!("{error}; `daymark status` shows why"),
+                    false => error,
+                }
+            }
             Err(error) => error,
         })
     }
@@ -68,9 +75,12 @@ impl Connection {
     }
 
     /// A client of one member that does not log in. A login needs a quorum.
-    #[allow(dead_code)]
     pub fn anonymous(&self, endpoint: &str) -> Result<Client, ClientError> {
         Client::new(Config { endpoints: vec![endpoint.to_owned()], credentials: None, ..self.config.clone() })
+    }
+
+    pub fn tls(&self) -> Option<&Tls> {
+        self.config.tls.as_ref()
     }
 
     pub fn dialer(&self, endpoint: &str) -> Result<Dialer, ClientError> {
@@ -82,17 +92,25 @@ impl Connection {
         tokio::time::timeout(self.timeout, question).await.unwrap_or(Err(ClientError::TimedOut(self.timeout)))
     }
 
-    /// Asks all endpoints for the members. Returns a client of the first one that answers, and its answer. With
-    /// `linearizable` that member has a quorum, too.
-    pub async fn members(&self, linearizable: bool) -> Result<(Client, Vec<pb::Member>), ClientError> {
+    /// Asks all endpoints for the members, and returns the first answer. With `linearizable`, the member that
+    /// answers has a quorum.
+    pub async fn members(&self, linearizable: bool) -> Result<Contact, ClientError> {
         let ask = async |endpoint: &String| {
             let client = self.client(endpoint)?;
             let mut members = self.in_time(client.cluster().member_list(linearizable)).await?.members;
             members.sort_by_key(name);
-            Ok::<_, ClientError>((client, members))
+            Ok::<_, ClientError>(Contact { endpoint: endpoint.clone(), client, members })
         };
         Ok(select_ok(self.endpoints().iter().map(|endpoint| Box::pin(ask(endpoint)))).await?.0)
     }
+}
+
+/// A member that has just answered.
+pub struct Contact {
+    pub endpoint: String,
+    pub client: Client,
+    /// All members, ordered by name.
+    pub members: Vec<pb::Member>,
 }
 
 /// The member's name, or its id if it has never started.

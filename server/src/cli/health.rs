@@ -26,7 +26,7 @@ impl HealthArgs {
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let targets: Vec<(Option<String>, Option<String>)> = if self.cluster {
-                let (_, members) = connection.members(false).await?;
+                let members = connection.members(false).await?.members;
                 members.iter().map(|member| (Some(name(member)), member.client_ur_ls.first().cloned())).collect()
             } else {
                 connection.endpoints().iter().map(|endpoint| (None, Some(endpoint.clone()))).collect()
@@ -62,14 +62,14 @@ impl HealthArgs {
 /// A member is healthy if it has a leader, has no alarm, and serves a linearizable read.
 async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     let dialer = connection.dialer(endpoint)?;
-    let page = http::get(&dialer, dialer.connect().await?, "/health").await;
+    let page = http::get(&dialer, dialer.connect().await?, "/health", "daymark-health").await;
     let Some(page) = page.ok().and_then(|(_, body)| serde_json::from_str::<Value>(&body).ok()) else {
         return check_by_grpc(connection, endpoint).await;
     };
     match page["reason"].as_str().unwrap_or("it gives no reason") {
         _ if page["health"] == "true" => Ok(()),
         "RAFT NO LEADER" => bail!("it has no leader"),
-        "ALARM NOSPACE" => bail!("the alarm NOSPACE is active: the data has reached its quota"),
+        "ALARM NOSPACE" => bail!("it refuses writes: its disk is full, or the data has reached its quota"),
         "ALARM CORRUPT" => bail!("the alarm CORRUPT is active: the data of the members differs"),
         reason => bail!("{reason}"),
     }

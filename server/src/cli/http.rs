@@ -11,8 +11,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 /// The metrics of a member with `--metrics=extensive` have less than 1 MiB.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Gets a page over a connection that `dialer` has opened. The caller limits the time.
-pub async fn get(dialer: &Dialer, stream: Stream, path: &str) -> anyhow::Result<(StatusCode, String)> {
+/// Gets a page over a connection to the address of `dialer`. The caller limits the time.
+pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> anyhow::Result<(StatusCode, String)> {
     let stream = TokioIo::new(stream);
     // With TLS the dialer has agreed on HTTP/2. Without it, etcd takes all of HTTP/2 for gRPC.
     let response = if dialer.scheme() == "https" {
@@ -23,7 +23,7 @@ pub async fn get(dialer: &Dialer, stream: Stream, path: &str) -> anyhow::Result<
     } else {
         let (mut sender, connection) = http1::handshake(stream).await?;
         tokio::spawn(connection);
-        let request = Request::get(path).header(header::HOST, dialer.authority());
+        let request = Request::get(path).header(header::HOST, dialer.authority()).header(header::USER_AGENT, agent);
         sender.send_request(request.body(Empty::<Bytes>::new())?).await?
     };
     let status = response.status();

@@ -4,11 +4,16 @@
 //! follow from the tree. A command that has [`ClientFlags`] also reads the variables of etcdctl.
 
 mod bookmark;
+mod check;
 mod connection;
 mod health;
 mod http;
+mod maintenance;
 mod manual;
+mod members;
 pub mod output;
+mod restart;
+mod status;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -24,8 +29,22 @@ use crate::{etcd_snapshot, version};
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
 pub enum Command {
+    /// Show the members, and what is wrong with cause and remedy. Exit with 1 if there is a problem.
+    Status(status::StatusArgs),
     /// Exit with 0 if a member serves, and with 1 if not. Needs no password.
     Health(health::HealthArgs),
+    /// List, add, remove, promote or update members.
+    Member(members::MemberArgs),
+    /// List or disarm alarms.
+    Alarm(maintenance::AlarmArgs),
+    /// Give up the history before a revision.
+    Compact(maintenance::CompactArgs),
+    /// Free the space of compacted history now.
+    Defrag(maintenance::DefragArgs),
+    /// Check the settings of a member without starting it.
+    Check(check::CheckArgs),
+    /// Restart the members one after the other, while the cluster serves.
+    Restart(restart::RestartArgs),
     /// Named bookmarks: a consumer resumes by name and gets the events that it missed.
     Bookmark(bookmark::BookmarkArgs),
     /// The state of a cluster as one file, in etcd's form.
@@ -46,7 +65,14 @@ impl Command {
     pub fn run(self) -> ExitCode {
         let done = |()| ExitCode::SUCCESS;
         let outcome = match self {
+            Self::Status(arguments) => arguments.run(),
             Self::Health(arguments) => arguments.run(),
+            Self::Member(arguments) => arguments.run(),
+            Self::Alarm(arguments) => arguments.run(),
+            Self::Compact(arguments) => arguments.run(),
+            Self::Defrag(arguments) => arguments.run(),
+            Self::Check(arguments) => arguments.run(),
+            Self::Restart(arguments) => arguments.run(),
             Self::Bookmark(arguments) => arguments.run().map(done),
             Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
             Self::Bench(arguments) => daymark_benches::cli::run(&arguments).map(done).or_else(|error| {

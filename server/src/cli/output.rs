@@ -42,6 +42,21 @@ pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     rows.iter().map(line).collect()
 }
 
+/// Breaks a text into lines. The first one begins with `label`, and the others are indented as far.
+pub fn paragraph(label: &str, text: &str) -> String {
+    const COLUMNS: usize = 110;
+    let (mut lines, mut column) = (label.to_owned(), label.len());
+    for word in text.split_whitespace() {
+        if column > label.len() && column + 1 + word.len() > COLUMNS {
+            lines.push_str(&format!("\n{:1$}", "", label.len()));
+            column = label.len();
+        }
+        lines.push_str(&format!(" {word}"));
+        column += 1 + word.len();
+    }
+    lines + "\n"
+}
+
 /// 0 if all is well, else 1.
 pub fn exit_code(is_well: bool) -> ExitCode {
     if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -24,29 +24,38 @@ impl Listeners {
         Ok(Self(bind(&config.listen_metrics, Role::Metrics, config.socket)?))
     }
 
-    /// Begins to accept connections.
-    pub(super) fn open(self, net: &NetThreads) {
-        for listener in &self.0 {
-            let address = listener.address();
-            // Scripts of users wait for these log lines.
-            let traffic = match listener.role() {
-                Role::Client => "grpc+http",
-                Role::ClientGrpc => "grpc",
-                Role::ClientHttp => "http",
-                // `PeerAcceptor` opens these.
-                Role::Peer => continue,
-                Role::Metrics => {
-                    tracing::info!(address, "serving metrics");
-                    continue;
-                }
-            };
-            if listener.is_plain() {
-                tracing::info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
-            }
-            if listener.is_secure() {
-                tracing::info!(traffic, address, "serving client traffic securely");
-            }
+    /// Begins to accept connections. Until the returned function is called, only `daymark status` gets an answer.
+    pub(super) fn open_early(self, net: &NetThreads) -> impl FnOnce() + use<> {
+        let facts =
+            |bound: &BoundListener| (bound.role(), bound.address().to_owned(), bound.is_plain(), bound.is_secure());
+        let ports: Vec<_> = self.0.iter().map(facts).collect();
+        let serve = net.listen_early(self.0);
+        move || {
+            ports.iter().for_each(|(role, address, is_plain, is_secure)| log(*role, address, *is_plain, *is_secure));
+            serve.send_replace(true);
         }
-        net.listen(self.0);
+    }
+
+    /// Begins to serve.
+    pub(super) fn open(self, net: &NetThreads) {
+        self.open_early(net)();
+    }
+}
+
+/// Scripts of users wait for these log lines.
+fn log(role: Role, address: &str, is_plain: bool, is_secure: bool) {
+    let traffic = match role {
+        Role::Client => "grpc+http",
+        Role::ClientGrpc => "grpc",
+        Role::ClientHttp => "http",
+        // `PeerAcceptor` opens these.
+        Role::Peer => return,
+        Role::Metrics => return tracing::info!(address, "serving metrics"),
+    };
+    if is_plain {
+        tracing::info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
+    }
+    if is_secure {
+        tracing::info!(traffic, address, "serving client traffic securely");
     }
 }

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
 use daymark_storage::wal::{Wal, WalStats};
@@ -25,6 +25,7 @@ pub(super) fn source(
     shared: Arc<Shared>,
     wal: Wal,
     watched: Arc<[Arc<WatchGauges>]>,
+    name: String,
     gates: FeatureGates,
     certificates: OwnCertificates,
 ) -> MemberMetrics {
@@ -32,6 +33,7 @@ pub(super) fn source(
         let published = &shared.published;
         raft(&shared, out);
         cluster(&shared, out);
+        diagnosis(&shared, &name, out);
         features(&gates, out);
         data(published, out);
         disk(&shared, &wal, out);
@@ -83,6 +85,35 @@ fn cluster(shared: &Shared, out: &mut Exposition) {
     for alarm in published.alarms.load().iter() {
         let member_id = format!("{:x}", alarm.member_id);
         alarms.row(&[("alarm_type", &alarm.alarm().as_str_name()), ("server_id", &member_id)], 1);
+    }
+}
+
+/// What `daymark status` needs when gRPC cannot tell it: before the member serves, or without a quorum for a login.
+fn diagnosis(shared: &Shared, name: &str, out: &mut Exposition) {
+    let published = &shared.published;
+    let cluster_id = format!("{:x}", published.cluster_id);
+    out.gauges("daymark_member_info", "this member")
+        .row(&[("name", &name), ("version", &crate::VERSION), ("cluster_id", &cluster_id)], 1);
+    let serving = u8::from(published.diagnosis.is_serving());
+    out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
+    let asked = published.diagnosis.asked_for(Instant::now()).as_secs();
+    out.gauge("daymark_peer_strangers_asking_seconds", "how long non-members have kept asking for the members", asked);
+    let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
+    for member in published.known_members() {
+        let (id, role) = (format!("{:x}", member.id), if member.is_learner { "learner" } else { "voter" });
+        members.row(&[("id", &id), ("name", &member.name), ("role", &role)], u8::from(!member.client_ur_ls.is_empty()));
+    }
+    // The texts contain addresses. If there are users, only they may know those.
+    let is_open = !published.auth.load().is_enabled();
+    let mut unreachable = out.gauges("daymark_peer_unreachable", "members that this one failed to reach, and why");
+    for peer in shared.raft.unreachable().into_iter().filter(|peer| published.member_name(peer.member_id).is_some()) {
+        let (kind, (cause, remedy)) = match peer.is_of_other_cluster {
+            true => ("other-cluster", published.diagnosis.other_cluster(peer.member_id).unwrap_or_default()),
+            false => ("no-connection", (peer.why, String::new())),
+        };
+        let (cause, remedy) = if is_open { (cause, remedy) } else { Default::default() };
+        let id = format!("{:x}", peer.member_id);
+        unreachable.row(&[("id", &id), ("kind", &kind), ("cause", &cause), ("remedy", &remedy)], 1);
     }
 }
 

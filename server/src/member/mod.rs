@@ -53,7 +53,8 @@ use crate::published::mailbox::Mailbox;
 use crate::services::corruption;
 use certificates::OwnCertificates;
 use listeners::Listeners;
-use storage::{Storage, wal_dir};
+use storage::Storage;
+pub(crate) use storage::wal_dir;
 
 /// Stops the process after a failure, with the facts. Any thread may call it, once for each cause.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
@@ -188,13 +189,15 @@ impl Member {
         let _ = peer_http.set(Box::new(net.taker()));
         // As in etcd, a member that waits for others answers health checks, so that nobody restarts it.
         for_metrics.open(&net);
+        let serve_clients = for_clients.open_early(&net);
         net::wait_published(config, &published, &publication)?;
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
             compare_at_start(held, &raft, config.election)?;
         }
         tracing::info!("ready to serve client requests");
-        for_clients.open(&net);
+        published.diagnosis.note_serving();
+        serve_clients();
         tracing::info!(
             "local-member-id" = format!("{member_id:x}"),
             "listen-peer-urls" = ?texts(&config.listen_peer),
@@ -326,7 +329,7 @@ pub fn net_threads(asked: usize) -> usize {
     }
 }
 
-fn memory_budget(config: &Config) -> u64 {
+pub(crate) fn memory_budget(config: &Config) -> u64 {
     limits::memory_budget(config.memory_budget_bytes, machine::memory_bytes())
 }
 

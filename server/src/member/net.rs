@@ -91,8 +91,14 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         on_fatal: parts.on_fatal.clone(),
     });
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
-    let source =
-        metrics::source(shared.clone(), parts.wal.clone(), watched.clone(), config.gates, certificates.clone());
+    let source = metrics::source(
+        shared.clone(),
+        parts.wal.clone(),
+        watched.clone(),
+        config.name.clone(),
+        config.gates,
+        certificates.clone(),
+    );
     let metrics = Metrics::new(net_threads, config.metrics_extensive, source);
     let attributes = MemberAttributes {
         id: published.member_id,

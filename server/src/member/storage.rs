@@ -71,7 +71,7 @@ impl Storage {
     }
 }
 
-pub(super) fn wal_dir(config: &Config) -> PathBuf {
+pub(crate) fn wal_dir(config: &Config) -> PathBuf {
     config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"))
 }
 

@@ -95,10 +95,17 @@ impl NetThreads {
 
     /// Begins to accept connections.
     pub fn listen(&self, listeners: Vec<BoundListener>) {
+        self.listen_early(listeners).send_replace(true);
+    }
+
+    /// Begins to accept connections, but serves only `daymark status` until the caller sends true.
+    pub fn listen_early(&self, listeners: Vec<BoundListener>) -> watch::Sender<bool> {
+        let (serve, serving) = watch::channel(false);
         for listener in listeners {
             // Sending fails only if the thread has panicked, which `stop` reports.
-            let _ = self.jobs[0].blocking_send(NetThreadMessage::Listen(listener));
+            let _ = self.jobs[0].blocking_send(NetThreadMessage::Listen(listener, serving.clone()));
         }
+        serve
     }
 
     /// Returns a function that gives a connection to the net threads. The peer listener uses it for HTTP connections
@@ -133,8 +140,8 @@ async fn run<D: Handler>(
             Some(NetThreadMessage::Connection(accepted)) => {
                 connections.spawn_local(serve(thread.clone(), accepted));
             }
-            Some(NetThreadMessage::Listen(bound)) => {
-                tokio::task::spawn_local(accept::run(bound, distributor.clone(), thread.stopping.clone()));
+            Some(NetThreadMessage::Listen(bound, serving)) => {
+                tokio::task::spawn_local(accept::run(bound, serving, distributor.clone(), thread.stopping.clone()));
             }
             None => break,
         }

@@ -4,6 +4,7 @@
 #[allow(clippy::disallowed_methods, reason = "it times the pauses of periodic work")]
 pub mod activity;
 pub mod data_size;
+pub mod diagnosis;
 pub mod durability_lag;
 pub mod leases;
 pub mod mailbox;
@@ -26,6 +27,7 @@ use crate::limits;
 use crate::metrics::{AppliedCounters, FailureCounters, MemberDurations, PromotionCounters};
 use activity::Activity;
 use data_size::DataSize;
+use diagnosis::Diagnosis;
 use leases::LeaseFeed;
 use mailbox::Mailbox;
 use members::MemberList;
@@ -78,6 +80,8 @@ pub struct Published {
     pub size: DataSize,
     /// Whether the member has work.
     pub activity: Activity,
+    /// What `daymark status` needs to know, for metrics.
+    pub diagnosis: Diagnosis,
     /// What apply has done, for metrics.
     pub counters: AppliedCounters,
     /// Failures before apply, for metrics.
@@ -136,6 +140,7 @@ impl Published {
             volume_bytes: AtomicU64::new(u64::MAX),
             size: DataSize::default(),
             activity: Activity::default(),
+            diagnosis: Diagnosis::default(),
             counters: AppliedCounters::default(),
             failures: FailureCounters::default(),
             durations: MemberDurations::default(),

@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
+use super::early;
 use super::eviction::EvictionQueue;
 use super::listener::{AcceptedSocket, BoundListener, Role, Security};
 use crate::limits;
@@ -25,7 +26,8 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
 /// A message to a net thread.
 pub(crate) enum NetThreadMessage {
     Connection(Accepted),
-    Listen(BoundListener),
+    /// A listener, and whether its clients are served yet.
+    Listen(BoundListener, watch::Receiver<bool>),
 }
 
 /// An accepted connection on its way to its net thread.
@@ -37,14 +39,32 @@ pub struct Accepted {
     pub(crate) security: Security,
 }
 
-/// Accepts until the member stops.
-pub(crate) async fn run(bound: BoundListener, distributor: Distributor, mut stopping: watch::Receiver<bool>) {
+/// Accepts until the member stops. Connections are held until `serving` is true, see [`early`].
+pub(crate) async fn run(
+    bound: BoundListener,
+    serving: watch::Receiver<bool>,
+    distributor: Distributor,
+    mut stopping: watch::Receiver<bool>,
+) {
     let (role, security) = (bound.role(), bound.security);
     let Some(listener) = bound.listen() else { return };
+    let held = Arc::new(Semaphore::new(early::HELD_MAX.min(distributor.limit() as usize / 4).max(1)));
     let accept = async {
         loop {
             let (socket, peer) = listener.next(KEEPALIVE_TIME, KEEPALIVE_INTERVAL).await;
-            distributor.assign(Accepted { socket, peer, role, security }).await;
+            let accepted = Accepted { socket, peer, role, security };
+            if *serving.borrow() {
+                distributor.assign(accepted).await;
+                continue;
+            }
+            let (permit, serving, distributor) =
+                (held.clone().acquire_owned().await, serving.clone(), distributor.clone());
+            tokio::task::spawn_local(async move {
+                if let Some(accepted) = early::hold(accepted, serving).await {
+                    distributor.assign(accepted).await;
+                }
+                drop(permit);
+            });
         }
     };
     tokio::select! {

@@ -6,6 +6,7 @@
 
 pub mod accept;
 pub(crate) mod caller;
+pub mod early;
 pub(crate) mod eviction;
 pub(crate) mod handshake;
 pub mod listener;

@@ -1,0 +1,123 @@
+//! The settings of a member as it would use them: each value with its source, and what is ignored.
+
+use std::ffi::OsString;
+
+use serde::Serialize;
+
+use crate::config::env::{CONFIG_FILE, environment_name};
+use crate::config::flags::{Given, Source};
+use crate::config::table::{self, Flag, Handling};
+use crate::config::values::{Url, duration_text};
+use crate::config::{AutoCompaction, Config};
+use crate::member;
+
+const HIDDEN: &str = "(hidden)";
+
+#[derive(Serialize)]
+pub struct Setting {
+    pub name: &'static str,
+    pub value: String,
+    /// `flag`, `variable`, `file` or `default`.
+    pub source: &'static str,
+}
+
+/// Something that is given, and has no effect.
+#[derive(Serialize)]
+pub struct Ignored {
+    pub name: String,
+    pub why: String,
+}
+
+/// All settings that have an effect. `flags` are the names on the command line.
+pub fn effective(given: &Given, flags: &[&str], config: &Config) -> Vec<Setting> {
+    let counts = |flag: &&Flag| match flag.handling {
+        Handling::Used => !flag.name.starts_with("experimental-") && !["version", "config-file"].contains(&flag.name),
+        Handling::Gate(_) => given.has(flag.name),
+        _ => false,
+    };
+    let setting = |flag: &'static Flag| {
+        let old = format!("experimental-{}", flag.name);
+        let source = match [flag.name, &old].into_iter().find(|name| given.has(name)) {
+            None => "default",
+            Some(_) if given.source() == Source::File => "file",
+            Some(name) if flags.contains(&name) => "flag",
+            Some(_) => "variable",
+        };
+        Setting { name: flag.name, value: value(flag.name, given.text(flag.name), config), source }
+    };
+    table::all().filter(counts).map(setting).collect()
+}
+
+/// A value as the member understands it, without passwords.
+fn value(name: &str, text: &str, config: &Config) -> String {
+    let urls = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",");
+    match name {
+        "discovery-password" if !text.is_empty() => HIDDEN.into(),
+        "discovery-user" => text.split_once(':').map_or(text.into(), |(user, _)| format!("{user}:{HIDDEN}")),
+        "data-dir" => config.data_dir.display().to_string(),
+        "wal-dir" => member::wal_dir(config).display().to_string(),
+        "advertise-client-urls" => urls(&config.advertise_client),
+        "initial-advertise-peer-urls" => urls(&config.advertise_peer),
+        "initial-cluster" if config.discovery.is_some() => "(by discovery)".into(),
+        "initial-cluster" => {
+            let founders = config.initial_cluster.iter();
+            let founders = founders.flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
+            founders.collect::<Vec<_>>().join(",")
+        }
+        "heartbeat-interval" => duration_text(config.heartbeat),
+        "election-timeout" => duration_text(config.election),
+        "quota-backend-bytes" => config.quota_backend_bytes.map_or("no quota".into(), |bytes| bytes.to_string()),
+        "auto-compaction-retention" => match config.auto_compaction {
+            AutoCompaction::Off => "off".into(),
+            AutoCompaction::Periodic(time) => duration_text(time),
+            AutoCompaction::Revision(count) => format!("{count} revisions"),
+        },
+        "watch-progress-notify-interval" => duration_text(config.watch_progress_interval),
+        "warning-unary-request-duration" => duration_text(config.warning_unary_request),
+        "bcrypt-cost" => config.bcrypt_cost.to_string(),
+        "daymark-memory-budget-bytes" => member::memory_budget(config).to_string(),
+        "daymark-net-threads" => member::net_threads(config.net_threads).to_string(),
+        _ => text.into(),
+    }
+}
+
+/// The settings without effect, by the table of flags and the rule for a configuration file.
+pub fn ignored(given: &Given, flags: &[&str], variables: &[(OsString, OsString)]) -> Vec<Ignored> {
+    let mut ignored = Vec::new();
+    for flag in table::all() {
+        let mut add = |name: String, why: &str| ignored.push(Ignored { name, why: why.into() });
+        let variable = environment_name(flag.name);
+        if given.source() == Source::File && variable != CONFIG_FILE {
+            let why = "only the file counts beside --config-file";
+            if flags.contains(&flag.name) {
+                add(format!("--{}", flag.name), why);
+            }
+            if variables.iter().any(|(name, _)| *name == *variable) {
+                add(variable, why);
+            }
+        }
+        let is_replaced = flag.name.strip_prefix("experimental-").is_some_and(|name| given.has(name));
+        match flag.handling {
+            _ if !given.has(flag.name) => {}
+            Handling::Accepted(why) => add(format!("--{}", flag.name), why),
+            Handling::Silent => add(format!("--{}", flag.name), "etcd ignores it, too"),
+            Handling::Used if is_replaced => add(format!("--{}", flag.name), "its new name is given, too"),
+            _ => {}
+        }
+    }
+    ignored
+}
+
+/// Removes the user and the password of URLs from a message.
+pub fn without_passwords(text: &str) -> String {
+    let mut parts = text.split("://");
+    let mut clean = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let url_end = part.find([' ', '"']).unwrap_or(part.len());
+        clean += &match part[..url_end].rfind('@') {
+            Some(at) => format!("://{HIDDEN}{}", &part[at..]),
+            None => format!("://{part}"),
+        };
+    }
+    clean
+}

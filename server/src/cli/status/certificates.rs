@@ -1,0 +1,81 @@
+//! Finds certificates that have expired or soon will: those of the members, and those that the operator has given.
+
+use daymark_tls::{Authorities, Certificate, Time};
+use futures_util::future::join_all;
+
+use super::finding::Severity::{Problem, Warning};
+use super::finding::{Finding, span};
+use super::probe::{Report, peer_certificate_end};
+use super::survey::Survey;
+use crate::cli::connection::Connection;
+use crate::machine::unix_secs;
+
+/// As in the log of a member.
+const NOTICE_SECS: i64 = 30 * 24 * 3600;
+const EXPIRY: &str = "daymark_certificate_expiry_timestamp_seconds";
+
+pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> {
+    let of_members = survey.members.iter().map(async |member| {
+        let mut ends = member.report.as_ref().map(ends_of).unwrap_or_default();
+        let tells = member.answer().is_some_and(|report| report.metrics.value("daymark_disk_writes_refused").is_some());
+        if let Some(url) = member.listed.peer_ur_ls.first().filter(|_| !tells) {
+            ends.extend(peer_certificate_end(connection, url).await.map(|end| ("peer", end)));
+        }
+        (member.name(), ends)
+    });
+    let of_strays = survey.strays.iter().map(|report| (report.endpoint.clone(), ends_of(report)));
+    let mut findings = Vec::new();
+    for (name, ends) in join_all(of_members).await.into_iter().chain(of_strays) {
+        for (usage, end) in ends {
+            let (title, flag, who) = match usage {
+                "server" => ("certificate for clients", "--cert-file", "Clients"),
+                "peer" => ("peer certificate", "--peer-cert-file", "The other members"),
+                _ => ("peer certificate", "--peer-client-cert-file", "The other members"),
+            };
+            let effect = format!("{who} refuse new connections with {name} after that time.");
+            let remedy = format!("Replace the file of {flag} on {name}, and its key. The member needs no restart.");
+            findings.extend(judge(&format!("The {title} of {name}"), end, &effect, &remedy));
+        }
+    }
+    let Some(tls) = connection.tls() else { return findings };
+    let end_of = |path| Some(Certificate::read(daymark_tls::certificates(path).ok()?.first()?).ok()?.not_after());
+    if let Some((path, end)) = tls.cert.as_deref().and_then(|path| Some((path, end_of(path)?))) {
+        let title = format!("Your own certificate (--cert {})", path.display());
+        findings.extend(judge(&title, end, "Members refuse it after that time.", "Get a new certificate and key."));
+    }
+    if let Some((path, end)) =
+        tls.cacert.as_ref().and_then(|path| Some((path, Authorities::read(path).ok()?.expire()?)))
+    {
+        let (effect, remedy) = ("Most clients trust no member after that time.", "Renew it, for members and clients.");
+        findings.extend(judge(
+            &format!("The certificate of the CA (--cacert {})", path.display()),
+            end,
+            effect,
+            remedy,
+        ));
+    }
+    findings
+}
+
+/// The ends of a member's certificates, by their use.
+fn ends_of(report: &Report) -> Vec<(&str, Time)> {
+    let told = report.metrics.series(EXPIRY).map(|series| (series.label("use"), Time(series.value as i64)));
+    let unseen = told.filter(|(usage, _)| *usage != "server" || report.certificate_end.is_none());
+    report.certificate_end.map(|end| ("server", end)).into_iter().chain(unseen).collect()
+}
+
+fn judge(title: &str, end: Time, effect: &str, remedy: &str) -> Option<Finding> {
+    let left = end.0 - unix_secs() as i64;
+    let time = span(left.unsigned_abs());
+    match left {
+        ..0 => {
+            let cause = format!("It was valid until {end}, which was {time} ago. {effect}");
+            Some(Problem.of("certificate-expired", format!("{title} has expired."), cause, remedy))
+        }
+        0..NOTICE_SECS => {
+            let cause = format!("It is valid until {end}. {effect}");
+            Some(Warning.of("certificate-expires", format!("{title} expires in {time}."), cause, remedy))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,60 @@
+//! The connections of `daymark status` for metrics. Unlike those of a client, they return the end of the server's
+//! certificate, and carry the mark that a waiting member lets through.
+
+use std::io;
+use std::sync::Arc;
+
+use daymark_client::config::Tls;
+use daymark_client::dial::{Dialer, Stream};
+use daymark_tls::{Authorities, Certificate, Identity, Time, Verifier, why_refused};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio_rustls::TlsConnector;
+
+use crate::net::listen::early::STATUS_MARK;
+
+/// Opens a connection to an endpoint. With TLS, also returns the end of the server's certificate.
+pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Option<Time>)> {
+    let Some(tls) = tls.filter(|_| dialer.scheme() == "https") else { return Ok((dialer.connect().await?, None)) };
+    let plain = Dialer::new(&dialer.to_string(), None).map_err(io::Error::other)?;
+    let host = dialer.authority().rsplit_once(':').map_or(dialer.authority(), |(host, _)| host);
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+    let stream = TlsConnector::from(config(tls)?).connect(name, plain.connect().await?).await.map_err(explain)?;
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let end = shown.and_then(|der| Some(Certificate::read(der).ok()?.not_after()));
+    Ok((Box::new(stream), end))
+}
+
+/// The same settings for any certificate of a server. No password may travel over such a connection.
+pub fn unverified(tls: Option<&Tls>) -> Tls {
+    Tls { insecure_skip_verify: true, ..tls.cloned().unwrap_or_default() }
+}
+
+fn config(tls: &Tls) -> io::Result<Arc<ClientConfig>> {
+    let refused = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
+    let verifier = match &tls.cacert {
+        _ if tls.insecure_skip_verify => Verifier::accepting_any(),
+        Some(path) => Verifier::new(Authorities::read(path).map_err(|error| refused(&error))?),
+        None => return Err(refused(&"TLS needs --cacert")),
+    };
+    let builder = ClientConfig::builder_with_provider(Arc::new(daymark_tls::provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(|error| refused(&error))?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match tls.cert.as_ref().zip(tls.key.as_ref()) {
+        Some((cert, key)) => {
+            builder.with_client_cert_resolver(Identity::read(cert, key).map_err(|error| refused(&error))?.resolver())
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec(), STATUS_MARK.into()];
+    Ok(Arc::new(config))
+}
+
+fn explain(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            io::Error::other(format!("its certificate is refused: {}", why_refused(why)))
+        }
+        _ => error,
+    }
+}

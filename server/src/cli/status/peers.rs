@@ -1,0 +1,244 @@
+//! Finds what keeps members apart: different clusters, a lost quorum, members that are down, cut off or behind.
+
+use super::finding::Severity::{Problem, Warning};
+use super::finding::{Finding, listing};
+use super::metrics::Series;
+use super::probe::{Failure, Report};
+use super::survey::{Member, Survey};
+
+/// A member lags if it is further behind the leader, in log entries. etcd refuses writes at such a gap.
+pub const LAG_ENTRIES_MAX: u64 = 5000;
+/// Strangers that ask for longer are no new members, which ask for at most 5 s.
+const ASKING_SECS_MAX: f64 = 8.0;
+const UNREACHABLE: &str = "daymark_peer_unreachable";
+const SAME_FLAGS: &str = "the same --initial-cluster and --initial-cluster-token as the others";
+
+/// `after_certificates` says that an expired certificate has been found, which may be the cause of the rest.
+pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
+    let mut findings = other_clusters(survey);
+    // The absent members and the missing leader follow from the wrong flags, and their remedies would mislead.
+    let is_misconfigured = !findings.is_empty();
+    if !survey.members.is_empty() && !survey.has_leader() && !is_misconfigured {
+        findings.push(no_leader(survey, after_certificates));
+    }
+    for member in &survey.members {
+        if member.has_served || !is_misconfigured {
+            findings.extend(of_member(survey, member));
+        }
+    }
+    for stray in &survey.strays {
+        // Without a member list, a missing member cannot be matched with its endpoint. Its finding exists already.
+        let is_told =
+            !survey.members.is_empty() && !survey.has_leader() && matches!(stray.failure, Some(Failure::Down(_)));
+        if stray.id().is_none() && !is_told {
+            findings.extend(of_failure(&stray.endpoint, stray, ""));
+        }
+    }
+    let login = survey.answers().find_map(|(_, report)| match &report.failure {
+        Some(Failure::Login(why)) if report.has_leader() => Some(why),
+        _ => None,
+    });
+    findings.extend(login.map(|why| {
+        let cause = format!("The cluster has users, and there is no valid login ({why}).");
+        let remedy = "Give --user name:password, or name all members in --endpoints.";
+        Warning.of("no-login", "Only the members in --endpoints were asked.".into(), cause, remedy)
+    }));
+    findings
+}
+
+/// Members whose flags have founded different clusters.
+fn other_clusters(survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut explained = Vec::new();
+    for (reporter, report) in survey.answers() {
+        let refusals = report.metrics.series(UNREACHABLE).filter(|series| series.label("kind") == "other-cluster");
+        let mut others: Vec<(&Member, &Series)> = refusals
+            .filter_map(|series| {
+                Some((survey.members.iter().find(|other| Some(other.listed.id) == series.id("id"))?, series))
+            })
+            // A follower does not try again, so its reason may be outdated.
+            .filter(|(other, _)| !survey.runs(other) && !explained.contains(&other.listed.id))
+            .collect();
+        others.sort_by_key(|(other, series)| (series.label("cause").is_empty(), other.name()));
+        let Some((_, series)) = others.first().filter(|_| report.is_leader() || survey.leader().is_none()) else {
+            continue;
+        };
+        explained.extend(others.iter().map(|(other, _)| other.listed.id));
+        let (name, them) = (reporter.name(), listing(others.iter().map(|(other, _)| other.name())));
+        let mut cause =
+            "The --initial flags of a first start decide the cluster, and the data directory keeps it.".to_owned();
+        let mut remedy =
+            format!("Stop the member whose flags differ, remove its data directory, and start it with {SAME_FLAGS}.");
+        if !series.label("cause").is_empty() {
+            cause += &format!(" {name} reports (\"here\" is {name}): {}.", series.label("cause"));
+            remedy = sentence(&series.label("remedy").replace("this member", &name));
+        }
+        let summary = format!("Wrong --initial-cluster: {name} is in another cluster than {them}.");
+        let summary = match report.has_leader() {
+            true => format!(
+                "Wrong --initial-cluster: {them} started with other --initial flags and cannot join this cluster."
+            ),
+            false => summary,
+        };
+        findings.push(Problem.of("other-cluster", summary, cause, remedy));
+    }
+    let strangers = survey.strays.iter().filter(|stray| stray.id().is_some());
+    let strangers = listing(strangers.map(|stray| stray.endpoint.clone()));
+    if findings.is_empty() && !strangers.is_empty() {
+        findings.push(Problem.of(
+            "other-cluster",
+            format!("The endpoints lead to different clusters: {strangers} is no member of this one."),
+            "--endpoints is wrong, or that member was first started with a wrong --initial-cluster or --initial-cluster-token.",
+            format!("Correct --endpoints. Or stop that member, remove its data directory, and start it with {SAME_FLAGS}."),
+        ));
+    }
+    if let [only] = &survey.members[..]
+        && only.answer().and_then(|report| report.metrics.value("daymark_peer_strangers_asking_seconds"))
+            >= Some(ASKING_SECS_MAX)
+    {
+        let name = only.name();
+        findings.push(Problem.of(
+            "other-cluster",
+            format!("Wrong --initial-cluster: {name} is a cluster of its own, but another cluster counts it as a member."),
+            format!("Members of another cluster keep calling the peer URL of {name}. Probably --initial-cluster was missing at its first start, or named only {name}."),
+            "Run `daymark status` at one of the other members. It shows the flags with which this one can join them.",
+        ));
+    }
+    findings
+}
+
+fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
+    let (present, missing): (Vec<_>, Vec<_>) = survey.voters().partition(|member| survey.runs(member));
+    let names = |members: &[&Member]| listing(members.iter().map(|member| member.name()));
+    let (voters, needed) = (present.len() + missing.len(), survey.quorum());
+    let first = if after_certificates { "Replace the expired certificates first. " } else { "" };
+    if present.len() >= needed {
+        let reasons = survey.members.iter().filter_map(|member| why_unreachable(survey, member));
+        return Problem.of(
+            "no-leader",
+            "The cluster has no leader. It serves neither writes nor ordinary reads.".into(),
+            format!("{} run, which is enough, but they have not elected one.{}", names(&present), reasons.take(3).collect::<String>()),
+            format!("{first}An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: check network, firewall and peer certificates."),
+        );
+    }
+    let last_resort = match missing.iter().any(|member| member.has_served) {
+        true => {
+            "If they are lost for good, restore a backup, or start one surviving member once with --force-new-cluster."
+                .to_owned()
+        }
+        false => format!("They have never served: each needs {SAME_FLAGS}."),
+    };
+    Problem.of(
+        "quorum-lost",
+        "The cluster has no quorum. It serves neither writes nor ordinary reads.".into(),
+        format!(
+            "It needs {needed} of its {voters} voters, and has {}. Running: {}. Missing: {}.",
+            present.len(),
+            if present.is_empty() { "none".into() } else { names(&present) },
+            names(&missing)
+        ),
+        format!(
+            "{first}Bring back at least {} of {}: start the process, or repair the network to it. {last_resort}",
+            needed - present.len(),
+            names(&missing)
+        ),
+    )
+}
+
+fn of_member(survey: &Survey, member: &Member) -> Option<Finding> {
+    let name = member.name();
+    let why = why_unreachable(survey, member).unwrap_or_default();
+    let Some(report) = &member.report else {
+        if !member.has_served && !survey.runs(member) {
+            let urls = member.listed.peer_ur_ls.join(",");
+            return Some(Problem.of(
+                "never-started",
+                format!("{name} has never joined the cluster."),
+                format!("It was not started, it cannot be reached, or it has refused to start because of a wrong --initial-cluster.{why}"),
+                format!("Start it. `daymark check` with its flags, on its machine, shows what is wrong with them. If it is not wanted, run `daymark member remove {name}`.{}", if urls.is_empty() { String::new() } else { format!(" Its peer URL must be {urls}.") }),
+            ));
+        }
+        // Its address needs a login. Only a leader stays connected to all members.
+        let is_lost =
+            survey.leader().is_some_and(|(_, leader)| leader.is_connected_to(member.listed.id) == Some(false));
+        let (summary, cause) = (format!("{name} is down."), format!("The leader has no connection to it.{why}"));
+        return is_lost.then(|| Problem.of("member-down", summary, cause, "Start it, or repair the network to it."));
+    };
+    if report.id().is_none() {
+        let is_connected = survey.runs(member) && survey.has_leader();
+        let connected = " Other members have a connection to it, so perhaps only this machine cannot reach it.";
+        return of_failure(&name, report, if is_connected { connected } else { &why });
+    }
+    if survey.has_leader() && !report.has_leader() {
+        return Some(Problem.of(
+            "cut-off",
+            format!("{name} runs, but is cut off from the leader."),
+            format!("The other members have a leader, and {name} knows none.{why}"),
+            format!(
+                "Check network, firewall and peer certificates between {name} and the others. Its log has the details."
+            ),
+        ));
+    }
+    let lag = survey.lag(report).unwrap_or(0);
+    let catches_up = format!("Wait while it catches up. If the gap grows, check the disk and the network of {name}.");
+    match &report.failure {
+        Some(Failure::Waiting) if report.has_leader() => {
+            let cause = format!("It has started, and is {lag} log entries behind the leader.");
+            Some(Problem.of("member-starts", format!("{name} does not serve clients yet."), cause, catches_up))
+        }
+        Some(Failure::Silent | Failure::Down(_) | Failure::Tls(_)) => of_failure(&name, report, ""),
+        _ => (lag > LAG_ENTRIES_MAX).then(|| {
+            let cause = format!("It is {lag} log entries behind the leader. Reads through it wait.");
+            Problem.of("member-lags", format!("{name} lags behind the leader."), cause, catches_up)
+        }),
+    }
+}
+
+/// Why an endpoint has not answered. `more` is added to the cause.
+fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
+    let endpoint = &report.endpoint;
+    Some(match report.failure.as_ref()? {
+        Failure::Down(why) => Problem.of(
+            "member-down",
+            format!("{name} is down."),
+            format!("The connection to {endpoint} fails: {why}.{more}"),
+            "Check the address, and start the member. If it has stopped by itself, the last line of its log says why.",
+        ),
+        Failure::Silent | Failure::Waiting => Problem.of(
+            "member-silent",
+            format!("{name} does not answer."),
+            format!("{endpoint} gives no answer in time. Its machine is off or overloaded, its process is frozen, or it still starts.{more}"),
+            "Look at its machine and its log. Restart the member if it is frozen.",
+        ),
+        Failure::Tls(why) => Problem.of(
+            "tls",
+            format!("The TLS settings of this command do not fit {name}."),
+            format!("{endpoint}: {why}."),
+            "Check --cacert, --cert and --key, and whether the address needs http:// or https://.",
+        ),
+        Failure::Login(why) => {
+            Problem.of("no-login", format!("{name} refuses to tell its status."), sentence(why), "Give a valid --user name:password.")
+        }
+        // The certificate has its own finding.
+        Failure::ExpiredCertificate => return None,
+    })
+}
+
+/// A sentence, with a space before it, that says why another member cannot reach this one.
+fn why_unreachable(survey: &Survey, member: &Member) -> Option<String> {
+    // A follower does not try again, so its reason may be outdated.
+    let mut reporters = survey.answers().filter(|(_, report)| report.is_leader() || !report.has_leader());
+    reporters.find_map(|(reporter, report)| {
+        let series = report.metrics.series(UNREACHABLE).find(|series| series.id("id") == Some(member.listed.id))?;
+        let why = Some(series.label("cause")).filter(|why| !why.is_empty())?;
+        Some(format!(" {} cannot reach {}: {why}.", reporter.name(), member.name()))
+    })
+}
+
+fn sentence(text: &str) -> String {
+    let mut letters = text.chars();
+    let first = letters.next().map(|letter| letter.to_ascii_uppercase());
+    // A full stop would look like a part of a flag's value.
+    let end = if text.rsplit(' ').next().is_some_and(|word| word.contains('=')) { "" } else { "." };
+    format!("{}{}{end}", first.map(String::from).unwrap_or_default(), letters.as_str())
+}

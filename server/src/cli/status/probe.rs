@@ -1,0 +1,238 @@
+//! Asks one endpoint, of Daymark or etcd, what it knows. The metrics come first, because they need no login, and a
+//! login needs a quorum. Then gRPC adds what it can.
+
+use daymark_api::etcdserverpb as pb;
+use daymark_client::dial::Dialer;
+use daymark_client::{Client, ClientError};
+use daymark_tls::Time;
+use tokio::time::timeout;
+
+use super::handshake;
+use super::metrics::Metrics;
+use crate::cli::connection::Connection;
+use crate::cli::http;
+use crate::net::listen::early::STATUS_MARK;
+
+/// What one endpoint has said.
+#[derive(Default)]
+pub struct Report {
+    pub endpoint: String,
+    pub metrics: Metrics,
+    pub status: Option<pb::StatusResponse>,
+    /// The members, by gRPC. Empty if the call has failed.
+    pub listed: Vec<pb::Member>,
+    /// The end of the certificate that the endpoint shows.
+    pub certificate_end: Option<Time>,
+    /// Why there is no `status`.
+    pub failure: Option<Failure>,
+}
+
+/// Why an endpoint has not told its status.
+#[derive(Debug, PartialEq)]
+pub enum Failure {
+    /// Nothing listens there, or the way there is broken.
+    Down(String),
+    /// It gives no answer in time.
+    Silent,
+    /// It runs, but has not served since its start.
+    Waiting,
+    ExpiredCertificate,
+    /// The connection is refused because of TLS.
+    Tls(String),
+    /// It has users, and the login is missing or has failed.
+    Login(String),
+}
+
+impl Report {
+    /// Asks an endpoint. This takes at most twice the timeout of the connection.
+    pub async fn of(connection: &Connection, endpoint: &str) -> Self {
+        let mut report = Self { endpoint: endpoint.to_owned(), ..Self::default() };
+        let mut outcome = timeout(connection.timeout, report.read_metrics(connection)).await;
+        if outcome == Ok(Ok(())) {
+            outcome = timeout(connection.timeout, report.call(connection)).await;
+        }
+        report.failure = outcome.unwrap_or(Err(Failure::Silent)).err();
+        report
+    }
+
+    async fn read_metrics(&mut self, connection: &Connection) -> Result<(), Failure> {
+        let dialer = connection.dialer(&self.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
+        let (opened, outcome) = match handshake::open(&dialer, connection.tls()).await {
+            Ok(opened) => (opened, Ok(())),
+            Err(error) if error.to_string().contains("it expired on") => {
+                let opened = handshake::open(&dialer, Some(&handshake::unverified(connection.tls()))).await;
+                (opened.map_err(|_| Failure::Tls(error.to_string()))?, Err(Failure::ExpiredCertificate))
+            }
+            Err(error) if error.to_string().contains("is refused: ") => return Err(Failure::Tls(error.to_string())),
+            // The client library has better words for the other errors.
+            Err(_) => return Ok(()),
+        };
+        self.certificate_end = opened.1;
+        // A port may serve gRPC only.
+        if let Ok((_, page)) = http::get(&dialer, opened.0, "/metrics", STATUS_MARK).await {
+            self.metrics = Metrics::parse(&page);
+        }
+        if self.metrics.value("daymark_member_serving") == Some(0.0) {
+            outcome.and(Err(Failure::Waiting))
+        } else {
+            outcome
+        }
+    }
+
+    async fn call(&mut self, connection: &Connection) -> Result<(), Failure> {
+        let client = connection.anonymous(&self.endpoint).map_err(failure)?;
+        match self.call_with(&client).await.map_err(failure) {
+            Err(Failure::Login(_)) if self.metrics.value("etcd_server_has_leader") == Some(0.0) => {
+                Err(Failure::Login("a login needs a leader".into()))
+            }
+            Err(Failure::Login(_)) => {
+                self.call_with(&connection.client(&self.endpoint).map_err(failure)?).await.map_err(failure)
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn call_with(&mut self, client: &Client) -> Result<(), ClientError> {
+        // A learner of etcd refuses this call.
+        let listed = client.cluster().member_list(false).await;
+        self.listed = listed.map(|answer| answer.members).unwrap_or_default();
+        self.status = Some(client.maintenance().status(&self.endpoint).await?);
+        Ok(())
+    }
+
+    /// The member that has answered in any way.
+    pub fn id(&self) -> Option<u64> {
+        let of_metrics = || self.metrics.series("etcd_server_id").next()?.id("server_id");
+        self.header().map(|header| header.member_id).or_else(of_metrics)
+    }
+
+    pub fn cluster_id(&self) -> Option<u64> {
+        let of_metrics = || self.metrics.series("daymark_member_info").next()?.id("cluster_id");
+        self.header().map(|header| header.cluster_id).or_else(of_metrics)
+    }
+
+    fn header(&self) -> Option<&pb::ResponseHeader> {
+        self.status.as_ref()?.header.as_ref()
+    }
+
+    /// The members as this one knows them. Metrics have no URLs, and those of etcd have no names either.
+    pub fn members(&self) -> Vec<(pb::Member, bool)> {
+        if !self.listed.is_empty() {
+            return self.listed.iter().map(|member| (member.clone(), !member.client_ur_ls.is_empty())).collect();
+        }
+        let named = self.metrics.series("daymark_cluster_member").filter_map(|series| {
+            let (name, is_learner) = (series.label("name").to_owned(), series.label("role") == "learner");
+            Some((pb::Member { id: series.id("id")?, name, is_learner, ..Default::default() }, series.value > 0.0))
+        });
+        let mut members: Vec<_> = named.collect();
+        let known = self.metrics.series("etcd_network_known_peers").filter(|series| series.value > 0.0);
+        for id in known.filter_map(|series| series.id("Remote")).chain(self.id()) {
+            if members.iter().all(|(member, _)| member.id != id) {
+                members.push((pb::Member { id, ..Default::default() }, true));
+            }
+        }
+        members
+    }
+
+    /// A figure of the status, or else of the metrics.
+    fn figure(&self, of_status: fn(&pb::StatusResponse) -> u64, metric: &str) -> Option<u64> {
+        self.status.as_ref().map(of_status).or_else(|| self.metrics.value(metric).map(|value| value as u64))
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.figure(|status| status.leader, "etcd_server_has_leader").is_some_and(|leader| leader != 0)
+    }
+
+    pub fn is_leader(&self) -> bool {
+        match &self.status {
+            Some(status) => Some(status.leader) == self.id(),
+            None => self.metrics.value("etcd_server_is_leader") == Some(1.0),
+        }
+    }
+
+    pub fn revision(&self) -> Option<u64> {
+        let revision = |status: &pb::StatusResponse| status.header.as_ref().map_or(0, |header| header.revision as u64);
+        self.figure(revision, "etcd_debugging_mvcc_current_revision")
+    }
+
+    pub fn committed_index(&self) -> Option<u64> {
+        self.figure(|status| status.raft_index, "etcd_server_proposals_committed_total")
+    }
+
+    pub fn applied_index(&self) -> Option<u64> {
+        self.figure(|status| status.raft_applied_index, "etcd_server_proposals_applied_total")
+    }
+
+    pub fn size_bytes(&self) -> Option<u64> {
+        self.figure(|status| status.db_size as u64, "etcd_mvcc_db_total_size_in_bytes")
+    }
+
+    /// `None` if there is no quota. The status of etcd has it from 3.6 on, and only if it is not the default.
+    pub fn quota_bytes(&self) -> Option<u64> {
+        let of_status = || self.status.as_ref().map(|status| status.db_size_quota as f64);
+        let quota = self.metrics.value("etcd_server_quota_backend_bytes").or_else(of_status);
+        quota.filter(|bytes| *bytes > 0.0).map(|bytes| bytes as u64)
+    }
+
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.metrics.value("daymark_disk_free_bytes").map(|bytes| bytes as u64)
+    }
+
+    pub fn slow_watchers(&self) -> u64 {
+        self.metrics.value("etcd_debugging_mvcc_slow_watcher_total").unwrap_or(0.0) as u64
+    }
+
+    /// The program and its version.
+    pub fn version(&self) -> Option<String> {
+        if let Some(version) = self.metrics.label("daymark_member_info", "version") {
+            return Some(format!("Daymark {version}"));
+        }
+        let of_status = self.status.as_ref().map(|status| status.version.as_str());
+        let version = of_status.or(self.metrics.label("etcd_server_version", "server_version"))?;
+        Some(match self.metrics.value("daymark_log_lines_dropped_total") {
+            // The first release does not tell its version.
+            Some(_) => "Daymark 0.1".to_owned(),
+            None if self.metrics.series("go_info").next().is_some() => format!("etcd {version}"),
+            None => format!("API {version}"),
+        })
+    }
+
+    /// Whether this member has a connection to another one, if it says so.
+    pub fn is_connected_to(&self, id: u64) -> Option<bool> {
+        let mut peers = self.metrics.series("etcd_network_active_peers");
+        peers.find(|series| series.id("Remote") == Some(id)).map(|series| series.value > 0.0)
+    }
+
+    /// Whether an alarm is active in the cluster.
+    pub fn has_alarm(&self, name: &str) -> bool {
+        match &self.status {
+            Some(status) => status.errors.iter().any(|error| error.contains(&format!("alarm:{name}"))),
+            None => {
+                let mut alarms = self.metrics.series("etcd_debugging_server_alarms");
+                alarms.any(|series| series.label("alarm_type") == name && series.value > 0.0)
+            }
+        }
+    }
+}
+
+fn failure(error: ClientError) -> Failure {
+    let text = match error {
+        ClientError::Refused { message, .. } => return Failure::Login(message),
+        ClientError::TimedOut(_) => return Failure::Silent,
+        ClientError::Unreachable(text) | ClientError::Unavailable(text) => text,
+        other => other.to_string(),
+    };
+    // The causes before the last one name layers of the client.
+    let cause = text.rsplit(": ").next().unwrap_or_default().to_owned();
+    match ["TLS", "certificate", "refuses the connection"].iter().any(|word| text.contains(word)) {
+        true => Failure::Tls(cause),
+        false => Failure::Down(cause.split(" (os error").next().unwrap_or_default().to_lowercase()),
+    }
+}
+
+/// The end of the certificate at a peer URL, for members whose metrics do not tell it.
+pub async fn peer_certificate_end(connection: &Connection, url: &str) -> Option<Time> {
+    let tls = handshake::unverified(connection.tls());
+    let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
+    timeout(connection.timeout, handshake::open(&dialer, Some(&tls))).await.ok()?.ok()?.1
+}

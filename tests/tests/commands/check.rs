@@ -1,0 +1,90 @@
+//! `daymark check` tells what counts and whether a member would start, and changes nothing.
+
+use std::fs;
+
+use daymark_tests::{pki::Authority, process::Program};
+use rustix::process::Signal;
+
+use crate::fleet::{Fleet, Outcome, daymark};
+
+fn check(fleet: &Fleet, more: &[&str], variables: &[(&str, &str)]) -> Outcome {
+    let flags = fleet.nodes[0].flags.iter().map(String::as_str);
+    let outcome =
+        daymark(&["check"].into_iter().chain(flags).chain(more.iter().copied()).collect::<Vec<_>>(), variables);
+    println!("{}", outcome.stdout.lines().filter(|line| !line.contains(" default")).collect::<Vec<_>>().join("\n"));
+    outcome
+}
+
+#[test]
+fn check_tells_each_value_and_its_source() {
+    let fleet = Fleet::plan(&Program::daymark(), 1, "http");
+    let variables = [("ETCD_AUTO_COMPACTION_RETENTION", "8"), ("ETCD_NAEM", "x")];
+    let all = [
+        "name flag a",
+        "auto-compaction-retention variable 8h",
+        "max-txn-ops default 128",
+        "ignored --backend-batch-limit: each batch",
+        "unrecognized environment variable ETCD_NAEM",
+        "the --initial flags count",
+        "The member would start.",
+    ];
+    check(&fleet, &["-backend-batch-limit", "5"], &variables).expect(0, &all);
+    assert_eq!(fs::read_dir(fleet.home.path()).expect("a directory").count(), 0, "it has written something");
+    assert_eq!(check(&fleet, &["-w", "json"], &[]).json()["ok"], true);
+    check(&fleet, &["--nonsense"], &[]).expect(1, &["not defined: -nonsense"]);
+    check(&fleet, &["--name=b"], &[]).expect(1, &["FAILED"]);
+
+    let file = fleet.home.path().join("member.yaml");
+    let node = &fleet.nodes[0];
+    let settings = format!(
+        "name: of-file\ndata-dir: {}\nlisten-client-urls: {1}\nadvertise-client-urls: {1}\nlisten-peer-urls: {2}\n",
+        fleet.home.path().join("data").display(),
+        node.client,
+        node.peer
+    );
+    fs::write(&file, settings).expect("a file");
+    let all =
+        ["name file of-file", "ignored --name: only the file", "ignored ETCD_AUTO_COMPACTION_RETENTION: only the file"];
+    check(&fleet, &["--config-file", file.to_str().expect("UTF-8")], &variables).expect(0, &all);
+}
+
+#[test]
+fn check_prints_no_password() {
+    let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
+    fleet.nodes[0].flags.pop();
+    let endpoints = format!("--discovery-endpoints={}", fleet.nodes[0].client);
+    let discovery = ["--discovery-token=t", &endpoints];
+    let file = fleet.home.path().join("member.yaml");
+    fs::write(&file, "discovery-config:\n  client:\n    auth:\n      password: 8675309\n").expect("a file");
+    for (more, code, words) in [
+        (&["--discovery-user=u:8675309"][..], 0, "u:(hidden)"),
+        (&["--discovery-user=u", "--discovery-password=8675309", "--write-out=json"], 0, "(hidden)"),
+        (&["--discovery-password", "two", "8675309"], 1, "not a valid flag"),
+        (&["--advertise-client-urls=ftp://u:8675309@h:1"], 1, "(hidden)@h:1"),
+        (&["--config-file", file.to_str().expect("UTF-8")], 1, "password"),
+    ] {
+        let outcome = check(&fleet, &[&discovery, more].concat(), &[]).expect(code, &[words]);
+        assert!(!outcome.says("8675309"), "{outcome:?}");
+    }
+}
+
+#[test]
+fn check_finds_what_keeps_a_member_from_serving() {
+    let authority = Authority::new();
+    let mut fleet = Fleet::plan_secure(&Program::daymark(), 1, &authority);
+    check(&fleet, &[], &[]).expect(0, &["a.pem fits its key", "a-peer.pem fits its key"]);
+    check(&fleet, &["--key-file", &authority.file("a-peer.key")], &[]).expect(1, &["FAILED certificates"]);
+    check(&fleet, &["--peer-trusted-ca-file", &authority.file("none")], &[]).expect(1, &["--peer-trusted-ca-file"]);
+    authority.issue_expired("old", "a");
+    let old = ["--cert-file", &authority.file("old.pem"), "--key-file", &authority.file("old.key")];
+    check(&fleet, &old, &[]).expect(1, &["has expired", "old.pem"]);
+    check(&fleet, &["--data-dir", &authority.file("ca.pem/data")], &[]).expect(1, &["ca.pem is no directory"]);
+    check(&fleet, &["--log-outputs", &authority.file("none/log")], &[]).expect(1, &["--log-outputs"]);
+    check(&fleet, &["--listen-metrics-urls", &fleet.nodes[0].peer, "--for-restart"], &[]).expect(1, &["in use"]);
+
+    fleet = fleet.started();
+    check(&fleet, &[], &[]).expect(1, &["a running member uses", "Address already in use"]);
+    check(&fleet, &["--for-restart"], &[]).expect(0, &["is in use now"]);
+    fleet.stop(0, Signal::TERM);
+    check(&fleet, &[], &[]).expect(0, &["the --initial flags do not count", "ignored --initial-cluster: it counts"]);
+}

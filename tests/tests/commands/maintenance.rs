@@ -1,0 +1,98 @@
+//! `daymark member`, `alarm`, `compact` and `defrag`, against Daymark and against etcd.
+
+use daymark_tests::{etcd, ports, process::Program};
+use rand::RngExt;
+
+use crate::fleet::{Fleet, runtime};
+
+/// The remedy that `daymark status` gives for the quota works as written.
+fn quota_is_found_and_cleared(program: &Program) {
+    let mut fleet = Fleet::plan(program, 1, "http");
+    fleet.give_all("--quota-backend-bytes=8000000");
+    let fleet = fleet.started();
+    fleet.ask(0, "alarm list").expect(0, &["No alarms"]);
+    let runtime = runtime();
+    let client = runtime.block_on(async { fleet.client() });
+    let put = || {
+        let mut value = vec![0_u8; 200_000];
+        rand::rng().fill(&mut value[..]);
+        runtime.block_on(async { client.put("key", value).await })
+    };
+    assert!((0..2000).any(|_| put().is_err()), "the quota has no effect");
+
+    let steps = ["daymark compact", "daymark defrag --cluster", "daymark alarm disarm", "allows 7.63 MiB"];
+    fleet.status_until(0, "has reached its quota").expect(1, &steps);
+    fleet.ask(0, "health").expect(1, &["quota"]);
+    fleet.ask(0, "alarm list").expect(0, &["a NOSPACE"]);
+    fleet.ask(0, "compact 1000000").expect(1, &["future revision"]);
+    let revision = fleet.ask(0, "status -w json").json()["members"][0]["revision"].clone();
+    assert_eq!(fleet.ask(0, "compact -w json").expect(0, &[]).json()["revision"], revision);
+    fleet.ask(0, "compact").expect(0, &["compacted already"]);
+    let defrag = fleet.ask(0, "defrag --cluster -w json").expect(0, &[]).json();
+    assert!(defrag["members"][0]["size_bytes"].as_u64() < Some(4_000_000), "{defrag}");
+    fleet.ask(0, "alarm disarm").expect(0, &["Disarmed NOSPACE of a"]);
+    put().expect("there is room again");
+    fleet.ask(0, "status").expect(0, &[]);
+}
+
+fn members_change_by_name(program: &Program) {
+    let mut fleet = Fleet::plan(program, 1, "http").started();
+    fleet.plan_one();
+    let peer = fleet.nodes[1].peer.clone();
+    fleet.ask(0, &format!("member add a --peer-urls {peer}")).expect(1, &["has a member a already"]);
+    fleet.ask(0, "member add b --peer-urls nonsense").expect(2, &["--peer-urls"]);
+    let added = fleet.ask(0, &format!("member add b --peer-urls {peer} --learner -w json")).expect(0, &[]).json();
+    let id = added["member"]["id"].as_str().expect("an id");
+    fleet.ask(0, "member list").expect(0, &[&format!("- {id} learner never {peer}")]);
+    fleet.ask(0, "status").expect(1, &[&format!("{id} has never joined")]);
+    fleet.ask(0, "health --cluster").expect(1, &["never started"]);
+
+    for (variable, value) in added["environment"].as_object().expect("settings") {
+        let flag = variable["ETCD_".len()..].to_lowercase().replace('_', "-");
+        fleet.nodes[1].flags.push(format!("--{flag}={}", value.as_str().expect("a text")));
+    }
+    fleet.start(1);
+    fleet.status_until(0, "learner ok").expect(0, &[]);
+    fleet.ask(0, "member promote b").expect(0, &["Promoted b"]);
+    fleet.ask(0, "member promote b").expect(1, &["voter already"]);
+    let urls = format!("{peer},http://127.0.0.1:{}", ports::free());
+    fleet.ask(0, &format!("member update {id} --peer-urls {urls}")).expect(0, &["Updated b"]);
+    let list = fleet.ask(0, "member list -w json").json();
+    assert_eq!(list["members"][1]["peer_urls"].as_array().map(Vec::len), Some(2), "{list}");
+    assert_eq!(list["members"][1]["is_learner"], false);
+    fleet.ask(0, "member remove z").expect(1, &["the members are a, b"]);
+    fleet.ask(0, "member remove b").expect(0, &["Removed b"]);
+    fleet.status_until(0, "1 member,").expect(0, &[]);
+}
+
+#[test]
+fn the_quota_is_found_and_cleared() {
+    quota_is_found_and_cleared(&Program::daymark());
+}
+
+#[test]
+fn members_are_changed_by_name() {
+    members_change_by_name(&Program::daymark());
+}
+
+#[test]
+fn the_commands_maintain_etcd_too() {
+    let test = "the_commands_maintain_etcd_too";
+    std::thread::scope(|scope| {
+        for program in [etcd::oracle_or_skip(test), etcd::old_oracle_or_skip(test)].into_iter().flatten() {
+            scope.spawn(move || {
+                quota_is_found_and_cleared(&program);
+                members_change_by_name(&program);
+            });
+        }
+    });
+}
+
+#[test]
+fn health_checks_a_port_without_pages() {
+    let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
+    fleet.give_all(&format!("--listen-client-http-urls=http://127.0.0.1:{}", ports::free()));
+    let fleet = fleet.started();
+    assert_eq!(fleet.ask(0, "health -w json").expect(0, &[]).json()["healthy"], true);
+    fleet.ask(0, "status").expect(0, &["leader ok"]);
+}

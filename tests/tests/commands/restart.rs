@@ -1,0 +1,94 @@
+//! `daymark restart`. Its command only leaves a file; the test then restarts the member, as a supervisor would.
+
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+
+use crate::fleet::{Fleet, Outcome, daymark, runtime};
+
+fn restart(fleet: &Fleet, command: &str, more: &[&str]) -> Outcome {
+    daymark(&[&["restart", "--endpoints", &fleet.nodes[0].client, "--command", command], more].concat(), &[])
+}
+
+#[test]
+fn a_rolling_restart_loses_no_write() {
+    let mut fleet = Fleet::running(3);
+    let (home, endpoint) = (fleet.home.path().to_owned(), fleet.nodes[0].client.clone());
+    let command = format!("echo {{host}} > {0}/new && mv {0}/new {0}/{{name}}.restart", home.display());
+    let runtime = runtime();
+    let client = runtime.block_on(async { fleet.client() });
+    let (is_over, mut order) = (AtomicBool::new(false), Vec::new());
+    let (outcome, (acknowledged, longest)) = thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            let (mut acknowledged, mut longest) = (0, Duration::ZERO);
+            while !is_over.load(Ordering::Relaxed) {
+                let (key, begun) = (format!("load/{acknowledged}"), Instant::now());
+                // The connection to a stopping member may break after the put was sent.
+                while runtime.block_on(async { client.put(key.clone(), "x").await }).is_err()
+                    && !is_over.load(Ordering::Relaxed)
+                {}
+                (acknowledged, longest) = (acknowledged + 1, longest.max(begun.elapsed()));
+            }
+            (acknowledged, longest)
+        });
+        let restart = scope.spawn(|| {
+            let outcome = daymark(&["restart", "--endpoints", &endpoint, "--command", &command], &[]);
+            is_over.store(true, Ordering::Relaxed);
+            outcome
+        });
+        while !restart.is_finished() {
+            for place in 0..3 {
+                let file = home.join(format!("{}.restart", fleet.nodes[place].name));
+                let Ok(host) = fs::read_to_string(&file) else { continue };
+                fs::remove_file(file).expect("it is there");
+                let status = fleet.ask(place, "status -w json").json();
+                let all_serve =
+                    status["members"].as_array().is_some_and(|all| all.iter().all(|one| one["state"] == "ok"));
+                order.push((place, host, all_serve, status["members"][place]["role"] == "follower"));
+                fleet.stop(place, Signal::TERM);
+                fleet.start(place);
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        (restart.join().expect("no panic"), load.join().expect("no panic"))
+    });
+    println!("{}{acknowledged} puts, the longest took {longest:?}", outcome.stdout);
+    outcome.expect(0, &["moved the leadership", "Restarted"]);
+    order.sort();
+    assert_eq!(order, [0, 1, 2].map(|place| (place, "127.0.0.1\n".to_owned(), true, true)));
+    let kept = runtime.block_on(async { client.list("load/").await }).expect("a list").entries.len();
+    assert!(acknowledged > 3 && kept >= acknowledged, "{kept} of {acknowledged}");
+}
+
+#[test]
+fn a_restart_stops_before_it_does_harm() {
+    let mut fleet = Fleet::running(3);
+    let trace = fleet.home.path().join("trace");
+    let command = format!("echo {{name}} >> {}", trace.display());
+    let runs = || fs::read_to_string(&trace).unwrap_or_default().lines().count();
+
+    let plan = restart(&fleet, &command, &["--dry-run", "-w", "json"]).expect(0, &[]).json();
+    assert_eq!(plan["members"][2]["name"], *fleet.nodes[fleet.leader()].name, "the leader is the last");
+    restart(&fleet, "true", &[]).expect(1, &["must name the member"]);
+    assert_eq!(runs(), 0);
+
+    restart(&fleet, &command, &["--member-timeout=2s"]).expect(1, &["stopped after 0 of 3", "has not restarted it"]);
+    restart(&fleet, &format!("{command}; exit 7"), &[]).expect(1, &["has failed: exit status: 7"]);
+    assert_eq!(runs(), 2, "each has stopped at the first member");
+
+    fleet.stop(2, Signal::TERM);
+    fleet.until(0, "status", |status| status.says("leader ok"));
+    restart(&fleet, &command, &[]).expect(1, &["would lose the quorum", "bring back c first"]);
+
+    fleet.nodes[2].flags.push("--name=c;d".into());
+    fleet.start(2);
+    fleet.wait_healthy();
+    fleet.until(0, "member list", |list| list.says("c;d"));
+    restart(&fleet, &command, &[]).expect(1, &["not safe in a shell command"]);
+    assert_eq!(runs(), 2);
+}

@@ -1,0 +1,271 @@
+//! `daymark status` names cause and remedy of the five troubles that operators meet most.
+
+use std::{
+    fs::{self, File},
+    io::{ErrorKind, Read, Write},
+    net::TcpStream,
+    time::{Duration, SystemTime},
+};
+
+use daymark_api::etcdserverpb::{
+    WatchCreateRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion,
+};
+use daymark_tests::{etcd, pki::Authority, ports, powercut::LoopDisk, process::Program};
+use futures_util::{StreamExt, stream};
+use rustix::{
+    fs::{FallocateFlags, fallocate, statvfs},
+    process::Signal,
+};
+
+use crate::fleet::{Fleet, runtime};
+
+fn kinds(fleet: &Fleet, place: usize) -> Vec<String> {
+    let status = fleet.ask(place, "status -w json").json();
+    let problems =
+        status["findings"].as_array().expect("a list").iter().filter(|finding| finding["severity"] == "problem");
+    problems.map(|finding| finding["kind"].as_str().expect("a kind").to_owned()).collect()
+}
+
+#[test]
+fn status_finds_a_full_disk() {
+    let Some(disk) = LoopDisk::mount_or_skip("status_finds_a_full_disk", 768 << 20) else { return };
+    let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");
+    fleet.nodes[1].flags.push(format!("--data-dir={}", disk.root().join("data").display()));
+    let fleet = fleet.started();
+    fleet.ask(0, "status").expect(0, &["Warning: The disk of b is nearly full"]);
+
+    let (volume, ballast) = (statvfs(disk.root()).expect("it is mounted"), disk.root().join("ballast"));
+    let bytes = volume.f_bavail * volume.f_frsize - (96 << 20);
+    fallocate(File::create(&ballast).expect("a file"), FallocateFlags::empty(), 0, bytes).expect("there is room");
+    fleet.status_until(0, "The disk of b is full").expect(1, &["enlarge that volume"]);
+    fleet.ask(1, "health").expect(1, &["its disk is full"]);
+    fs::remove_file(ballast).expect("it is there");
+    fleet.until(0, "status", |status| status.code == Some(0));
+}
+
+#[test]
+fn status_finds_expired_certificates() {
+    let authority = Authority::new();
+    let mut fleet = Fleet::plan_secure(&Program::daymark(), 3, &authority);
+    authority.issue_until("b-peer", "b", SystemTime::now() + Duration::from_secs(10 * 86_400 + 3600));
+    fleet = fleet.started();
+    fleet.ask(0, "status").expect(0, &["Warning: The peer certificate of b expires in 10 days", "--peer-cert-file"]);
+    authority.issue("b-peer", "b");
+    fleet.stop(1, Signal::KILL);
+    fleet.start(1);
+    fleet.wait_healthy();
+
+    // The handshake with c fails, whether c is the endpoint or another member names it.
+    authority.issue_expired("c", "c");
+    for place in [0, 2] {
+        fleet
+            .status_until(place, "certificate for clients of c has expired")
+            .expect(1, &["2021-01-01", "--cert-file on c"]);
+    }
+    assert_eq!(kinds(&fleet, 0), ["certificate-expired"]);
+    authority.issue("c", "c");
+    fleet.wait_healthy();
+
+    // With this certificate c cannot reach its cluster, and so it serves no client.
+    fleet.stop(2, Signal::KILL);
+    authority.issue_expired("c-peer", "c");
+    fleet.start(2);
+    for place in [0, 2] {
+        fleet.status_until(place, "The peer certificate of c has expired").expect(1, &["--peer-cert-file on c"]);
+    }
+
+    authority.issue_expired("operator", "operator");
+    fleet.status_until(0, "Your own certificate").expect(1, &["operator.pem) has expired"]);
+}
+
+#[test]
+fn status_finds_a_lost_quorum() {
+    let mut fleet = Fleet::running(3);
+    let healthy = fleet.ask(0, "status -w json").expect(0, &[]).json();
+    assert_eq!(healthy["members"].as_array().map(Vec::len), Some(3));
+    assert_eq!(healthy["members"][2]["version"], format!("Daymark {}", daymark_server::VERSION));
+
+    fleet.stop(2, Signal::KILL);
+    fleet.until(0, "status", |status| status.says("leader ok") && status.says("c is down"));
+    assert_eq!(kinds(&fleet, 0), ["member-down"]);
+    fleet.stop(1, Signal::KILL);
+    let all = ["It needs 2 of its 3 voters, and has 1", "Missing: b and c", "at least 1 of b and c"];
+    fleet.status_until(0, "has no quorum").expect(1, &all);
+    fleet.ask(0, "health").expect(1, &["no leader"]);
+    fleet.ask(0, "member list").expect(0, &[&fleet.nodes[2].peer]);
+
+    // After a restart, the survivor does not serve clients at all.
+    fleet.stop(0, Signal::KILL);
+    fleet.ask(0, "status").expect(1, &["No member answers", "connection refused"]);
+    fleet.start(0);
+    fleet.status_until(0, "has no quorum").expect(1, &all);
+
+    // Other clients get no byte until it serves, and then their answer.
+    let mut early = TcpStream::connect(fleet.nodes[0].client.trim_start_matches("http://")).expect("the port is bound");
+    early.write_all(b"GET /version HTTP/1.0\r\n\r\n").expect("a request");
+    fleet.ask(0, "status").expect(1, &["waiting"]);
+    early.set_nonblocking(true).expect("a socket");
+    assert_eq!(early.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    fleet.start(1);
+    let mut answer = String::new();
+    early.set_nonblocking(false).and(early.set_read_timeout(Some(Duration::from_secs(90)))).expect("a socket");
+    early.read_to_string(&mut answer).expect("an answer");
+    assert!(answer.contains("etcdserver"), "{answer}");
+}
+
+#[test]
+fn status_finds_a_lost_quorum_without_a_login() {
+    let Some(ctl) = etcd::etcdctls("status_finds_a_lost_quorum_without_a_login").into_iter().next() else { return };
+    let authority = Authority::new();
+    let mut fleet = Fleet::plan_secure(&Program::daymark(), 3, &authority).started();
+    fleet.enable_users(&ctl.binary);
+    fleet.ask(0, "health").expect(0, &["is healthy"]);
+    fleet.ask(0, "status").expect(0, &["not asked", "Give --user"]);
+    fleet.ask(0, "compact").expect(1, &["give --user"]);
+    fleet.ask(0, "compact --user guest:guest").expect(1, &["the role root"]);
+    fleet.ask(0, "restart --user guest:guest --command {name} --dry-run").expect(1, &["the role root"]);
+    fleet.ask(0, "health --cluster --user guest:guest").expect(0, &["c (https"]);
+    assert!(!fleet.ask(0, "status --user guest:guest").expect(0, &["3 members"]).says("not asked"));
+
+    fleet.stop(1, Signal::KILL);
+    fleet.stop(2, Signal::KILL);
+    fleet.connection.push("--user=root:secret".into());
+    let status = fleet.status_until(0, "has no quorum").expect(1, &["Missing: b and c"]);
+    assert!(!status.says(&fleet.nodes[1].peer[8..]), "only users may know the addresses: {status:?}");
+}
+
+#[test]
+fn status_finds_lagging_consumers() {
+    let fleet = Fleet::running(3);
+    for line in ["billing orders/ --prefix", "mailer mails/ --prefix", "audit audit/ --prefix --max-lag-revisions 5"] {
+        fleet.ask(0, &format!("bookmark create {line}")).expect(0, &[]);
+    }
+    let runtime = runtime();
+    let client = runtime.block_on(async { fleet.client() });
+    let put = |key: &'static str, count: usize, bytes: usize| {
+        (0..count)
+            .for_each(|_| drop(runtime.block_on(async { client.put(key, vec![b'x'; bytes]).await }).expect("a put")));
+    };
+    put("orders/1", 40, 100);
+    fleet
+        .ask(0, "status --max-lag-time 1h")
+        .expect(0, &["3 bookmarks; \"billing\" is furthest behind, by 40 revisions"]);
+    let status = fleet.until(0, "status --max-lag-time 2s", |status| status.code == Some(1));
+    println!("$ daymark status --endpoints {} --max-lag-time 2s\n{}", fleet.nodes[0].client, status.stdout);
+    assert!(
+        !status.expect(1, &["bookmark \"billing\" lags by 40 revisions", "bookmark delete billing"]).says("mailer")
+    );
+
+    put("audit/1", 10, 100);
+    fleet.status_until(0, "\"audit\" has lagged too far").expect(1, &[]);
+
+    // A watcher that never reads.
+    let create = WatchCreateRequest { key: "large".into(), ..Default::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let _watch = runtime.block_on(async {
+        let mut watch = WatchClient::connect(fleet.nodes[1].client.clone()).await.expect("a connection");
+        let mut answers =
+            watch.watch(stream::iter([request]).chain(stream::pending())).await.expect("a watch").into_inner();
+        answers.message().await.expect("it is created");
+        answers
+    });
+    put("large", 24, 1 << 20);
+    fleet.status_until(0, "b has 1 slow watcher");
+}
+
+#[test]
+fn status_finds_a_wrong_initial_cluster() {
+    let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");
+    let [a, b, c] = [0, 1, 2].map(|place| fleet.nodes[place].peer.clone());
+    // The test holds the mistyped address, so that no other program is called.
+    let typo = std::net::TcpListener::bind(("127.0.0.1", ports::free())).expect("a free port");
+    let wrong = format!("b=http://{}", typo.local_addr().expect("an address"));
+    fleet.nodes[2].flags.push(format!("--initial-cluster=a={a},{wrong},c={c}"));
+    fleet.start(2);
+    fleet.status_until(2, "has no quorum").expect(1, &["They have never served"]);
+    fleet.start(0);
+    fleet.start(1);
+    let remedy = format!("--initial-cluster-state=existing --initial-cluster=a={a},b={b},c={c}");
+    for place in [0, 2] {
+        let status = fleet.until(place, "status", |status| status.says("Remedy: Stop c") && status.says(&wrong));
+        println!("$ daymark status --endpoints {}\n{}", fleet.nodes[place].client, status.stdout);
+        status
+            .clone()
+            .expect(1, &["Wrong --initial-cluster", "remove its data directory", "--initial-cluster-state=existing"]);
+        assert!([&a, &b, &c].iter().all(|url| status.says(url)), "{status:?}");
+        assert_eq!(kinds(&fleet, place), ["other-cluster"]);
+    }
+
+    // Once the cluster runs, c refuses to start, and `check` says so before.
+    let reset = |fleet: &mut Fleet| {
+        fleet.stop(2, Signal::KILL);
+        fs::remove_dir_all(fleet.home.path().join("c")).expect("it is there");
+    };
+    reset(&mut fleet);
+    fleet.status_until(0, "c has never joined").expect(1, &["wrong --initial-cluster", "daymark check"]);
+    let check: Vec<_> = ["check"].into_iter().chain(fleet.nodes[2].flags.iter().map(String::as_str)).collect();
+    crate::fleet::daymark(&check, &[]).expect(1, &["the cluster runs already", &wrong]);
+
+    // A member that names only itself serves at once.
+    fleet.nodes[2].flags.push(format!("--initial-cluster=c={c}"));
+    fleet.start(2);
+    fleet.status_until(0, "it serves as a cluster of its own").expect(1, &["Remedy: Stop c"]);
+    fleet.status_until(2, "c is a cluster of its own").expect(1, &["Wrong --initial-cluster"]);
+
+    // The remedy works.
+    reset(&mut fleet);
+    fleet.nodes[2].flags.extend(remedy.split(' ').map(str::to_owned));
+    fleet.start(2);
+    fleet.until(0, "status", |status| status.code == Some(0));
+}
+
+#[test]
+fn no_command_hangs_on_a_frozen_member() {
+    let mut fleet = Fleet::running(3);
+    let (leader, frozen) = (fleet.leader(), (fleet.leader() + 1) % 3);
+    let name = fleet.nodes[frozen].name.clone();
+    fleet.signal(frozen, Signal::STOP);
+    fleet.connection.push("--command-timeout=1s".into());
+    fleet.until(leader, "status", |status| status.says("leader ok")).expect(1, &[&format!("{name} does not answer")]);
+    std::thread::scope(|scope| {
+        for line in [
+            "status",
+            "health",
+            "member list",
+            "member remove a",
+            "alarm list",
+            "compact",
+            "defrag",
+            "restart --command {name}",
+        ] {
+            let fleet = &fleet;
+            scope.spawn(move || fleet.ask(frozen, line).expect(1, &["answer"]));
+        }
+    });
+    fleet
+        .until(leader, "defrag --cluster", |defrag| defrag.stdout.matches("Defragmented").count() == 2)
+        .expect(1, &["Failed"]);
+    let both = format!("{},{}", fleet.nodes[frozen].client, fleet.nodes[leader].client);
+    crate::fleet::daymark(&["member", "list"], &[("ETCDCTL_ENDPOINTS", &both)]).expect(0, &[&fleet.nodes[0].peer]);
+}
+
+#[test]
+fn status_reads_etcd_with_tls_and_users() {
+    let test = "status_reads_etcd_with_tls_and_users";
+    let (Some(program), Some(ctl)) = (etcd::oracle_or_skip(test), etcd::etcdctls(test).into_iter().next()) else {
+        return;
+    };
+    let authority = Authority::new();
+    let mut fleet = Fleet::plan_secure(&program, 3, &authority).started();
+    fleet.enable_users(&ctl.binary);
+    fleet.ask(0, "health").expect(0, &["is healthy"]);
+    fleet.connection.push("--user=root:secret".into());
+    fleet.status_until(0, "No problems found").expect(0, &["leader ok etcd 3.", "of 2.00 GiB"]);
+    fleet.ask(0, "restart --command {name} --dry-run").expect(0, &["would move the leadership"]);
+    authority.issue_expired("b", "b");
+    authority.issue_expired("c-peer", "c");
+    fleet.status_until(0, "certificate for clients of b has expired").expect(1, &["peer certificate of c has expired"]);
+    fleet.stop(1, Signal::KILL);
+    fleet.stop(2, Signal::KILL);
+    fleet.status_until(0, "has no quorum").expect(1, &["It needs 2 of its 3 voters, and has 1"]);
+}
