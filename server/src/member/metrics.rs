@@ -14,7 +14,7 @@ use crate::apply::state::bookmarks::rows::Listing;
 use crate::config::gates::FeatureGates;
 use crate::frontend::Shared;
 use crate::machine::unix_secs;
-use crate::metrics::exposition::Exposition;
+use crate::metrics::exposition::{Exposition, Labels};
 use crate::metrics::{HistogramSample, MemberMetrics, traffic};
 use crate::published::{DiskSpace, Published};
 use crate::watch::gauges::WatchGauges;
@@ -98,13 +98,15 @@ fn diagnosis(shared: &Shared, name: &str, out: &mut Exposition) {
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();
     out.gauge("daymark_peer_strangers_asking_seconds", "how long non-members have kept asking for the members", asked);
+    // If there are users, only they may know the addresses of members. Causes and remedies contain addresses, too.
+    let is_open = !published.auth.load().is_enabled();
     let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
     for member in published.known_members() {
         let (id, role) = (format!("{:x}", member.id), if member.is_learner { "learner" } else { "voter" });
-        members.row(&[("id", &id), ("name", &member.name), ("role", &role)], u8::from(!member.client_ur_ls.is_empty()));
+        let urls = if is_open { member.client_ur_ls.join(",") } else { String::new() };
+        let labels: Labels<'_> = &[("id", &id), ("name", &member.name), ("role", &role), ("client_urls", &urls)];
+        members.row(labels, u8::from(!member.client_ur_ls.is_empty()));
     }
-    // The texts contain addresses. If there are users, only they may know those.
-    let is_open = !published.auth.load().is_enabled();
     let mut unreachable = out.gauges("daymark_peer_unreachable", "members that this one failed to reach, and why");
     for peer in shared.raft.unreachable().into_iter().filter(|peer| published.member_name(peer.member_id).is_some()) {
         let (kind, (cause, remedy)) = match peer.is_of_other_cluster {

@@ -12,7 +12,7 @@ fn help_names_each_command_and_each_has_its_own() {
     let commands: Vec<_> = listed.filter_map(|line| line.split_whitespace().nth(1)).collect();
     assert!(["status", "bench", "bookmark", "snapshot"].iter().all(|name| commands.contains(name)), "{commands:?}");
     let page = daymark(&["man"], &[]).expect(0, &[".TH daymark 1", r"\-\-quota\-backend\-bytes", r"\-\-cacert"]);
-    let guide = include_str!("../../../docs/commands.md");
+    let guide = std::fs::read_to_string(daymark_tests::package().join("../docs/commands.md")).expect("the guide");
     for command in commands {
         daymark(&["help", command], &[]).expect(0, &[&format!("Usage: daymark {command}")]);
         assert!(page.says(&format!(".SS \"daymark {command}\"")), "the manual page lacks {command}");

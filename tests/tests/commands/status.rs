@@ -19,11 +19,14 @@ use rustix::{
 
 use crate::fleet::{Fleet, runtime};
 
-fn kinds(fleet: &Fleet, place: usize) -> Vec<String> {
-    let status = fleet.ask(place, "status -w json").json();
-    let problems =
-        status["findings"].as_array().expect("a list").iter().filter(|finding| finding["severity"] == "problem");
-    problems.map(|finding| finding["kind"].as_str().expect("a kind").to_owned()).collect()
+/// Waits until this is the only problem.
+fn only_problem(fleet: &Fleet, place: usize, kind: &str) {
+    fleet.until(place, "status -w json", |status| {
+        let status = status.json();
+        let problems =
+            status["findings"].as_array().into_iter().flatten().filter(|found| found["severity"] == "problem");
+        problems.map(|found| &found["kind"]).eq([kind])
+    });
 }
 
 #[test]
@@ -39,6 +42,7 @@ fn status_finds_a_full_disk() {
     fallocate(File::create(&ballast).expect("a file"), FallocateFlags::empty(), 0, bytes).expect("there is room");
     fleet.status_until(0, "The disk of b is full").expect(1, &["enlarge that volume"]);
     fleet.ask(1, "health").expect(1, &["its disk is full"]);
+    fleet.ask(1, "compact").expect(0, &["Compacted"]);
     fs::remove_file(ballast).expect("it is there");
     fleet.until(0, "status", |status| status.code == Some(0));
 }
@@ -62,7 +66,7 @@ fn status_finds_expired_certificates() {
             .status_until(place, "certificate for clients of c has expired")
             .expect(1, &["2021-01-01", "--cert-file on c"]);
     }
-    assert_eq!(kinds(&fleet, 0), ["certificate-expired"]);
+    only_problem(&fleet, 0, "certificate-expired");
     authority.issue("c", "c");
     fleet.wait_healthy();
 
@@ -72,6 +76,7 @@ fn status_finds_expired_certificates() {
     fleet.start(2);
     for place in [0, 2] {
         fleet.status_until(place, "The peer certificate of c has expired").expect(1, &["--peer-cert-file on c"]);
+        fleet.status_until(place, "c runs, but is cut off from the leader");
     }
 
     authority.issue_expired("operator", "operator");
@@ -87,7 +92,7 @@ fn status_finds_a_lost_quorum() {
 
     fleet.stop(2, Signal::KILL);
     fleet.until(0, "status", |status| status.says("leader ok") && status.says("c is down"));
-    assert_eq!(kinds(&fleet, 0), ["member-down"]);
+    only_problem(&fleet, 0, "member-down");
     fleet.stop(1, Signal::KILL);
     let all = ["It needs 2 of its 3 voters, and has 1", "Missing: b and c", "at least 1 of b and c"];
     fleet.status_until(0, "has no quorum").expect(1, &all);
@@ -130,8 +135,11 @@ fn status_finds_a_lost_quorum_without_a_login() {
     fleet.stop(1, Signal::KILL);
     fleet.stop(2, Signal::KILL);
     fleet.connection.push("--user=root:secret".into());
-    let status = fleet.status_until(0, "has no quorum").expect(1, &["Missing: b and c"]);
-    assert!(!status.says(&fleet.nodes[1].peer[8..]), "only users may know the addresses: {status:?}");
+    let status = fleet.status_until(0, "has no quorum").expect(1, &["Missing: b and c", "were not asked"]);
+    assert!(!status.says("--force-new-cluster"), "b and c may still serve: {status:?}");
+    for url in [&fleet.nodes[1].peer, &fleet.nodes[1].client] {
+        assert!(!status.says(url), "only users may know the addresses: {status:?}");
+    }
 }
 
 #[test]
@@ -143,8 +151,9 @@ fn status_finds_lagging_consumers() {
     let runtime = runtime();
     let client = runtime.block_on(async { fleet.client() });
     let put = |key: &'static str, count: usize, bytes: usize| {
-        (0..count)
-            .for_each(|_| drop(runtime.block_on(async { client.put(key, vec![b'x'; bytes]).await }).expect("a put")));
+        for _ in 0..count {
+            runtime.block_on(async { client.put(key, vec![b'x'; bytes]).await }).expect("a put");
+        }
     };
     put("orders/1", 40, 100);
     fleet
@@ -163,7 +172,8 @@ fn status_finds_lagging_consumers() {
     let create = WatchCreateRequest { key: "large".into(), ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let _watch = runtime.block_on(async {
-        let mut watch = WatchClient::connect(fleet.nodes[1].client.clone()).await.expect("a connection");
+        let endpoint = tonic::transport::Endpoint::from_shared(fleet.nodes[1].client.clone()).expect("a URL");
+        let mut watch = WatchClient::new(endpoint.connect_lazy());
         let mut answers =
             watch.watch(stream::iter([request]).chain(stream::pending())).await.expect("a watch").into_inner();
         answers.message().await.expect("it is created");
@@ -193,7 +203,7 @@ fn status_finds_a_wrong_initial_cluster() {
             .clone()
             .expect(1, &["Wrong --initial-cluster", "remove its data directory", "--initial-cluster-state=existing"]);
         assert!([&a, &b, &c].iter().all(|url| status.says(url)), "{status:?}");
-        assert_eq!(kinds(&fleet, place), ["other-cluster"]);
+        only_problem(&fleet, place, "other-cluster");
     }
 
     // Once the cluster runs, c refuses to start, and `check` says so before.

@@ -11,6 +11,7 @@ pub const LAG_ENTRIES_MAX: u64 = 5000;
 /// Strangers that ask for longer are no new members, which ask for at most 5 s.
 const ASKING_SECS_MAX: f64 = 8.0;
 const UNREACHABLE: &str = "daymark_peer_unreachable";
+const CERTIFICATES_FIRST: &str = "Replace the expired certificates first. ";
 const SAME_FLAGS: &str = "the same --initial-cluster and --initial-cluster-token as the others";
 
 /// `after_certificates` says that an expired certificate has been found, which may be the cause of the rest.
@@ -22,8 +23,8 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
         findings.push(no_leader(survey, after_certificates));
     }
     for member in &survey.members {
-        if member.has_served || !is_misconfigured {
-            findings.extend(of_member(survey, member));
+        if member.has_served || survey.has_leader() && !is_misconfigured {
+            findings.extend(of_member(survey, member, after_certificates));
         }
     }
     for stray in &survey.strays {
@@ -65,8 +66,7 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         };
         explained.extend(others.iter().map(|(other, _)| other.listed.id));
         let (name, them) = (reporter.name(), listing(others.iter().map(|(other, _)| other.name())));
-        let mut cause =
-            "The --initial flags of a first start decide the cluster, and the data directory keeps it.".to_owned();
+        let mut cause = "Members form one cluster only if their first starts have the same --initial flags.".to_owned();
         let mut remedy =
             format!("Stop the member whose flags differ, remove its data directory, and start it with {SAME_FLAGS}.");
         if !series.label("cause").is_empty() {
@@ -99,8 +99,13 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         let name = only.name();
         findings.push(Problem.of(
             "other-cluster",
-            format!("Wrong --initial-cluster: {name} is a cluster of its own, but another cluster counts it as a member."),
-            format!("Members of another cluster keep calling the peer URL of {name}. Probably --initial-cluster was missing at its first start, or named only {name}."),
+            format!(
+                "Wrong --initial-cluster: {name} is a cluster of its own, but another cluster counts it as a member."
+            ),
+            format!(
+                "Members of another cluster keep calling the peer URL of {name}. Probably --initial-cluster was \
+                 missing at its first start, or named only {name}."
+            ),
             "Run `daymark status` at one of the other members. It shows the flags with which this one can join them.",
         ));
     }
@@ -110,52 +115,64 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
 fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
     let (present, missing): (Vec<_>, Vec<_>) = survey.voters().partition(|member| survey.runs(member));
     let names = |members: &[&Member]| listing(members.iter().map(|member| member.name()));
-    let (voters, needed) = (present.len() + missing.len(), survey.quorum());
-    let first = if after_certificates { "Replace the expired certificates first. " } else { "" };
-    if present.len() >= needed {
-        let reasons = survey.members.iter().filter_map(|member| why_unreachable(survey, member));
+    let reasons = |members: &[&Member]| -> String {
+        members.iter().filter_map(|member| why_unreachable(survey, member)).take(3).collect()
+    };
+    let (voters, needed, running) = (present.len() + missing.len(), survey.quorum(), present.len());
+    let (here, away) = (if present.is_empty() { "none".into() } else { names(&present) }, names(&missing));
+    let first = if after_certificates { CERTIFICATES_FIRST } else { "" };
+    if running >= needed {
         return Problem.of(
             "no-leader",
             "The cluster has no leader. It serves neither writes nor ordinary reads.".into(),
-            format!("{} run, which is enough, but they have not elected one.{}", names(&present), reasons.take(3).collect::<String>()),
-            format!("{first}An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: check network, firewall and peer certificates."),
+            format!("Enough voters run ({here}), but they have not elected one.{}", reasons(&present)),
+            format!(
+                "{first}An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: \
+                 check network, firewall and peer certificates."
+            ),
         );
     }
-    let last_resort = match missing.iter().any(|member| member.has_served) {
-        true => {
-            "If they are lost for good, restore a backup, or start one surviving member once with --force-new-cluster."
-                .to_owned()
-        }
-        false => format!("They have never served: each needs {SAME_FLAGS}."),
-    };
-    Problem.of(
-        "quorum-lost",
-        "The cluster has no quorum. It serves neither writes nor ordinary reads.".into(),
-        format!(
-            "It needs {needed} of its {voters} voters, and has {}. Running: {}. Missing: {}.",
-            present.len(),
-            if present.is_empty() { "none".into() } else { names(&present) },
-            names(&missing)
-        ),
-        format!(
-            "{first}Bring back at least {} of {}: start the process, or repair the network to it. {last_resort}",
-            needed - present.len(),
-            names(&missing)
-        ),
-    )
+    let unasked: Vec<_> = missing.iter().copied().filter(|member| member.report.is_none()).collect();
+    let cause = format!(
+        "It needs {needed} of its {voters} voters, and has {running}. Running: {here}. Missing: {away}.{}",
+        reasons(&unasked)
+    );
+    let mut summary = "The cluster has no quorum. It serves neither writes nor ordinary reads.".to_owned();
+    let mut remedy = format!(
+        "{first}Bring back at least {} of {away}: start the process, or repair the network to it.",
+        needed - running
+    );
+    if missing.iter().all(|member| !member.has_served) {
+        remedy += &format!(" They have never served: each needs {SAME_FLAGS}.");
+    } else if unasked.len() >= needed {
+        // They may form a quorum of their own. A new cluster beside it would split the data.
+        summary = format!("The cluster has no quorum, as seen from {here}.");
+        remedy += &format!(" {} were not asked, and may work together: name them in --endpoints.", names(&unasked));
+    } else if !after_certificates {
+        remedy += " Only if they are lost for good: restore a backup, or start one surviving member once with \
+                   --force-new-cluster.";
+    }
+    Problem.of("quorum-lost", summary, cause, remedy)
 }
 
-fn of_member(survey: &Survey, member: &Member) -> Option<Finding> {
+fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Option<Finding> {
     let name = member.name();
     let why = why_unreachable(survey, member).unwrap_or_default();
     let Some(report) = &member.report else {
         if !member.has_served && !survey.runs(member) {
-            let urls = member.listed.peer_ur_ls.join(",");
+            let urls = Some(member.listed.peer_ur_ls.join(",")).filter(|urls| !urls.is_empty());
+            let urls = urls.map(|urls| format!(" with the peer URL {urls}")).unwrap_or_default();
             return Some(Problem.of(
                 "never-started",
                 format!("{name} has never joined the cluster."),
-                format!("It was not started, it cannot be reached, or it has refused to start because of a wrong --initial-cluster.{why}"),
-                format!("Start it. `daymark check` with its flags, on its machine, shows what is wrong with them. If it is not wanted, run `daymark member remove {name}`.{}", if urls.is_empty() { String::new() } else { format!(" Its peer URL must be {urls}.") }),
+                format!(
+                    "It was not started, it cannot be reached, or it has refused to start because of a wrong \
+                     --initial-cluster.{why}"
+                ),
+                format!(
+                    "Start it{urls}. `daymark check` with its flags, on its machine, shows what is wrong with them. If \
+                     it is not wanted, run `daymark member remove {name}`."
+                ),
             ));
         }
         // Its address needs a login. Only a leader stays connected to all members.
@@ -170,13 +187,12 @@ fn of_member(survey: &Survey, member: &Member) -> Option<Finding> {
         return of_failure(&name, report, if is_connected { connected } else { &why });
     }
     if survey.has_leader() && !report.has_leader() {
+        let first = if after_certificates { CERTIFICATES_FIRST } else { "" };
         return Some(Problem.of(
             "cut-off",
             format!("{name} runs, but is cut off from the leader."),
             format!("The other members have a leader, and {name} knows none.{why}"),
-            format!(
-                "Check network, firewall and peer certificates between {name} and the others. Its log has the details."
-            ),
+            format!("{first}Check network, firewall and peer certificates between {name} and the others."),
         ));
     }
     let lag = survey.lag(report).unwrap_or(0);
@@ -207,7 +223,10 @@ fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
         Failure::Silent | Failure::Waiting => Problem.of(
             "member-silent",
             format!("{name} does not answer."),
-            format!("{endpoint} gives no answer in time. Its machine is off or overloaded, its process is frozen, or it still starts.{more}"),
+            format!(
+                "{endpoint} gives no answer in time. Its machine is off or overloaded, its process is frozen, or \
+                 it still starts.{more}"
+            ),
             "Look at its machine and its log. Restart the member if it is frozen.",
         ),
         Failure::Tls(why) => Problem.of(
@@ -216,9 +235,12 @@ fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
             format!("{endpoint}: {why}."),
             "Check --cacert, --cert and --key, and whether the address needs http:// or https://.",
         ),
-        Failure::Login(why) => {
-            Problem.of("no-login", format!("{name} refuses to tell its status."), sentence(why), "Give a valid --user name:password.")
-        }
+        Failure::Login(why) => Problem.of(
+            "no-login",
+            format!("{name} refuses to tell its status."),
+            sentence(why),
+            "Give a valid --user name:password.",
+        ),
         // The certificate has its own finding.
         Failure::ExpiredCertificate => return None,
     })

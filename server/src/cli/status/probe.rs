@@ -1,6 +1,8 @@
 //! Asks one endpoint, of Daymark or etcd, what it knows. The metrics come first, because they need no login, and a
 //! login needs a quorum. Then gRPC adds what it can.
 
+use std::io::ErrorKind;
+
 use daymark_api::etcdserverpb as pb;
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
@@ -64,8 +66,9 @@ impl Report {
                 (opened.map_err(|_| Failure::Tls(error.to_string()))?, Err(Failure::ExpiredCertificate))
             }
             Err(error) if error.to_string().contains("is refused: ") => return Err(Failure::Tls(error.to_string())),
-            // The client library has better words for the other errors.
-            Err(_) => return Ok(()),
+            // The client library has better words for the other errors of TLS.
+            Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
+            Err(error) => return Err(down(&error.to_string())),
         };
         self.certificate_end = opened.1;
         // A port may serve gRPC only.
@@ -115,14 +118,19 @@ impl Report {
         self.status.as_ref()?.header.as_ref()
     }
 
-    /// The members as this one knows them. Metrics have no URLs, and those of etcd have no names either.
+    /// The members as this one knows them. Metrics have no peer URLs, and those of etcd have only ids.
     pub fn members(&self) -> Vec<(pb::Member, bool)> {
         if !self.listed.is_empty() {
             return self.listed.iter().map(|member| (member.clone(), !member.client_ur_ls.is_empty())).collect();
         }
         let named = self.metrics.series("daymark_cluster_member").filter_map(|series| {
             let (name, is_learner) = (series.label("name").to_owned(), series.label("role") == "learner");
-            Some((pb::Member { id: series.id("id")?, name, is_learner, ..Default::default() }, series.value > 0.0))
+            // An unverified server must not choose where the password goes.
+            let is_trusted = self.failure != Some(Failure::ExpiredCertificate);
+            let urls = series.label("client_urls").split(',').filter(|url| is_trusted && !url.is_empty());
+            let client_ur_ls = urls.map(str::to_owned).collect();
+            let member = pb::Member { id: series.id("id")?, name, is_learner, client_ur_ls, ..Default::default() };
+            Some((member, series.value > 0.0))
         });
         let mut members: Vec<_> = named.collect();
         let known = self.metrics.series("etcd_network_known_peers").filter(|series| series.value > 0.0);
@@ -222,12 +230,16 @@ fn failure(error: ClientError) -> Failure {
         ClientError::Unreachable(text) | ClientError::Unavailable(text) => text,
         other => other.to_string(),
     };
-    // The causes before the last one name layers of the client.
-    let cause = text.rsplit(": ").next().unwrap_or_default().to_owned();
-    match ["TLS", "certificate", "refuses the connection"].iter().any(|word| text.contains(word)) {
-        true => Failure::Tls(cause),
-        false => Failure::Down(cause.split(" (os error").next().unwrap_or_default().to_lowercase()),
+    // The first cause names a layer of the client.
+    let cause = text.trim_start_matches("transport error: ").trim_end_matches(": transport error");
+    match ["TLS", "certificate", "refuses the connection"].iter().any(|word| cause.contains(word)) {
+        true => Failure::Tls(cause.to_owned()),
+        false => down(cause),
     }
+}
+
+fn down(cause: &str) -> Failure {
+    Failure::Down(cause.split(" (os error").next().unwrap_or_default().to_lowercase())
 }
 
 /// The end of the certificate at a peer URL, for members whose metrics do not tell it.
