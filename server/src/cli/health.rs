@@ -49,7 +49,10 @@ impl HealthArgs {
                     Some(error) => format!("{label} is unhealthy: {error}\n"),
                 };
                 let healthy = error.is_none();
-                (line, json!({ "name": name, "endpoint": endpoint, "healthy": healthy, "took_ms": took_ms, "error": error }))
+                let json = json!({
+                    "name": name, "endpoint": endpoint, "healthy": healthy, "took_ms": took_ms, "error": error,
+                });
+                (line, json)
             });
             let (text, members): (String, Vec<Value>) = join_all(checks).await.into_iter().unzip();
             let healthy = members.iter().all(|member| member["healthy"] == true);

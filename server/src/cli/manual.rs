@@ -51,7 +51,8 @@ pub fn page(tree: Command) -> anyhow::Result<String> {
     let root = Man::new(tree.clone()).source(format!("Daymark {}", crate::VERSION));
     let mut page = roff(|out| root.render_title(out))?;
     page += &body(|out| root.render_name_section(out))?;
-    page += ".SH SYNOPSIS\n\\fBdaymark\\fR [\\fIflags of a member\\fR]\n.br\n\\fBdaymark\\fR \\fIcommand\\fR [\\fIflags\\fR]\n";
+    page += ".SH SYNOPSIS\n\\fBdaymark\\fR [\\fIflags of a member\\fR]\n";
+    page += ".br\n\\fBdaymark\\fR \\fIcommand\\fR [\\fIflags\\fR]\n";
     page += &body(|out| root.render_description_section(out))?;
     page += &body(|out| root.render_options_section(out))?;
     page += ".SH COMMANDS\n";

@@ -1,4 +1,6 @@
-//! `daymark check`: a dry run of a member's start. `settings` says what counts and why, `machine` whether it would work.
+//! `daymark check`: a dry run of a member's start.
+//!
+//! `settings` says what counts and why, and `machine` whether it would work.
 
 mod machine;
 mod settings;

@@ -62,8 +62,8 @@ pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark
             findings.push(Warning.of(
                 "slow-watchers",
                 format!("Consumers lag: {} has {}.", member.name(), count(slow, "slow watcher")),
-                "A client reads its events more slowly than they are written, or catches up after a pause. It fails when \
-                 a compaction removes events that it has not read.",
+                "A client reads its events more slowly than they are written, or catches up after a pause. It fails \
+                 when a compaction removes events that it has not read.",
                 "Look for a client of that member that hangs or is overloaded. Restart it, or let it watch fewer keys.",
             ));
         }
@@ -97,7 +97,8 @@ fn of_bookmark(bookmark: &Bookmark, lag_max: Duration) -> Option<Finding> {
         "consumer-lags",
         format!("The consumer of the bookmark \"{name}\" lags by {}.", count(lag.revisions as u64, "revision")),
         format!(
-            "It has stopped, or is too slow: its oldest event has waited for {}. The cluster holds {} of events for it.{danger}",
+            "It has stopped, or is too slow: its oldest event has waited for {}. The cluster holds {} of events \
+             for it.{danger}",
             span(lag.seconds as u64),
             BinaryBytes(lag.bytes as u64)
         ),

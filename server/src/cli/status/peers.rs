@@ -88,8 +88,12 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         findings.push(Problem.of(
             "other-cluster",
             format!("The endpoints lead to different clusters: {strangers} is no member of this one."),
-            "--endpoints is wrong, or that member was first started with a wrong --initial-cluster or --initial-cluster-token.",
-            format!("Correct --endpoints. Or stop that member, remove its data directory, and start it with {SAME_FLAGS}."),
+            "--endpoints is wrong, or that member was first started with a wrong --initial-cluster or \
+             --initial-cluster-token.",
+            format!(
+                "Correct --endpoints. Or stop that member, remove its data directory, and start it with \
+                 {SAME_FLAGS}."
+            ),
         ));
     }
     if let [only] = &survey.members[..]

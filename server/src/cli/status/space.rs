@@ -22,8 +22,8 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
             "corrupt",
             "The alarm CORRUPT is active. The cluster refuses reads and writes.".into(),
             "The data of a member differs from that of the others. `daymark alarm list` names the member.",
-            "Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data directory and add \
-             it again.",
+            "Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data directory and \
+             add it again.",
         ));
     }
     let is_explained =
