@@ -184,6 +184,31 @@ install_node_client() {
     stamp "$source"/package*.json >"$dir/built-from"
 }
 
+install_browser() {
+    local source="$here/tests/operator" dir="$tools_dir/browser"
+    install_packages chromium fonts-dejavu-core
+    is_built "$dir" "$source"/package*.json && return 0
+    say "fetching Playwright into $dir"
+    mkdir -p "$dir"
+    cp "$source"/package*.json "$dir/"
+    (cd "$dir" && npm ci --no-audit --no-fund --ignore-scripts --loglevel=error) </dev/null >&2 ||
+        fail "Playwright could not be installed"
+    stamp "$source"/package*.json >"$dir/built-from"
+}
+
+# Debian's package is only unpacked, because its installation would start a service.
+install_prometheus() {
+    local dir="$tools_dir/prometheus" work
+    [ -x "$dir/promtool" ] && return 0
+    say "fetching Prometheus into $dir"
+    work=$(mktemp -d)
+    (cd "$work" && apt-get download -q prometheus && dpkg-deb -x prometheus_*.deb .) </dev/null >&2 ||
+        fail "Prometheus could not be fetched; run apt-get update"
+    mkdir -p "$dir"
+    mv "$work/usr/bin/prometheus" "$work/usr/bin/promtool" "$dir/"
+    rm -rf "$work"
+}
+
 # compiled_with CRATE: what that is compiled with, as name@version, in the workspace that this runs in.
 compiled_with() {
     cargo tree --locked -p "$1" -e normal,build --prefix none -f '{p}' </dev/null |
@@ -255,3 +280,5 @@ fi
 install_rust_client
 install_python_clients
 install_node_client
+install_browser
+install_prometheus

@@ -55,6 +55,9 @@ pub struct Config {
     /// Listeners for HTTP only. If there are any, `listen_client` serves gRPC only.
     pub listen_client_http: Vec<Url>,
     pub listen_metrics: Vec<Url>,
+    /// Listeners for the console. Without any, it is off.
+    pub listen_console: Vec<Url>,
+    pub console_allows_writes: bool,
     pub advertise_client: Vec<Url>,
     pub advertise_peer: Vec<Url>,
     pub socket: SocketOptions,
@@ -199,11 +202,20 @@ impl Config {
         if client_tls.is_none() && listen_metrics.iter().any(|url| url.scheme.is_secure()) {
             return Err("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".into());
         }
+        let listen_console = listen_urls(given, "listen-console-urls")?;
+        if client_tls.is_none() && listen_console.iter().any(|url| url.scheme.is_secure()) {
+            return Err("--listen-console-urls with https needs a certificate; add --cert-file and --key-file".into());
+        }
+        let console_allows_writes = truth(given, "console-allow-writes");
+        if console_allows_writes && listen_console.is_empty() {
+            warnings.push("--console-allow-writes has no effect without --listen-console-urls".into());
+        }
         let listen_peer = listen_urls(given, "listen-peer-urls")?;
         for (flag, urls) in [
             ("listen-client-urls", &listen_client),
             ("listen-client-http-urls", &listen_client_http),
             ("listen-metrics-urls", &listen_metrics),
+            ("listen-console-urls", &listen_console),
             ("listen-peer-urls", &listen_peer),
         ] {
             warn_of_missing_hosts(flag, urls, &mut warnings);
@@ -218,6 +230,8 @@ impl Config {
             listen_peer,
             peer_tls,
             listen_metrics,
+            listen_console,
+            console_allows_writes,
             client_tls,
             advertise_client: advertise_client(given, &mut warnings)?,
             advertise_peer,
@@ -271,9 +285,9 @@ impl Config {
 }
 
 impl Config {
-    /// Whether a listener for clients or metrics needs TLS.
+    /// Whether a listener for clients, metrics or the console needs TLS.
     pub fn needs_tls(&self) -> bool {
-        let all = [&self.listen_client, &self.listen_client_http, &self.listen_metrics];
+        let all = [&self.listen_client, &self.listen_client_http, &self.listen_metrics, &self.listen_console];
         all.into_iter().flatten().any(|url| url.scheme.is_secure())
     }
 
@@ -602,6 +616,7 @@ mod tests {
             ("--listen-peer-urls http://host.example:1", "expected IP in URL for binding"),
             ("--listen-peer-urls http://localhost:1/x", "must not contain a path"),
             ("--listen-metrics-urls https://localhost:1", "must be provided for metrics secure url"),
+            ("--listen-console-urls https://localhost:1", "add --cert-file and --key-file"),
             ("--listen-peer-urls https://localhost:1", "must be provided for peer url"),
             ("--election-timeout 400", "at least as 5 times"),
             ("--election-timeout 60000", "is too long"),

@@ -257,6 +257,8 @@ const UNSAFE: &[Flag] = &[
 #[rustfmt::skip] // A table reads by its columns.
 const OURS: &[Flag] = &[
     ignored("daymark-http2-server", Choice(&["lean", "h2"]), "lean", "which implementation serves HTTP/2", "there is only one"),
+    used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
+    used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "memory of the member, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: one per core"),
 ];

@@ -1,5 +1,5 @@
 //! Answers the requests of other members: what only the leader can do, and questions about this
-//! member's hash, disk space and format.
+//! member's hash, disk space, format and state.
 
 use std::rc::Rc;
 
@@ -13,16 +13,17 @@ use crate::peers::{PeerReply, PeerRequest};
 use crate::published::DiskSpace;
 
 impl Frontend {
-    /// Answers other members until raft has ended. One net thread runs this.
-    pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>) {
+    /// Answers other members until raft has ended. One net thread runs this. `report` returns the state of this member
+    /// for their consoles.
+    pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>, report: Rc<dyn Fn() -> String>) {
         let answer = |request| {
-            let this = self.clone();
-            async move { this.answer_member(request).await.inspect_err(|error| this.stop_if_broken(error)) }
+            let (this, report) = (self.clone(), report.clone());
+            async move { this.answer_member(request, &*report).await.inspect_err(|error| this.stop_if_broken(error)) }
         };
         serve::run(answer, questions).await;
     }
 
-    async fn answer_member(&self, request: PeerRequest) -> Result<PeerReply, Error> {
+    async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
         let answer = match request {
             PeerRequest::LeaseRenew { id } => self.leases.renew(None, id).await,
             PeerRequest::LeaseTimeToLive { id } => self.leases.remaining(id).await,
@@ -36,6 +37,7 @@ impl Frontend {
                 Ok(PeerReply::DiskSpace { is_ok: self.reader.published.disk_space() == DiskSpace::Ok })
             }
             PeerRequest::Format => Ok(PeerReply::Format(FORMAT_VERSION_MAX.into())),
+            PeerRequest::Report => Ok(PeerReply::Report(report())),
         };
         // This member may have lost the leadership. The other member then asks the new leader.
         answer.map_err(|error| if error == Error::NotPrimaryLessor { Error::NotLeader } else { error })

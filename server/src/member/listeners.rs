@@ -1,5 +1,5 @@
-//! The ports of one member for clients and metrics. They are bound at the start, and accept connections once the
-//! member can answer. `peers/accept.rs` serves the ports for other members.
+//! The ports of one member for clients, metrics and the console. They are bound at the start, and accept connections
+//! once the member can answer. `peers/accept.rs` serves the ports for other members.
 
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
@@ -19,9 +19,12 @@ impl Listeners {
         Ok(Self(bound))
     }
 
-    /// The ports for metrics and health checks. They answer even while the member still waits for other members.
-    pub(super) fn of_metrics(config: &Config) -> Result<Self, StartError> {
-        Ok(Self(bind(&config.listen_metrics, Role::Metrics, config.socket)?))
+    /// The ports for metrics, health checks and the console. They answer even while the member still waits for other
+    /// members.
+    pub(super) fn of_operators(config: &Config) -> Result<Self, StartError> {
+        let mut bound = bind(&config.listen_metrics, Role::Metrics, config.socket)?;
+        bound.extend(bind(&config.listen_console, Role::Console, config.socket)?);
+        Ok(Self(bound))
     }
 
     /// Begins to accept connections.
@@ -35,6 +38,10 @@ impl Listeners {
                 Role::ClientHttp => "http",
                 // `PeerAcceptor` opens these.
                 Role::Peer => continue,
+                Role::Console => {
+                    tracing::info!(address, "serving the console");
+                    continue;
+                }
                 Role::Metrics => {
                     tracing::info!(address, "serving metrics");
                     continue;

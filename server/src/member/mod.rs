@@ -8,9 +8,11 @@
 //! ```
 
 mod certificates;
+mod console;
 mod listeners;
 mod metrics;
 mod net;
+mod report;
 mod settings;
 mod storage;
 
@@ -80,7 +82,7 @@ impl Member {
         on_fatal: StopProcess,
         on_removed: StopProcess,
     ) -> Result<Self, StartError> {
-        let (for_clients, for_metrics) = (Listeners::of_clients(config)?, Listeners::of_metrics(config)?);
+        let (for_clients, for_operators) = (Listeners::of_clients(config)?, Listeners::of_operators(config)?);
         let for_peers = listener::bind(&config.listen_peer, Role::Peer, config.socket)?;
         let mut tls = open_tls(config, |source| matches!(source, CertificateSource::Files { .. }))?;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
@@ -183,11 +185,11 @@ impl Member {
             on_fatal: on_fatal.clone(),
             on_removed,
         };
-        let (net, publication) = net::start(parts).map_err(thread_failed)?;
+        let (net, publication, console) = net::start(parts).map_err(thread_failed)?;
         // This cannot fail: nobody else sets it.
         let _ = peer_http.set(Box::new(net.taker()));
         // As in etcd, a member that waits for others answers health checks, so that nobody restarts it.
-        for_metrics.open(&net);
+        for_operators.open(&net);
         net::wait_published(config, &published, &publication)?;
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
@@ -195,6 +197,9 @@ impl Member {
         }
         tracing::info!("ready to serve client requests");
         for_clients.open(&net);
+        if let Some(console) = console {
+            console.set_ready();
+        }
         tracing::info!(
             "local-member-id" = format!("{member_id:x}"),
             "listen-peer-urls" = ?texts(&config.listen_peer),

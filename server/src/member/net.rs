@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::certificates::OwnCertificates;
+use super::console::Console;
+use super::report::Reporter;
 use super::{StopProcess, metrics, storage, texts};
 use crate::auth::password::Passwords;
 use crate::background::peer_monitor::PeerMonitor;
@@ -60,7 +62,7 @@ pub(super) struct Parts<'a> {
 pub(super) type Publication = std_mpsc::Receiver<Result<(), Error>>;
 
 /// Starts the net threads. They publish the name and client URLs of this member as soon as there is a leader.
-pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publication)> {
+pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publication, Option<Arc<Console>>)> {
     let Parts { config, published, raft, asked, peer_monitor, on_removed, certificates, .. } = parts;
     let net_threads = published.mailboxes.len();
     let settings = Settings {
@@ -94,6 +96,9 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let source =
         metrics::source(shared.clone(), parts.wal.clone(), watched.clone(), config.gates, certificates.clone());
     let metrics = Metrics::new(net_threads, config.metrics_extensive, source);
+    let reporter = Reporter { shared: shared.clone(), watched: watched.clone(), certificates: certificates.clone() };
+    let console = (!config.listen_console.is_empty()).then(|| Console::new(reporter.clone()));
+    let sampled = console.clone().map(|console| (console, metrics.clone(), parts.wal.clone()));
     let attributes = MemberAttributes {
         id: published.member_id,
         name: config.name.clone(),
@@ -117,6 +122,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         cors: config.cors.clone(),
         host_whitelist: config.host_whitelist.clone(),
         gateway: config.gateway,
+        console: console.as_ref().map(|console| console.options(config)),
         grace: shared.settings.request_timeout(),
         tls: certificates.clients.clone(),
     };
@@ -132,7 +138,12 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         if number == 0 {
             tokio::task::spawn_local(join_and_maintain(frontend.clone(), attributes.clone(), joined.clone()));
             if let Some(asked) = asked.lock().take() {
-                tokio::task::spawn_local(frontend.clone().answer_members(asked));
+                let reporter = reporter.clone();
+                let report = Rc::new(move || reporter.report().to_string());
+                tokio::task::spawn_local(frontend.clone().answer_members(asked, report));
+            }
+            if let Some((console, metrics, wal)) = sampled.clone() {
+                tokio::task::spawn_local(console.keep_samples(metrics, wal));
             }
             if let Some(peer_monitor) = peer_monitor.lock().take() {
                 tokio::task::spawn_local(peer_monitor.run());
@@ -150,7 +161,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         }
         frontend
     })?;
-    Ok((net, publication))
+    Ok((net, publication, console))
 }
 
 /// Waits until the name and client URLs of this member are replicated. There is no timeout, because the cluster may

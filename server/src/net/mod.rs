@@ -26,6 +26,7 @@ use tokio::runtime::LocalOptions;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+pub use self::http::console::{ConsoleOptions, ConsoleSource};
 use crate::limits;
 use crate::metrics::Metrics;
 #[cfg(test)]

@@ -88,6 +88,7 @@ impl Server {
             cors: Vec::new(),
             host_whitelist: Vec::new(),
             gateway: true,
+            console: None,
             grace: Duration::from_millis(500),
             tls: None,
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::grpc::compression::Inflater;
+use super::http::console::ConsoleOptions;
 use super::http2;
 use super::listen::eviction::EvictionQueue;
 use super::listen::handshake::HandshakeQueue;
@@ -37,6 +38,8 @@ pub struct NetOptions {
     pub host_whitelist: Vec<String>,
     /// Whether the JSON gateway is served.
     pub gateway: bool,
+    /// `None` if no listener serves the console.
+    pub console: Option<ConsoleOptions>,
     /// How long calls may take to end when the member stops.
     pub grace: Duration,
     /// The TLS configuration of encrypted listeners.

@@ -36,6 +36,8 @@ pub enum PeerRequest {
     DiskSpace,
     /// The newest format of the keyspace that the asked member can write. Members before format 2 do not answer.
     Format,
+    /// The state of the asked member, for the console. Members before version 0.2.0 do not answer.
+    Report,
 }
 
 /// A change of members as an operator asks for it.
@@ -75,6 +77,8 @@ pub enum PeerReply {
         is_ok: bool,
     },
     Format(u64),
+    /// A JSON object.
+    Report(String),
 }
 
 /// The result of a [`Change`].

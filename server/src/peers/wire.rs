@@ -27,6 +27,7 @@ const DISK_SPACE: u8 = 7;
 /// A change of members together with the user who asks for it.
 const MEMBER_CHANGE_FOR: u8 = 8;
 const KEYSPACE_FORMAT: u8 = 9;
+const REPORT: u8 = 10;
 
 const REFUSED: u8 = 1;
 const LEASE_RENEWED: u8 = 2;
@@ -35,6 +36,7 @@ const CHANGED: u8 = 4;
 const HASHED: u8 = 5;
 const DISK_SPACE_REPLY: u8 = 6;
 const KEYSPACE_FORMAT_REPLY: u8 = 7;
+const REPORT_REPLY: u8 = 8;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -62,6 +64,7 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
         }
         PeerRequest::DiskSpace => out.put_u8(DISK_SPACE),
         PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
+        PeerRequest::Report => out.put_u8(REPORT),
     }
     out.freeze()
 }
@@ -89,6 +92,7 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
         }
         DISK_SPACE => PeerRequest::DiskSpace,
         KEYSPACE_FORMAT => PeerRequest::Format,
+        REPORT => PeerRequest::Report,
         _ => return Err("an unknown question: a newer version asks"),
     };
     end(from, request)
@@ -136,6 +140,10 @@ pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
         }
         PeerReply::DiskSpace { is_ok } => put_numbers(&mut out, DISK_SPACE_REPLY, &[u64::from(*is_ok)]),
         PeerReply::Format(version) => put_numbers(&mut out, KEYSPACE_FORMAT_REPLY, &[*version]),
+        PeerReply::Report(text) => {
+            out.put_u8(REPORT_REPLY);
+            put_bytes(&mut out, text.as_bytes());
+        }
     }
     out.freeze()
 }
@@ -162,6 +170,7 @@ pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
         }),
         DISK_SPACE_REPLY => PeerReply::DiskSpace { is_ok: take(from)? != 0 },
         KEYSPACE_FORMAT_REPLY => PeerReply::Format(take(from)?),
+        REPORT_REPLY => PeerReply::Report(take_text(from)?),
         _ => return Err("an unknown answer: a newer version answers"),
     };
     end(from, reply)
@@ -296,6 +305,7 @@ mod tests {
             ),
             (PeerRequest::Hash { revision: 300, source: HashSource::Records }, &[1, 6, 0xac, 2, 1]),
             (PeerRequest::DiskSpace, &[1, 7]),
+            (PeerRequest::Report, &[1, 10]),
         ] {
             assert_eq!(encode_request(&request), bytes);
             assert_eq!(decode_request(Bytes::copy_from_slice(bytes)), Ok(request.clone()));
@@ -318,6 +328,7 @@ mod tests {
             PeerReply::Changed(Changed { id: u64::MAX, index: 12 }),
             PeerReply::Hash(MemberHash { revision: 3, current_revision: 9, compact_revision: -1, sum: u128::MAX - 7 }),
             PeerReply::DiskSpace { is_ok: true },
+            PeerReply::Report("{}".into()),
         ] {
             assert_eq!(decode_reply(encode_reply(&reply)), Ok(reply));
         }

@@ -553,7 +553,7 @@ impl Start {
         };
         let frontend = Frontend::new(Arc::new(shared), 0, watching, Rc::new(SomeTime));
         spawn_local(frontend.clone().run());
-        spawn_local(frontend.clone().answer_members(asked));
+        spawn_local(frontend.clone().answer_members(asked, Rc::new(String::new)));
 
         frontend.reader.wait_joined().await?;
         let attributes = MemberAttributes { id, name: format!("m{id}"), ..Default::default() };

@@ -1,6 +1,8 @@
-//! Plain HTTP: health, version and metrics, and the JSON gateway. HTTP/1 and HTTP/2 carry the same routes.
+//! Plain HTTP: health, version and metrics, the JSON gateway, and the console. HTTP/1 and HTTP/2 carry the same
+//! routes.
 
 pub(crate) mod body;
+pub(crate) mod console;
 mod debug_vars;
 mod gateway;
 pub(crate) mod http1;

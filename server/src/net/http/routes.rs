@@ -1,5 +1,5 @@
 //! The routes of plain HTTP: health, version and metrics, with the bodies and status codes of etcd. Checks allowed
-//! hosts and origins for all routes, and leaves the JSON gateway to `gateway`.
+//! hosts and origins for all routes, and leaves the JSON gateway to `gateway`. The console has its own rules.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 use super::body::{RequestBody, ResponseBody};
 use super::gateway::websocket;
 use super::http1::Http1Exchange;
-use super::{debug_vars, gateway};
+use super::{console, debug_vars, gateway};
 use crate::net::grpc::status::beginning;
 use crate::net::handler::Handler;
 use crate::net::listen::caller::Caller;
@@ -23,7 +23,7 @@ use crate::request::Context;
 /// etcd's error for clients with a certificate, which may expect that the name in it identifies the user.
 const NAME_IGNORED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
-const JSON: &str = "application/json";
+pub(super) const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of metrics.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -58,6 +58,10 @@ pub(crate) async fn respond<D: Handler>(
     let role = caller.role;
     if let Some(http1) = http1 {
         http1.waits.set(false);
+    }
+    if role == Role::Console {
+        // Boxed, so that the requests of clients do not grow.
+        return Box::pin(console::respond(thread, caller, http1, request)).await;
     }
     // By DNS rebinding, a web page can make a browser send requests to this member under another host name. Over TLS
     // this fails, because the certificate does not have that name.
@@ -312,7 +316,7 @@ fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
 }
 
 /// The requested host without its port. As in Go, the brackets of an IPv6 address are removed only if there is a port.
-fn host<B>(request: &Request<B>) -> &str {
+pub(super) fn host<B>(request: &Request<B>) -> &str {
     let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     // HTTP/2 requests have an authority instead.
     let host = header.or(request.uri().authority().map(|authority| authority.as_str())).unwrap_or("");
@@ -338,7 +342,7 @@ fn allowed_origin(allowed: &[String], headers: &HeaderMap) -> Option<HeaderValue
     allowed.iter().any(|allowed| origin == allowed.as_str()).then(|| origin.clone())
 }
 
-fn not_found() -> Response<ResponseBody> {
+pub(super) fn not_found() -> Response<ResponseBody> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
@@ -349,13 +353,13 @@ fn not_allowed() -> Response<ResponseBody> {
 }
 
 /// Plain text that browsers must not interpret.
-fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
+pub(super) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
     let mut response = answer(status, TEXT, text);
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<ResponseBody> {
+pub(super) fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Whole(body.into()));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -32,6 +32,8 @@ pub enum Role {
     ClientHttp,
     /// Metrics and health.
     Metrics,
+    /// The console.
+    Console,
     /// Other members, and `/version` over HTTP.
     Peer,
 }

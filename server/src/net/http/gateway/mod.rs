@@ -39,10 +39,10 @@ use crate::net::handler::Handler;
 use crate::net::thread::NetThread;
 use crate::request::{Context, MessageParts, NextMessage};
 use crate::rpc::{Rpc, RpcKind};
-use metadata::Metadata;
+pub(crate) use metadata::Metadata;
 use print::Message;
 use reader::Reader;
-pub(crate) use routes::{PREFIX, waits};
+pub(crate) use routes::{PREFIX, find, waits};
 
 /// Larger documents and messages are converted by the thread pool, so that they do not hold up the net thread.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -288,7 +288,7 @@ fn json_status(status: &Status) -> serde_json::Value {
 }
 
 /// The response to a failed call.
-fn failure(status: &Status) -> Response<ResponseBody> {
+pub(crate) fn failure(status: &Status) -> Response<ResponseBody> {
     let text = json_status(status).to_string();
     let mut answer = answer(http_status(status.code), ResponseBody::Whole(text.into()));
     if status.code == Code::Unauthenticated as u8

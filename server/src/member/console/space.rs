@@ -1,0 +1,72 @@
+//! Adds up the sizes of keys and values below a prefix, by the next part of their names. One call reads a bounded part
+//! of the keys and says where the next call begins, so the page shows progress and can stop at any time.
+
+use std::ops::ControlFlow;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use daymark_storage::mvcc::{KeyRange, ReadResult, ReadTxn};
+use serde_json::{Value, json};
+
+/// A call ends after this many keys, or bytes of keys and values, or bytes of its answer.
+const KEYS_MAX: u64 = 50_000;
+const READ_BYTES_MAX: u64 = 64 << 20;
+const ANSWER_BYTES_MAX: usize = 256 << 10;
+/// What a folder adds to the answer beside its name.
+const FOLDER_BYTES: usize = 40;
+/// How many of the largest keys are named.
+const LARGEST_MAX: usize = 10;
+
+/// Keys whose names have the same beginning.
+#[derive(Default)]
+struct Folder {
+    prefix: Vec<u8>,
+    keys: u64,
+    bytes: u64,
+}
+
+/// Measures the keys with `prefix` that are not below `from`. A folder ends with the first slash after the prefix.
+pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Value> {
+    // The caller has the right to read the prefix, and nothing before it.
+    let range = KeyRange { start: prefix.max(from).clone(), ..KeyRange::prefix(prefix) };
+    let (mut folders, mut largest) = (Vec::<Folder>::new(), Vec::<(u64, Vec<u8>)>::new());
+    let (mut all, mut answer_bytes, mut next) = (Folder::default(), 0, None);
+    let mut visit = |key: &[u8], value: &[u8]| {
+        if all.keys >= KEYS_MAX || all.bytes >= READ_BYTES_MAX || answer_bytes >= ANSWER_BYTES_MAX {
+            next = Some(BASE64_STANDARD.encode(key));
+            return ControlFlow::Break(());
+        }
+        let bytes = (key.len() + value.len()) as u64;
+        (all.keys, all.bytes) = (all.keys + 1, all.bytes + bytes);
+        if let Some(slash) = key[prefix.len()..].iter().position(|byte| *byte == b'/') {
+            let name = &key[..=prefix.len() + slash];
+            match folders.last_mut().filter(|folder| folder.prefix == name) {
+                Some(folder) => (folder.keys, folder.bytes) = (folder.keys + 1, folder.bytes + bytes),
+                None => {
+                    answer_bytes += name.len() + FOLDER_BYTES;
+                    folders.push(Folder { prefix: name.to_vec(), keys: 1, bytes });
+                }
+            }
+        }
+        let rank = largest.partition_point(|(other, _)| *other >= bytes);
+        if rank < LARGEST_MAX {
+            largest.insert(rank, (bytes, key.to_vec()));
+            largest.truncate(LARGEST_MAX);
+        }
+        ControlFlow::Continue(())
+    };
+    if !range.is_empty() {
+        txn.for_each(&range, &mut |key, pair| visit(key, pair.value))?;
+    }
+    let folder =
+        |it: &Folder| json!({ "prefix": BASE64_STANDARD.encode(&it.prefix), "keys": it.keys, "bytes": it.bytes });
+    let key = |(bytes, key): &(u64, Vec<u8>)| json!({ "key": BASE64_STANDARD.encode(key), "bytes": bytes });
+    Ok(json!({
+        "keys": all.keys,
+        "bytes": all.bytes,
+        "folders": folders.iter().map(folder).collect::<Vec<_>>(),
+        "largest": largest.iter().map(key).collect::<Vec<_>>(),
+        "next": next,
+    }))
+}

@@ -1,0 +1,42 @@
+//! The files of the console's page. They are part of the program, as they are written: nothing builds them.
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
+}
+
+const FILES: &[(&str, &str)] = files![
+    "index.html",
+    "style.css",
+    "icon.svg",
+    "api.js",
+    "app.js",
+    "bytes.js",
+    "diff.js",
+    "dom.js",
+    "editor.js",
+    "findings.js",
+    "format.js",
+    "history.js",
+    "key.js",
+    "keys.js",
+    "lag.js",
+    "login.js",
+    "members.js",
+    "plots.js",
+    "space.js",
+    "value.js",
+    "watch.js",
+];
+
+/// The content type and the text of the file at a path.
+pub(super) fn find(path: &str) -> Option<(&'static str, &'static str)> {
+    let name = if path == "/" { "index.html" } else { path.strip_prefix('/')? };
+    let (_, text) = FILES.iter().find(|file| file.0 == name)?;
+    let kind = match name.rsplit_once('.')?.1 {
+        "html" => "text/html; charset=utf-8",
+        "css" => "text/css; charset=utf-8",
+        "svg" => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    };
+    Some((kind, text))
+}

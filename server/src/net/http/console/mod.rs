@@ -1,0 +1,203 @@
+//! The listener of the console: its page, the part of the JSON gateway that the page uses, and three questions of its
+//! own. It knows nothing of the member: a [`ConsoleSource`] answers these questions.
+//!
+//! ```text
+//! GET  /, /NAME.js, ...     the page; it holds no data
+//! POST /api/session         whether users have to log in, and whether writes are allowed
+//! POST /v3/auth/authenticate
+//! POST /api/cluster, /api/samples, /api/space, /v3/...     for a user who has logged in
+//! ```
+//!
+//! Reading order: this file, `guard` (other sites), `files`, `page/app.js`.
+
+mod files;
+mod guard;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::http::request::Parts;
+use ::http::{Method, Request, Response, StatusCode};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{Stream, StreamExt, stream};
+use serde_json::{Value, json};
+
+use super::body::{RequestBody, ResponseBody};
+use super::gateway::{self, GatewayRequest, Metadata};
+use super::http1::Http1Exchange;
+use super::routes::{JSON, answer, host, not_found, text};
+use crate::error::{Code, Error};
+use crate::net::grpc::status::Status;
+use crate::net::handler::Handler;
+use crate::net::listen::caller::Caller;
+use crate::net::thread::NetThread;
+use crate::request::{self, Context};
+use crate::rpc::Rpc;
+
+/// The methods that the page calls. The listener serves no others, so a new method is closed by default.
+const READS: &[Rpc] =
+    &[Rpc::Authenticate, Rpc::Range, Rpc::Watch, Rpc::LeaseTimeToLive, Rpc::BookmarkList, Rpc::UserGet, Rpc::RoleGet];
+const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
+/// Time between two progress responses of a watch.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What the console shows beyond the API. The caller has been authorized.
+pub trait ConsoleSource: Send + Sync {
+    /// Whether the member serves clients. Before that, it may not have applied the latest users and rights.
+    fn is_ready(&self) -> bool;
+
+    /// The members and their state.
+    fn cluster(&self) -> LocalBoxFuture<'_, Value>;
+
+    /// The figures of the last hour.
+    fn samples(&self) -> Value;
+
+    /// The size of the keys with a prefix, from the key `from` on. One call reads a bounded part of them.
+    fn space(&self, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
+}
+
+/// The console of a member.
+#[derive(Clone)]
+pub struct ConsoleOptions {
+    pub allows_writes: bool,
+    /// The host names under which the console answers without TLS, beside addresses and `localhost`.
+    pub hosts: Vec<String>,
+    pub source: Arc<dyn ConsoleSource>,
+}
+
+impl fmt::Debug for ConsoleOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsoleOptions").field("allows_writes", &self.allows_writes).finish_non_exhaustive()
+    }
+}
+
+/// Answers one request on a listener of the console. `http1` is set if it came over HTTP/1.
+pub(super) async fn respond<D: Handler>(
+    thread: &Rc<NetThread<D>>,
+    caller: &Caller,
+    http1: Option<&Http1Exchange>,
+    request: Request<RequestBody>,
+) -> Response<ResponseBody> {
+    let Some(console) = &thread.options.console else { return not_found() };
+    let mut response = if !caller.is_secure && !guard::is_own_host(host(&request), &console.hosts) {
+        let why = "The console does not answer under this host name. Use an address, or add it to --host-whitelist.\n";
+        text(StatusCode::MISDIRECTED_REQUEST, why)
+    } else if request.method() == Method::GET || request.method() == Method::HEAD {
+        files::find(request.uri().path()).map_or_else(not_found, |(kind, file)| answer(StatusCode::OK, kind, file))
+    } else if !guard::is_from_own_page(&request) {
+        text(StatusCode::FORBIDDEN, "The console takes only POST requests with JSON from its own page.\n")
+    } else {
+        let (head, body) = request.into_parts();
+        if let Some(http1) = http1 {
+            http1.waits.set(gateway::waits(head.uri.path()));
+        }
+        // As in the gateway, a certificate identifies no user.
+        let context = Context { peer: caller.peer, ..Context::default() };
+        call(thread, console, context, &head, body).await.unwrap_or_else(|status| gateway::failure(&status))
+    };
+    guard::restrict(response.headers_mut());
+    response
+}
+
+async fn call<D: Handler>(
+    thread: &Rc<NetThread<D>>,
+    console: &ConsoleOptions,
+    context: Context,
+    head: &Parts,
+    body: RequestBody,
+) -> Result<Response<ResponseBody>, Status> {
+    let (path, source) = (head.uri.path(), &console.source);
+    let document = |value: Value| Ok(answer(StatusCode::OK, JSON, value.to_string()));
+    if path == "/api/session" {
+        return document(json!({ "login": thread.handler.condition().auth_enabled, "writes": console.allows_writes }));
+    }
+    let rpc = gateway::find(path);
+    let user = Metadata::read(&head.headers, context.clone())?.context;
+    if rpc != Some(Rpc::Authenticate) {
+        // Every user may ask for the status, also without a leader. Some other calls tell strangers the revision.
+        let user = Context { requires_leader: false, ..user.clone() };
+        thread.handler.call(&user, request::Request::Status(pb::StatusRequest::default())).await?;
+    }
+    match (path, rpc) {
+        ("/api/cluster", _) => document(source.cluster().await),
+        ("/api/samples", _) => document(source.samples()),
+        _ if !source.is_ready() => {
+            Err(Status::new(Code::Unavailable, "this member does not serve clients yet: it waits for a leader"))
+        }
+        ("/api/space", _) => {
+            let (prefix, from) = read_position(body, thread.options.transport.message_bytes_max).await?;
+            thread.handler.call(&user, request::Request::Range(count_of(&prefix))).await?;
+            document(source.space(prefix, from).await?)
+        }
+        (_, Some(rpc)) if READS.contains(&rpc) || console.allows_writes && WRITES.contains(&rpc) => {
+            let is_framed = rpc == Rpc::Watch;
+            let body = if is_framed { body.chain(progress_requests()).boxed_local() } else { body };
+            let request = GatewayRequest { method: &head.method, path, headers: &head.headers, context, is_framed };
+            Ok(gateway::serve(thread, request, body).await)
+        }
+        (_, Some(rpc)) if WRITES.contains(&rpc) => {
+            Err(Status::new(Code::PermissionDenied, "the console is read-only without --console-allow-writes"))
+        }
+        (_, Some(_)) => Err(Status::new(Code::PermissionDenied, "the console does not serve this method")),
+        (_, None) => Err(Status::new(Code::NotFound, "Not Found")),
+    }
+}
+
+/// Requests for progress, without end. They tell the page when a watch has passed all history. A browser cannot send
+/// them itself, because it ends a request before it reads the response.
+fn progress_requests() -> impl Stream<Item = Result<Bytes, Error>> {
+    stream::repeat(()).then(async |()| {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        Ok(Bytes::from_static(b"{\"progress_request\":{}}\n"))
+    })
+}
+
+/// Reads `{"prefix": BASE64, "from": BASE64}`. Both may be missing.
+async fn read_position(mut body: RequestBody, bytes_max: usize) -> Result<(Bytes, Bytes), Status> {
+    let malformed = || Status::new(Code::InvalidArgument, "expected a JSON object with prefix and from in base64");
+    let mut text = Vec::new();
+    while let Some(piece) = body.next().await {
+        text.extend_from_slice(&piece?);
+        if text.len() > bytes_max {
+            return Err(Status::new(Code::InvalidArgument, "the request is too large"));
+        }
+    }
+    let fields: BTreeMap<String, String> = serde_json::from_slice(&text).map_err(|_| malformed())?;
+    let field = |name| BASE64_STANDARD.decode(fields.get(name).map_or("", String::as_str)).map_err(|_| malformed());
+    Ok((field("prefix")?.into(), field("from")?.into()))
+}
+
+/// A cheap request that needs the right to read all keys with a prefix.
+fn count_of(prefix: &Bytes) -> pb::RangeRequest {
+    let range_end = match prefix.iter().rposition(|byte| *byte < 0xff) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => vec![0],
+    };
+    let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
+    pb::RangeRequest { key, range_end: range_end.into(), count_only: true, serializable: true, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rights_for_space_cover_the_whole_prefix() {
+        for (prefix, key, range_end) in [
+            (&b""[..], &b"\0"[..], &b"\0"[..]),
+            (b"jobs/", b"jobs/", b"jobs0"),
+            (b"a\xff\xff", b"a\xff\xff", b"b"),
+            (b"\xff", b"\xff", b"\0"),
+        ] {
+            let request = count_of(&Bytes::from_static(prefix));
+            assert_eq!((&request.key[..], &request.range_end[..]), (key, range_end));
+        }
+    }
+}

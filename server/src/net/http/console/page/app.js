@@ -1,0 +1,134 @@
+// The frame of the console: the login, the choice of the page, and the state of the cluster, which all pages share.
+//
+// A page is `show(root, {parameters, signal, follow})`. It fills `root`, and ends its work when `signal` aborts.
+// `follow(listener)` calls the listener with the state of the cluster, now and after each refresh.
+
+import { call, callCluster, session, setUser } from './api.js';
+import { badge, fill, h, href, notice, refresh, repeat } from './dom.js';
+import { findings, nameOf, selfOf } from './findings.js';
+import { clock, plural } from './format.js';
+import { showKey } from './key.js';
+import { explainDenial, showKeys } from './keys.js';
+import { showLag } from './lag.js';
+import { showLogin } from './login.js';
+import { showMembers } from './members.js';
+import { showPlots } from './plots.js';
+import { showSpace } from './space.js';
+import { showWatch } from './watch.js';
+
+const REFRESH_MS = 2000;
+const ANSWER_TIMEOUT_MS = 10_000;
+/** Bookmarks need a leader, and must not hold up the news that it is gone. */
+const BOOKMARKS_TIMEOUT_MS = 3000;
+const PAGES = new Map([
+  ['members', { title: 'Members', show: showMembers }],
+  ['keys', { title: 'Keys', show: showKeys }],
+  ['key', { title: 'Key', show: showKey, below: 'keys' }],
+  ['watch', { title: 'Watch', show: showWatch }],
+  ['lag', { title: 'Lag', show: showLag }],
+  ['space', { title: 'Space', show: showSpace }],
+  ['plots', { title: 'Last hour', show: showPlots }],
+]);
+
+const [main, nav, corner, connection] = ['main', 'nav', '#session', '#connection'].map((it) => document.querySelector(it));
+/** These end the work of the present login, and of the present page. */
+let [visit, page] = [new AbortController(), new AbortController()];
+/** `{cluster, bookmarks, time}`. The bookmarks are missing if they could not be read. */
+let state;
+let listener;
+
+async function showPage() {
+  page.abort();
+  page = new AbortController();
+  listener = undefined;
+  const [, wanted, query] = /^#?([^?]*)\??(.*)$/s.exec(location.hash);
+  const name = PAGES.has(wanted) ? wanted : 'members';
+  const { title, show, below = name } = PAGES.get(name);
+  document.title = `${title} · Daymark`;
+  fill(nav, [...PAGES].filter(([, it]) => !it.below).map(([other, it]) =>
+    h('a', { id: `to-${other}`, href: href(other), 'aria-current': other === below && 'page' }, it.title)));
+  const follow = (follower) => {
+    listener = follower;
+    if (state) listener(state);
+  };
+  const [root, { signal }, focused] = [h('div'), page, document.activeElement.id];
+  main.replaceChildren(root);
+  const shown = show(root, { parameters: Object.fromEntries(new URLSearchParams(query)), signal, follow });
+  const focus = () => (document.getElementById(focused) ?? main).focus({ preventScroll: true });
+  focus();
+  try {
+    await shown;
+    if (!signal.aborted && document.activeElement === main) focus();
+  } catch (error) {
+    if (signal.aborted) return;
+    root.append(h('div', { role: 'alert' }, notice('bad', error.message)));
+    if (error.isDenied) root.append(await explainDenial(name, signal));
+  }
+}
+
+async function refreshState(signal) {
+  const within = (ms) => AbortSignal.any([signal, AbortSignal.timeout(ms)]);
+  try {
+    const [cluster, bookmarks] = await Promise.all([
+      call('api/cluster', {}, within(ANSWER_TIMEOUT_MS)),
+      callCluster('v3/bookmark/list', {}, within(BOOKMARKS_TIMEOUT_MS)).then((it) => it.bookmarks ?? [], () => undefined),
+    ]);
+    if (signal.aborted) return;
+    state = { cluster, bookmarks, time: new Date() };
+    fill(connection);
+    const found = findings(cluster, bookmarks);
+    showCorner(found.length ? badge(found[0].level, plural(found.length, 'problem')) : badge('good', 'healthy'));
+    listener?.(state);
+  } catch (error) {
+    if (signal.aborted) return;
+    const text = `${error.message} ${state ? `This page shows the state of ${clock(state.time)}.` : ''}`;
+    if (connection.textContent !== text) fill(connection, text);
+    showCorner(badge('bad', 'no answer'));
+  }
+}
+
+function showCorner(health) {
+  const self = state && selfOf(state.cluster);
+  refresh(corner,
+    self && h('span.faint', {}, `on ${nameOf(self)}`),
+    h('a', { id: 'health', href: href('members') }, health),
+    !session.writes && badge('neutral', 'read-only'),
+    session.user && h('button', { id: 'log-out', onclick: logOut }, `Log out ${session.user}`));
+}
+
+function logOut() {
+  setUser(undefined, undefined);
+  start();
+}
+
+async function start() {
+  visit.abort();
+  page.abort();
+  visit = new AbortController();
+  const { signal } = visit;
+  state = undefined;
+  [main, nav, corner, connection].forEach((element) => fill(element));
+  document.querySelector('dialog')?.remove();
+  try {
+    Object.assign(session, await call('api/session', {}, signal));
+  } catch (error) {
+    if (!signal.aborted) fill(connection, `${error.message} Reload the page to try again.`);
+    return;
+  }
+  if (!session.login) setUser(undefined, undefined);
+  else if (!session.token) await showLogin(main);
+  addEventListener('loginneeded', logOut, { signal });
+  addEventListener('hashchange', showPage, { signal });
+  showPage();
+  await repeat(REFRESH_MS, signal, () => refreshState(signal));
+}
+
+addEventListener('keydown', (event) => {
+  const field = document.getElementById('prefix');
+  if (event.key !== '/' || !field || event.target.closest('input, textarea, dialog')) return;
+  event.preventDefault();
+  field.focus();
+  field.select();
+});
+
+start();

@@ -1,0 +1,27 @@
+// Numbers, sizes and times for people.
+
+/** An integer with separators. A text or a BigInt keeps all of its digits. */
+export const count = (value) => BigInt(value ?? 0).toLocaleString('en-US');
+
+export const plural = (value, one, many = `${one}s`) => `${count(value)} ${String(value) === '1' ? one : many}`;
+
+/** A number with three significant digits. */
+export const rounded = (value) => value.toLocaleString('en-US', { maximumSignificantDigits: 3 });
+
+export function size(bytes) {
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'];
+  let [value, unit] = [Number(bytes ?? 0), 0];
+  for (; value >= 1024; unit++) value /= 1024;
+  return `${value >= 1000 ? Math.round(value) : rounded(value)} ${units[unit]}`;
+}
+
+export function duration(seconds) {
+  const value = Number(seconds ?? 0);
+  const [length, unit] = [[86400, 'day'], [3600, 'hour'], [60, 'minute']].find(([it]) => value >= 2 * it) ?? [1, 'second'];
+  return plural(Math.floor(value / length), unit);
+}
+
+export const clock = (date) => date.toLocaleTimeString('en-GB');
+
+/** The id of a lease, as `etcdctl` writes it. */
+export const leaseId = (id) => BigInt(id).toString(16).padStart(16, '0');

@@ -1,0 +1,274 @@
+# Tests of monitoring/alerts.yml for `promtool test rules`: when each alert fires, and when it does not. The member m:1
+# has the fault, m:2 is healthy, and e:1 is an etcd with the same fault.
+rule_files: [../../monitoring/alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: a member is down for an hour, another restarts
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0 stale }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'up{job="j", instance="m:1"}', values: 1 0x60 }
+      - { series: 'up{job="j", instance="m:2"}', values: 1 0 0 1x60 }
+      - { series: 'up{job="j", instance="e:1"}', values: 0x60 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkMemberDown", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkMemberDown", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: a member is lost, another was removed
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_network_active_peers{job="j", instance="m:1", Remote="c"}', values: 1 0x9 }
+      - { series: 'etcd_network_known_peers{job="j", instance="m:1", Remote="c"}', values: 1x9 }
+      - { series: 'etcd_network_active_peers{job="j", instance="m:1", Remote="d"}', values: 0x9 }
+    promql_expr_test:
+      - expr: count by (Remote) (ALERTS{alertname="DaymarkMemberLost", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (Remote) (ALERTS{alertname="DaymarkMemberLost", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{Remote="c"}', value: 1 }]
+
+  - name: no leader
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_server_has_leader{job="j", instance="m:1"}', values: 1 0x9 }
+      - { series: 'etcd_server_has_leader{job="j", instance="m:2"}', values: 1 0 1x9 }
+      - { series: 'etcd_server_has_leader{job="j", instance="e:1"}', values: 1 0x9 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkNoLeader", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkNoLeader", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: elections
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_server_leader_changes_seen_total{job="j", instance="m:1"}', values: 0+1x30 }
+      - { series: 'etcd_server_leader_changes_seen_total{job="j", instance="m:2"}', values: 1 2 3x30 }
+      - { series: 'etcd_server_leader_changes_seen_total{job="j", instance="e:1"}', values: 0+1x30 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkFrequentElections", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkFrequentElections", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: a member stands still, another is a few seconds behind
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_server_id{job="j", instance="m:1", server_id="a"}', values: 1x30 }
+      - { series: 'etcd_server_id{job="j", instance="m:2", server_id="b"}', values: 1x30 }
+      - { series: 'etcd_network_known_peers{job="j", instance="m:2", Remote="a"}', values: 1x30 }
+      - { series: 'etcd_network_known_peers{job="j", instance="m:2", Remote="b"}', values: 1x30 }
+      - { series: 'etcd_server_proposals_committed_total{job="j", instance="m:2"}', values: 9000+60000x30 }
+      - { series: 'etcd_server_proposals_applied_total{job="j", instance="m:2"}', values: 0+60000x30 }
+      - { series: 'etcd_server_proposals_applied_total{job="j", instance="m:1"}', values: 9000x30 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkMemberLagging", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkMemberLagging", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: alarms
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_debugging_server_alarms{job="j", instance="m:2", alarm_type="CORRUPT", server_id="a"}', values: _ 1x9 }
+      - { series: 'etcd_debugging_server_alarms{job="j", instance="m:2", alarm_type="NOSPACE", server_id="a"}', values: _ _ 1x9 }
+    promql_expr_test:
+      - expr: count by (server_id) (ALERTS{alertname="DaymarkDataCorrupt", alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: count by (server_id) (ALERTS{alertname="DaymarkDataCorrupt", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{ labels: '{server_id="a"}', value: 1 }]
+      - expr: count by (job) (ALERTS{alertname="DaymarkQuotaReached", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkQuotaReached", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
+  - name: a disk fills, a small one has little data
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_free_bytes{job="j", instance="m:1"}', values: 3e9-1e8x25 }
+      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="m:1"}', values: 2e9x25 }
+      - { series: 'daymark_disk_free_bytes{job="j", instance="m:2"}', values: 9e8x25 }
+      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="m:2"}', values: 1e6x25 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x19 1x5 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkDiskNearlyFull", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkDiskNearlyFull", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkDiskFull", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkDiskFull", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: a quota is near, another member has none
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="m:1"}', values: 70+1x30 }
+      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="m:2"}', values: 90x30 }
+      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="e:1"}', values: 70+1x30 }
+      - { series: 'etcd_server_quota_backend_bytes{job="j", instance="m:1"}', values: 100x30 }
+      - { series: 'etcd_server_quota_backend_bytes{job="j", instance="m:2"}', values: -1x30 }
+      - { series: 'etcd_server_quota_backend_bytes{job="j", instance="e:1"}', values: 100x30 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkQuotaNearlyReached", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkQuotaNearlyReached", alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: slow syncs
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="j", instance="m:1", le="0.128"}', values: 0+90x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="j", instance="m:1", le="1.024"}', values: 0+100x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="j", instance="m:1", le="+Inf"}', values: 0+100x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="j", instance="m:2", le="0.128"}', values: 0+100x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="j", instance="m:2", le="1.024"}', values: 0+100x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="j", instance="m:2", le="+Inf"}', values: 0+100x20 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkSlowSyncs", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkSlowSyncs", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: a certificate ends after 21 days and an hour, another after three days and an hour
+    interval: 1m
+    input_series:
+      - { series: 'daymark_certificate_expiry_timestamp_seconds{job="j", instance="m:1"}', values: 1818000x120 }
+      - { series: 'daymark_certificate_expiry_timestamp_seconds{job="j", instance="m:2"}', values: 262800x120 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCertificateExpiresSoon", alertstate="firing"})
+        eval_time: 59m
+        exp_samples: [{ labels: '{instance="m:2"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCertificateExpiresSoon", alertstate="firing"})
+        eval_time: 2h
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCertificateExpires", alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCertificateExpires", alertstate="firing"})
+        eval_time: 61m
+        exp_samples: [{ labels: '{instance="m:2"}', value: 1 }]
+
+  - name: a consumer is away until its bookmark is lost
+    interval: 1m
+    input_series:
+      - { series: 'daymark_bookmark_lag_seconds{job="j", instance="m:1", name="away"}', values: 0+60x30 }
+      - { series: 'daymark_bookmark_lag_seconds{job="j", instance="m:2", name="away"}', values: 0+60x30 }
+      - { series: 'daymark_bookmark_lag_seconds{job="j", instance="m:1", name="busy"}', values: 5x30 }
+      - { series: 'daymark_bookmarks{job="j", instance="m:1", state="lost"}', values: 0x29 1x9 }
+    promql_expr_test:
+      - expr: count by (name) (ALERTS{alertname="DaymarkBookmarkLagging", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count by (name) (ALERTS{alertname="DaymarkBookmarkLagging", alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{ labels: '{name="away"}', value: 1 }]
+      - expr: count by (job) (ALERTS{alertname="DaymarkBookmarkLost", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkBookmarkLost", alertstate="firing"})
+        eval_time: 36m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
+  - name: slow watchers
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x60 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:2"}', values: 0x60 }
+      - { series: 'etcd_debugging_mvcc_slow_watcher_total{job="j", instance="m:1"}', values: 2x20 }
+      - { series: 'etcd_debugging_mvcc_slow_watcher_total{job="j", instance="m:2"}', values: 3x5 0x15 }
+      - { series: 'etcd_debugging_mvcc_slow_watcher_total{job="j", instance="e:1"}', values: 2x20 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkSlowWatchers", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkSlowWatchers", alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
+  - name: dropped log lines
+    interval: 1m
+    input_series:
+      - { series: 'daymark_log_lines_dropped_total{job="j", instance="m:1"}', values: 0x4 70x30 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkLogLinesDropped", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkLogLinesDropped", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkLogLinesDropped", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: a backup fails after ten minutes
+    interval: 1m
+    input_series:
+      - { series: 'daymark_backup_last_success_timestamp_seconds{job="j", instance="b:1"}', values: 0+60x10 600x120 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
+        eval_time: 80m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
+  - name: a backup stops after ten minutes
+    interval: 1m
+    input_series:
+      - { series: 'daymark_backup_last_success_timestamp_seconds{job="j", instance="b:1"}', values: 0+60x10 stale }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
+        eval_time: 5h
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
+  - name: a backup moves to another machine
+    interval: 1m
+    input_series:
+      - { series: 'daymark_backup_last_success_timestamp_seconds{job="j", instance="b:1"}', values: 0+60x10 stale }
+      - { series: 'daymark_backup_last_success_timestamp_seconds{job="j", instance="b:2"}', values: _x10 600+60x120 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
+        eval_time: 2h
+        exp_samples: []

@@ -1,0 +1,336 @@
+// The console in Chromium, against real members. `tests/tests/console.rs` runs this file. By hand:
+//   DAYMARK_BIN=~/.cache/daymark-target/release/daymark node tests/operator/console.mjs
+
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { readFileSync } from 'node:fs';
+import { createServer, get } from 'node:http';
+import { after, before, describe, it } from 'node:test';
+
+import { launch, open, rows, shows, showsRows } from './browser.mjs';
+import { base64, eventually, freePort, killAll, mayMount, prepare, startAll } from './members.mjs';
+
+const MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>';
+const PUT = { success: [{ request_put: { key: base64('intruder'), value: base64('x') } }] };
+
+let browser;
+
+const post = (member, path, request = {}, headers = {}) => fetch(`${member.console}/${path}`,
+  { method: 'POST', headers: { 'content-type': 'application/json', ...headers }, body: JSON.stringify(request) });
+const showsLines = (page, selector, expected) =>
+  eventually(async () => assert.deepEqual(await page.locator(`.lines ${selector}`).allTextContents(), expected));
+const button = (page, name) => page.getByRole('button', { name, exact: true });
+
+function group(name, tests) {
+  describe(name, () => {
+    before(async () => (browser = await launch()));
+    after(() => Promise.all([browser.close(), killAll()]));
+    tests();
+  });
+}
+
+group('one member', () => {
+  let m;
+  before(async () => {
+    [m] = await prepare('m');
+    m.withConsole(365).flags.push('--max-txn-ops=10000', '--host-whitelist=127.0.0.1,console.example');
+    await m.start().ready();
+  });
+
+  it('pages through keys and folders, and measures them', async (t) => {
+    // More keys than one call of the member measures.
+    for (let part = 0; part < 12; part++) {
+      const put = (index) => ({ key: base64(`many/big/${String(5000 * part + index).padStart(5, '0')}`), value: base64('123456') });
+      await m.call('kv/txn', { success: Array.from({ length: 5000 }, (_, index) => ({ request_put: put(index) })) });
+    }
+    await Promise.all([m.put('many/a', ''), m.put('many/small/1', 'x'.repeat(988)), m.put('many0', 'outside')]);
+    const page = await open(browser, t, `${m.console}/#keys?prefix=many/`);
+    await showsRows(page, 'Keys', [0, 1], [['a', ''], ['big/', '60,000'], ['small/', '1']]);
+    const names = (first) => Array.from({ length: 50 }, (_, index) => [String(first + index).padStart(5, '0')]);
+    await page.getByRole('link', { name: 'big/' }).click();
+    await showsRows(page, 'Keys', [0], names(0));
+    await page.getByRole('link', { name: 'Next page' }).click();
+    await showsRows(page, 'Keys', [0], names(50));
+    await eventually(async () => assert.equal(await page.evaluate(() => document.activeElement.id), 'next'));
+    await page.keyboard.press('Enter');
+    await showsRows(page, 'Keys', [0], names(100));
+    await page.getByRole('link', { name: 'Previous page' }).click();
+    await showsRows(page, 'Keys', [0], names(50));
+    await page.keyboard.press('/');
+    await page.keyboard.type('many/big/5999\n');
+    await shows(page, /10 keys with this prefix/);
+
+    await page.goto(`${m.console}/#space?prefix=many/`);
+    await shows(page, /1.15 MiB in 60,002 keys/);
+    const sizes = [['many/big/', '60,000', '1.14 MiB'], ['many/small/', '1', '1000 B'], ['all other keys', '1', '6 B']];
+    await showsRows(page, 'Prefixes', [0, 1, 2], sizes);
+    assert.deepEqual((await rows(page, 'Largest keys'))[0], ['many/small/1', '1000 B']);
+  });
+
+  it('shows history and differences with exact numbers', async (t) => {
+    await m.call('lease/grant', { ID: '9223372036854775807', TTL: 7200 });
+    const first = await m.put('doc', '{"id":9007199254740993,"state":"new","tags":[]}');
+    await m.put('doc', '{"id":9007199254740993,"state":"runs","tags":[]}');
+    const last = await m.put('doc', '{"id":9007199254740995,"state":"runs","tags":[]}', { lease: '9223372036854775807' });
+    const page = await open(browser, t, `${m.console}/#key?key=doc`);
+    await showsLines(page, 'div', ['{', '  "id": 9007199254740995,', '  "state": "runs",', '  "tags": []', '}']);
+    await shows(page, /7fffffffffffffff\s+ends in/);
+    await button(page, last).click();
+    await showsLines(page, ':is(del, ins)', ['-   "id": 9007199254740993,', '+   "id": 9007199254740995,']);
+    await page.getByLabel('Compare with').selectOption({ label: `revision ${first}` });
+    await showsLines(page, 'del', ['-   "id": 9007199254740993,', '-   "state": "new",']);
+
+    await m.put('text', 'a\nb\nc\nd');
+    const changed = await m.put('text', 'b\nx\nc');
+    await page.goto(`${m.console}/#key?key=text`);
+    await button(page, changed).click();
+    await showsLines(page, '> *', ['- a', '  b', '+ x', '  c', '- d']);
+  });
+
+  it('shows binary keys and markup as they are', async (t) => {
+    await m.put(Buffer.from('odd/\xff\x00\\x41', 'latin1'), Buffer.from([0, 0xfe, 0x41]));
+    await m.put(`odd/${MARKUP}`, MARKUP);
+    await m.put('odd/größe 1+1&#%', '');
+    const page = await open(browser, t, `${m.console}/#keys?prefix=odd/&flat=1`);
+    await showsRows(page, 'Keys', [0], [[MARKUP], ['größe 1+1&#%'], ['\\xff\\x00\\\\x41']]);
+    for (const [name, pattern] of [['bold', /<b>bold<\/b>\n*$/], ['größe', /The value is empty/], ['xff', /00000000 {2}00 fe 41 +\.\.A/]]) {
+      await page.goto(`${m.console}/#keys?prefix=odd/&flat=1`);
+      await page.getByRole('link', { name }).click();
+      await shows(page, /History/);
+      await shows(page, pattern);
+      assert.equal(await page.locator('main :is(img, b)').count(), 0);
+    }
+    const [download] = await Promise.all([page.waitForEvent('download'), button(page, 'Download').click()]);
+    assert.deepEqual([...readFileSync(await download.path())], [0, 0xfe, 0x41]);
+  });
+
+  it('finds the history of a deleted key, up to a compaction', async (t) => {
+    const remove = () => m.call('kv/deleterange', { key: base64('gone') });
+    await m.put('gone', 'one');
+    const second = await m.put('gone', 'two');
+    await remove();
+    await m.put('gone', 'three');
+    await remove();
+    const page = await open(browser, t, `${m.console}/#key?key=gone`);
+    await showsRows(page, 'History', [1], [['deleted'], ['created']]);
+    await button(page, 'Search for an earlier key of this name').click();
+    await showsRows(page, 'History', [1], [['deleted'], ['created'], ['deleted'], ['changed'], ['created']]);
+    await button(page, 'Search for an earlier key of this name').click();
+    await shows(page, /This is the whole history/);
+    await m.call('kv/compaction', { revision: second });
+    await page.reload();
+    await showsRows(page, 'History', [1], [['deleted'], ['created']]);
+    await button(page, 'Search for an earlier key of this name').click();
+    await shows(page, /Older history has been compacted/);
+    assert.equal((await rows(page, 'History')).length, 4);
+    await page.goto(`${m.console}/#watch?from=1`);
+    await shows(page, /This revision has been compacted/);
+  });
+
+  it('plots what happened before the page was opened', async (t) => {
+    await eventually(async () => {
+      const { columns, rows: samples } = await (await post(m, 'api/samples')).json();
+      assert.ok(samples.at(-1)[columns.indexOf('keys')] > 60_000);
+    });
+    const page = await open(browser, t, `${m.console}/#plots`, { colorScheme: 'dark' });
+    await shows(page, /Keys\s+60,0\d\d/);
+    await page.getByRole('img', { name: /^Writes a second: at most [1-9]/ }).press('ArrowLeft');
+    await shows(page, /Writes a second\s+[\d.,]+ at \d\d:/);
+    assert.equal(await page.evaluate(() => getComputedStyle(document.body).backgroundColor), 'rgb(17, 21, 28)');
+  });
+
+  it('watches over TLS, and misses nothing in a restart', async (t) => {
+    const page = await open(browser, t, `${m.secureConsole}/#watch?prefix=seen/`);
+    await shows(page, /live/);
+    await m.put('seen/1', MARKUP);
+    await m.put('unseen', '');
+    await showsRows(page, 'Events', [2, 3, 4], [['created', 'seen/1', MARKUP]]);
+    await m.kill();
+    await shows(page, /The member does not answer[^]*reconnecting/);
+    await page.route('**/v3/watch', (route) => route.abort());
+    await m.start().ready();
+    await m.call('kv/deleterange', { key: base64('seen/1') });
+    await page.unroute('**/v3/watch');
+    await showsRows(page, 'Events', [2, 3], [['deleted', 'seen/1'], ['created', 'seen/1']]);
+  });
+
+  it('is read-only, also for a program', async (t) => {
+    const page = await open(browser, t, `${m.console}/#key?key=doc`);
+    await shows(page, /read-only[^]*History/);
+    assert.equal(await button(page, 'Edit').count(), 0);
+    const key = { key: base64('intruder') };
+    for (const path of ['kv/txn', 'kv/put', 'kv/deleterange', 'kv/compaction', 'lease/grant', 'bookmark/delete',
+      'bookmark/watch', 'maintenance/snapshot', 'maintenance/alarm', 'cluster/member/add', 'auth/user/add', 'lock/lock']) {
+      assert.equal((await post(m, `v3/${path}`, { ...key, ...PUT })).status, 403, path);
+    }
+    for (const path of ['v3beta/kv/put', 'v3/kv/%70ut', 'v3/kv//put']) assert.equal((await post(m, path, key)).status, 404, path);
+    assert.equal(await m.get('intruder'), undefined);
+    assert.equal((await fetch(`${m.console}/metrics`)).status, 404);
+    assert.equal((await fetch(`${m.client}/app.js`)).status, 404);
+    assert.equal((await post(m, 'api/space', { prefix: '?' })).status, 400);
+    const before = await post(m, 'api/space', { prefix: base64('many/small/'), from: base64('a') });
+    assert.equal((await before.json()).keys, 1);
+  });
+
+  it('edits and deletes with --console-allow-writes', async (t) => {
+    m.environment.ETCD_CONSOLE_ALLOW_WRITES = 'true';
+    await m.restart();
+    const page = await open(browser, t, `${m.console}/#keys?prefix=new/`);
+    const save = async (value) => {
+      await page.locator('textarea').fill(value);
+      await button(page, 'Save').click();
+    };
+    await button(page, 'New key').click();
+    await page.locator('#name').fill('new/ü');
+    await save('süß');
+    await showsLines(page, 'div', ['süß']);
+    await button(page, 'Edit').click();
+    await m.put('new/ü', 'a\r\nb', { lease: '9223372036854775807' });
+    await save('late');
+    await shows(page, /The key has changed meanwhile/);
+    await page.reload();
+    await button(page, 'Edit').click();
+    await save(`${await page.locator('textarea').inputValue()}c`);
+    await showsRows(page, 'History', [2], [['5 B'], ['4 B'], ['5 B']]);
+    const { value, lease } = await m.get('new/ü');
+    assert.deepEqual([String(value), lease], ['a\r\nbc', '9223372036854775807']);
+    await button(page, 'Delete').click();
+    await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
+    await shows(page, /This key does not exist/);
+
+    await m.call('bookmark/create', { name: 'old', key: base64('x') });
+    await page.goto(`${m.console}/#lag`);
+    await showsRows(page, 'Bookmarks', [0], [['old']]);
+    await button(page, 'Delete').click();
+    await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
+    await shows(page, /There are no bookmarks/);
+    assert.equal((await post(m, 'v3/cluster/member/remove')).status, 403);
+  });
+
+  it('refuses other sites and unknown host names', async (t) => {
+    const site = createServer((_, response) => response.end('<p>another site')).listen(await freePort(), '127.0.0.1');
+    const page = await browser.newPage();
+    t.after(() => page.close().then(() => site.close()));
+    await page.goto(`http://127.0.0.1:${site.address().port}/`);
+    await page.evaluate(async ([url, body]) => {
+      await fetch(url, { method: 'POST', mode: 'no-cors', body }).catch(() => {});
+      await fetch(url, { method: 'POST', headers: { 'content-type': 'application/json' }, body }).catch(() => {});
+    }, [`${m.console}/v3/kv/txn`, JSON.stringify(PUT)]);
+    assert.equal((await post(m, 'v3/kv/txn', PUT, { origin: 'http://other.example' })).status, 403);
+    assert.equal(await m.get('intruder'), undefined);
+    assert.equal((await post(m, 'v3/kv/txn', PUT, { origin: m.console })).status, 200);
+
+    for (const [host, status] of [['other.example', 421], ['console.example:1', 200], ['localhost', 200]]) {
+      const [response] = await once(get(m.console, { headers: { host } }), 'response');
+      assert.equal(response.resume().statusCode, status, host);
+      assert.match(response.headers['content-security-policy'], /default-src 'none'.*frame-ancestors 'none'/);
+    }
+  });
+
+  it('needs a login, and keeps to the rights of the user', async (t) => {
+    for (const name of ['root', 'alice']) await m.call('auth/user/add', { name, password: `${name}'s` });
+    await m.call('auth/user/grant', { user: 'root', role: 'root' });
+    await m.call('auth/role/add', { name: 'reader' });
+    await m.call('auth/role/grant', { name: 'reader', perm: { key: base64('many/small/'), range_end: base64('many/small0') } });
+    await m.call('auth/user/grant', { user: 'alice', role: 'reader' });
+    const page = await open(browser, t, `${m.console}/#members`);
+    await shows(page, /The cluster is healthy/);
+    await m.call('auth/enable');
+    await page.getByLabel('Password').waitFor();
+    assert.doesNotMatch(await page.locator('body').innerText(), /healthy|Members/);
+    for (const path of ['api/cluster', 'api/samples', 'api/space', 'v3/kv/range', 'v3/kv/txn', 'v3/watch', 'v3/bookmark/list']) {
+      assert.match(await (await post(m, path)).text(), /^{"code":3,"message":"etcdserver: user name is empty"}$/, path);
+      assert.equal((await post(m, path, {}, { authorization: 'wrong.1' })).status, 401, path);
+    }
+
+    await page.keyboard.type('alice');
+    await page.keyboard.press('Tab');
+    await page.keyboard.type('wrong\n');
+    await shows(page, /The user or the password is wrong/);
+    await page.getByLabel('Password').fill("alice's");
+    await page.keyboard.press('Enter');
+    await shows(page, /The cluster is healthy/);
+    for (const [name, pattern] of [['keys', /1 key with this prefix/], ['space', /1000 B in 1 key/], ['watch', /live/]]) {
+      await page.goto(`${m.console}/#${name}?prefix=many/`);
+      await shows(page, /lacks the permission/);
+      await page.getByRole('link', { name: 'many/small/*' }).click();
+      await shows(page, pattern);
+    }
+    const authorization = await page.evaluate(() => JSON.parse(sessionStorage.user).token);
+    assert.equal((await post(m, 'api/space', { prefix: base64('many/') }, { authorization })).status, 403);
+    assert.equal((await post(m, 'v3/kv/txn', PUT, { authorization })).status, 403);
+    await button(page, 'Log out alice').click();
+    await page.reload();
+    await page.getByLabel('Password').waitFor();
+  });
+});
+
+group('a cluster with faults', () => {
+  let a, b, c;
+  before(async () => {
+    [a, b, c] = await prepare('a', 'b', 'c');
+    a.withConsole();
+    b.hasSmallDisk = mayMount();
+    await startAll([a, b, c]);
+  });
+
+  it('shows all members, also those without a console', async (t) => {
+    const page = await open(browser, t, a.console);
+    await shows(page, /The cluster is healthy/);
+    const { members } = await a.call('cluster/member/list');
+    const expected = members.map(({ name, ID }) => [`${name}\n${BigInt(ID).toString(16)}`, 'healthy']).sort();
+    await showsRows(page, 'Members', [0, 1], expected);
+    await assert.rejects(fetch(b.console));
+  });
+
+  it('names consumers that lag or are lost', async (t) => {
+    const range = { key: base64('jobs/'), range_end: base64('jobs0') };
+    await a.call('bookmark/create', { name: 'slow', ...range, max_lag: { revisions: 4 } });
+    await a.call('bookmark/create', { name: 'gone', ...range, max_lag: { revisions: 1 } });
+    await a.call('bookmark/create', { name: 'fine', key: base64('quiet') });
+    for (const job of [1, 2, 3]) await a.put(`jobs/${job}`, 'waits');
+    const page = await open(browser, t, a.console);
+    await shows(page, /The consumer of the bookmark slow lags\s+It is 3 revisions/);
+    await shows(page, /The bookmark gone is lost/);
+    await page.getByRole('link', { name: 'Lag' }).click();
+    await showsRows(page, 'Bookmarks', [0, 1, 2, 3], [['gone', 'lost', 'jobs/*', ''], ['slow', 'lags', 'jobs/*', '3'], ['fine', 'new', 'quiet', '0']]);
+    await showsRows(page, 'Members', [0, 2], [['a', '0'], ['b', '0'], ['c', '0']]);
+  });
+
+  it('names certificates that end', async (t) => {
+    const page = await open(browser, t, a.console);
+    await c.withConsole(10).restart();
+    await shows(page, /The server certificate of c expires in (9|10) days/);
+    await c.withConsole(0).restart();
+    await shows(page, /The server certificate of c expired \d+ seconds? ago/);
+  });
+
+  it('names a full disk', { skip: !mayMount() && 'a full disk needs the right to mount' }, async (t) => {
+    b.fillDisk();
+    await shows(await open(browser, t, a.console), /The disk of b is nearly full: it refuses writes/);
+  });
+
+  it('explains an alarm, a lost member and a lost quorum', async (t) => {
+    const page = await open(browser, t, a.console);
+    await eventually(() => a.call('maintenance/alarm', { action: 'ACTIVATE', memberID: '1', alarm: 'NOSPACE' }));
+    await shows(page, /The quota is reached/);
+    await b.kill();
+    await shows(page, /b does not answer/);
+    await c.kill();
+    await shows(page, /The quorum is lost.*\s+This member reaches 1 of 3 voters, and 2 are needed/);
+    await page.goto(`${a.console}/#keys`);
+    await showsRows(page, 'Keys', [0, 1], [['jobs/', '3']]);
+  });
+
+  it('explains a wrong --initial-cluster on a member that waits', async (t) => {
+    const [x, y, z] = await prepare('x', 'y', 'z');
+    z.withConsole().flags.push('--initial-cluster', `x=${x.peer},y=http://127.0.0.1:${await freePort()},z=${z.peer}`);
+    // After the others, it would refuse to start.
+    z.start();
+    await eventually(() => fetch(z.console));
+    await startAll([x.withConsole(), y]);
+    await shows(await open(browser, t, z.console), /Another cluster answers at the address of x\s.*--initial-cluster/s);
+    await shows(await open(browser, t, x.console), /Another cluster answers at the address of z/);
+    assert.equal((await post(z, 'v3/kv/range', { key: base64('a'), serializable: true })).status, 503);
+  });
+});
