@@ -209,7 +209,8 @@ groups:
       # The last value counts for a week, so the alert also fires if "daymark backup run" has stopped.
       - alert: DaymarkBackupStale
         expr: |
-          time() - max without (instance, pod) (last_over_time(daymark_backup_last_success_timestamp_seconds[1w])) > 3600
+          time() - max without (instance, pod) (last_over_time(daymark_backup_last_success_timestamp_seconds[1w]))
+            > 3600
         for: 5m
         labels:
           severity: critical

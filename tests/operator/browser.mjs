@@ -9,10 +9,18 @@ import { DEADLINE_MS, TOOLS, eventually } from './members.mjs';
 
 const { chromium } = createRequire(join(TOOLS, 'browser/'))('playwright-core');
 
-export const launch = () => chromium.launch({
-  executablePath: process.env.CHROMIUM ?? execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim(),
-  args: ['--disable-gpu', '--disable-quic', '--disable-background-networking', '--disable-component-update', '--disable-sync'],
-});
+export const launch = () =>
+  chromium.launch({
+    executablePath:
+      process.env.CHROMIUM ?? execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim(),
+    args: [
+      '--disable-gpu',
+      '--disable-quic',
+      '--disable-background-networking',
+      '--disable-component-update',
+      '--disable-sync',
+    ],
+  });
 
 /** A tab for one test. The test fails if a script fails, breaks the policy, or loads something from elsewhere. */
 export async function open(browser, test, address, options = {}) {
@@ -21,8 +29,14 @@ export async function open(browser, test, address, options = {}) {
   const faults = [];
   page.setDefaultTimeout(DEADLINE_MS);
   page.on('pageerror', (error) => faults.push(error.stack));
-  page.on('console', (message) => /Content Security Policy|Trusted/.test(message.text()) && faults.push(message.text()));
-  page.on('request', (request) => new URL(request.url()).origin === new URL(address).origin || faults.push(request.url()));
+  page.on(
+    'console',
+    (message) => /Content Security Policy|Trusted/.test(message.text()) && faults.push(message.text()),
+  );
+  page.on(
+    'request',
+    (request) => new URL(request.url()).origin === new URL(address).origin || faults.push(request.url()),
+  );
   test.after(async () => {
     await context.close();
     assert.deepEqual(faults, []);
@@ -32,12 +46,20 @@ export async function open(browser, test, address, options = {}) {
 }
 
 /** Waits until the text of the page matches. */
-export const shows = (page, pattern) => eventually(async () => assert.match(await page.locator('body').innerText(), pattern));
+export const shows = (page, pattern) =>
+  eventually(async () => assert.match(await page.locator('body').innerText(), pattern));
 
 /** The texts of the cells of a table. */
-export const rows = (page, name) => page.locator(`table[aria-label="${name}"] tbody tr`)
-  .evaluateAll((found) => found.map((row) => [...row.cells].map((cell) => cell.innerText)));
+export const rows = (page, name) =>
+  page
+    .locator(`table[aria-label="${name}"] tbody tr`)
+    .evaluateAll((found) => found.map((row) => [...row.cells].map((cell) => cell.innerText)));
 
 /** Waits until some columns of a table have these texts. */
-export const showsRows = (page, name, columns, expected) => eventually(async () =>
-  assert.deepEqual((await rows(page, name)).map((row) => columns.map((column) => row[column])), expected));
+export const showsRows = (page, name, columns, expected) =>
+  eventually(async () =>
+    assert.deepEqual(
+      (await rows(page, name)).map((row) => columns.map((column) => row[column])),
+      expected,
+    ),
+  );

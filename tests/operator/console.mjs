@@ -15,8 +15,12 @@ const PUT = { success: [{ request_put: { key: base64('intruder'), value: base64(
 
 let browser;
 
-const post = (member, path, request = {}, headers = {}) => fetch(`${member.console}/${path}`,
-  { method: 'POST', headers: { 'content-type': 'application/json', ...headers }, body: JSON.stringify(request) });
+const post = (member, path, request = {}, headers = {}) =>
+  fetch(`${member.console}/${path}`, {
+    method: 'POST',
+    headers: { 'content-type': 'application/json', ...headers },
+    body: JSON.stringify(request),
+  });
 const showsLines = (page, selector, expected) =>
   eventually(async () => assert.deepEqual(await page.locator(`.lines ${selector}`).allTextContents(), expected));
 const button = (page, name) => page.getByRole('button', { name, exact: true });
@@ -40,12 +44,24 @@ group('one member', () => {
   it('pages through keys and folders, and measures them', async (t) => {
     // More keys than one call of the member measures.
     for (let part = 0; part < 12; part++) {
-      const put = (index) => ({ key: base64(`many/big/${String(5000 * part + index).padStart(5, '0')}`), value: base64('123456') });
+      const put = (index) => ({
+        key: base64(`many/big/${String(5000 * part + index).padStart(5, '0')}`),
+        value: base64('123456'),
+      });
       await m.call('kv/txn', { success: Array.from({ length: 5000 }, (_, index) => ({ request_put: put(index) })) });
     }
     await Promise.all([m.put('many/a', ''), m.put('many/small/1', 'x'.repeat(988)), m.put('many0', 'outside')]);
     const page = await open(browser, t, `${m.console}/#keys?prefix=many/`);
-    await showsRows(page, 'Keys', [0, 1], [['a', ''], ['big/', '60,000'], ['small/', '1']]);
+    await showsRows(
+      page,
+      'Keys',
+      [0, 1],
+      [
+        ['a', ''],
+        ['big/', '60,000'],
+        ['small/', '1'],
+      ],
+    );
     const names = (first) => Array.from({ length: 50 }, (_, index) => [String(first + index).padStart(5, '0')]);
     await page.getByRole('link', { name: 'big/' }).click();
     await showsRows(page, 'Keys', [0], names(0));
@@ -62,7 +78,11 @@ group('one member', () => {
 
     await page.goto(`${m.console}/#space?prefix=many/`);
     await shows(page, /1.15 MiB in 60,002 keys/);
-    const sizes = [['many/big/', '60,000', '1.14 MiB'], ['many/small/', '1', '1000 B'], ['all other keys', '1', '6 B']];
+    const sizes = [
+      ['many/big/', '60,000', '1.14 MiB'],
+      ['many/small/', '1', '1000 B'],
+      ['all other keys', '1', '6 B'],
+    ];
     await showsRows(page, 'Prefixes', [0, 1, 2], sizes);
     assert.deepEqual((await rows(page, 'Largest keys'))[0], ['many/small/1', '1000 B']);
   });
@@ -71,7 +91,9 @@ group('one member', () => {
     await m.call('lease/grant', { ID: '9223372036854775807', TTL: 7200 });
     const first = await m.put('doc', '{"id":9007199254740993,"state":"new","tags":[]}');
     await m.put('doc', '{"id":9007199254740993,"state":"runs","tags":[]}');
-    const last = await m.put('doc', '{"id":9007199254740995,"state":"runs","tags":[]}', { lease: '9223372036854775807' });
+    const last = await m.put('doc', '{"id":9007199254740995,"state":"runs","tags":[]}', {
+      lease: '9223372036854775807',
+    });
     const page = await open(browser, t, `${m.console}/#key?key=doc`);
     await showsLines(page, 'div', ['{', '  "id": 9007199254740995,', '  "state": "runs",', '  "tags": []', '}']);
     await shows(page, /7fffffffffffffff\s+ends in/);
@@ -85,6 +107,13 @@ group('one member', () => {
     await page.goto(`${m.console}/#key?key=text`);
     await button(page, changed).click();
     await showsLines(page, '> *', ['- a', '  b', '+ x', '  c', '- d']);
+
+    const long = Array.from({ length: 20_000 }, (_, index) => `line ${index}`);
+    await m.put('long', long.join('\n'));
+    const shortened = await m.put('long', long.filter((_, index) => index % 9000 !== 1).join('\n'));
+    await page.goto(`${m.console}/#key?key=long`);
+    await button(page, shortened).click();
+    await showsLines(page, ':is(del, ins)', ['- line 1', '- line 9001', '- line 18001']);
   });
 
   it('shows binary keys and markup as they are', async (t) => {
@@ -93,7 +122,11 @@ group('one member', () => {
     await m.put('odd/größe 1+1&#%', '');
     const page = await open(browser, t, `${m.console}/#keys?prefix=odd/&flat=1`);
     await showsRows(page, 'Keys', [0], [[MARKUP], ['größe 1+1&#%'], ['\\xff\\x00\\\\x41']]);
-    for (const [name, pattern] of [['bold', /<b>bold<\/b>\n*$/], ['größe', /The value is empty/], ['xff', /00000000 {2}00 fe 41 +\.\.A/]]) {
+    for (const [name, pattern] of [
+      ['bold', /<b>bold<\/b>\n*$/],
+      ['größe', /The value is empty/],
+      ['xff', /00000000 {2}00 fe 41 +\.\.A/],
+    ]) {
       await page.goto(`${m.console}/#keys?prefix=odd/&flat=1`);
       await page.getByRole('link', { name }).click();
       await shows(page, /History/);
@@ -145,13 +178,32 @@ group('one member', () => {
     await m.put('seen/1', MARKUP);
     await m.put('unseen', '');
     await showsRows(page, 'Events', [2, 3, 4], [['created', 'seen/1', MARKUP]]);
-    await m.kill();
+    m.child.kill('SIGTERM');
+    await once(m.child, 'exit');
+    assert.doesNotMatch(m.log(), /calls have not ended/, 'an open watch does not delay the stop');
     await shows(page, /The member does not answer[^]*reconnecting/);
     await page.route('**/v3/watch', (route) => route.abort());
     await m.start().ready();
     await m.call('kv/deleterange', { key: base64('seen/1') });
     await page.unroute('**/v3/watch');
-    await showsRows(page, 'Events', [2, 3], [['deleted', 'seen/1'], ['created', 'seen/1']]);
+    await showsRows(
+      page,
+      'Events',
+      [2, 3],
+      [
+        ['deleted', 'seen/1'],
+        ['created', 'seen/1'],
+      ],
+    );
+  });
+
+  it('counts slow watchers, and ends its own watch', async (t) => {
+    const page = await open(browser, t, `${m.console}/#watch?prefix=seen/`);
+    await shows(page, /live/);
+    const endWatcher = await m.floodWatcher('large', 40);
+    await page.getByRole('link', { name: 'Lag' }).click();
+    await showsRows(page, 'Members', [3, 4], [['1', '1']]);
+    endWatcher();
   });
 
   it('is read-only, also for a program', async (t) => {
@@ -159,11 +211,24 @@ group('one member', () => {
     await shows(page, /read-only[^]*History/);
     assert.equal(await button(page, 'Edit').count(), 0);
     const key = { key: base64('intruder') };
-    for (const path of ['kv/txn', 'kv/put', 'kv/deleterange', 'kv/compaction', 'lease/grant', 'bookmark/delete',
-      'bookmark/watch', 'maintenance/snapshot', 'maintenance/alarm', 'cluster/member/add', 'auth/user/add', 'lock/lock']) {
+    for (const path of [
+      'kv/txn',
+      'kv/put',
+      'kv/deleterange',
+      'kv/compaction',
+      'lease/grant',
+      'bookmark/delete',
+      'bookmark/watch',
+      'maintenance/snapshot',
+      'maintenance/alarm',
+      'cluster/member/add',
+      'auth/user/add',
+      'lock/lock',
+    ]) {
       assert.equal((await post(m, `v3/${path}`, { ...key, ...PUT })).status, 403, path);
     }
-    for (const path of ['v3beta/kv/put', 'v3/kv/%70ut', 'v3/kv//put']) assert.equal((await post(m, path, key)).status, 404, path);
+    for (const path of ['v3beta/kv/put', 'v3/kv/%70ut', 'v3/kv//put'])
+      assert.equal((await post(m, path, key)).status, 404, path);
     assert.equal(await m.get('intruder'), undefined);
     assert.equal((await fetch(`${m.console}/metrics`)).status, 404);
     assert.equal((await fetch(`${m.client}/app.js`)).status, 404);
@@ -212,15 +277,22 @@ group('one member', () => {
     const page = await browser.newPage();
     t.after(() => page.close().then(() => site.close()));
     await page.goto(`http://127.0.0.1:${site.address().port}/`);
-    await page.evaluate(async ([url, body]) => {
-      await fetch(url, { method: 'POST', mode: 'no-cors', body }).catch(() => {});
-      await fetch(url, { method: 'POST', headers: { 'content-type': 'application/json' }, body }).catch(() => {});
-    }, [`${m.console}/v3/kv/txn`, JSON.stringify(PUT)]);
+    await page.evaluate(
+      async ([url, body]) => {
+        await fetch(url, { method: 'POST', mode: 'no-cors', body }).catch(() => {});
+        await fetch(url, { method: 'POST', headers: { 'content-type': 'application/json' }, body }).catch(() => {});
+      },
+      [`${m.console}/v3/kv/txn`, JSON.stringify(PUT)],
+    );
     assert.equal((await post(m, 'v3/kv/txn', PUT, { origin: 'http://other.example' })).status, 403);
     assert.equal(await m.get('intruder'), undefined);
     assert.equal((await post(m, 'v3/kv/txn', PUT, { origin: m.console })).status, 200);
 
-    for (const [host, status] of [['other.example', 421], ['console.example:1', 200], ['localhost', 200]]) {
+    for (const [host, status] of [
+      ['other.example', 421],
+      ['console.example:1', 200],
+      ['localhost', 200],
+    ]) {
       const [response] = await once(get(m.console, { headers: { host } }), 'response');
       assert.equal(response.resume().statusCode, status, host);
       assert.match(response.headers['content-security-policy'], /default-src 'none'.*frame-ancestors 'none'/);
@@ -231,14 +303,25 @@ group('one member', () => {
     for (const name of ['root', 'alice']) await m.call('auth/user/add', { name, password: `${name}'s` });
     await m.call('auth/user/grant', { user: 'root', role: 'root' });
     await m.call('auth/role/add', { name: 'reader' });
-    await m.call('auth/role/grant', { name: 'reader', perm: { key: base64('many/small/'), range_end: base64('many/small0') } });
+    await m.call('auth/role/grant', {
+      name: 'reader',
+      perm: { key: base64('many/small/'), range_end: base64('many/small0') },
+    });
     await m.call('auth/user/grant', { user: 'alice', role: 'reader' });
     const page = await open(browser, t, `${m.console}/#members`);
     await shows(page, /The cluster is healthy/);
     await m.call('auth/enable');
     await page.getByLabel('Password').waitFor();
     assert.doesNotMatch(await page.locator('body').innerText(), /healthy|Members/);
-    for (const path of ['api/cluster', 'api/samples', 'api/space', 'v3/kv/range', 'v3/kv/txn', 'v3/watch', 'v3/bookmark/list']) {
+    for (const path of [
+      'api/cluster',
+      'api/samples',
+      'api/space',
+      'v3/kv/range',
+      'v3/kv/txn',
+      'v3/watch',
+      'v3/bookmark/list',
+    ]) {
       assert.match(await (await post(m, path)).text(), /^{"code":3,"message":"etcdserver: user name is empty"}$/, path);
       assert.equal((await post(m, path, {}, { authorization: 'wrong.1' })).status, 401, path);
     }
@@ -250,7 +333,11 @@ group('one member', () => {
     await page.getByLabel('Password').fill("alice's");
     await page.keyboard.press('Enter');
     await shows(page, /The cluster is healthy/);
-    for (const [name, pattern] of [['keys', /1 key with this prefix/], ['space', /1000 B in 1 key/], ['watch', /live/]]) {
+    for (const [name, pattern] of [
+      ['keys', /1 key with this prefix/],
+      ['space', /1000 B in 1 key/],
+      ['watch', /live/],
+    ]) {
       await page.goto(`${m.console}/#${name}?prefix=many/`);
       await shows(page, /lacks the permission/);
       await page.getByRole('link', { name: 'many/small/*' }).click();
@@ -293,8 +380,26 @@ group('a cluster with faults', () => {
     await shows(page, /The consumer of the bookmark slow lags\s+It is 3 revisions/);
     await shows(page, /The bookmark gone is lost/);
     await page.getByRole('link', { name: 'Lag' }).click();
-    await showsRows(page, 'Bookmarks', [0, 1, 2, 3], [['gone', 'lost', 'jobs/*', ''], ['slow', 'lags', 'jobs/*', '3'], ['fine', 'new', 'quiet', '0']]);
-    await showsRows(page, 'Members', [0, 2], [['a', '0'], ['b', '0'], ['c', '0']]);
+    await showsRows(
+      page,
+      'Bookmarks',
+      [0, 1, 2, 3],
+      [
+        ['gone', 'lost', 'jobs/*', ''],
+        ['slow', 'lags', 'jobs/*', '3'],
+        ['fine', 'new', 'quiet', '0'],
+      ],
+    );
+    await showsRows(
+      page,
+      'Members',
+      [0, 2],
+      [
+        ['a', '0'],
+        ['b', '0'],
+        ['c', '0'],
+      ],
+    );
   });
 
   it('names certificates that end', async (t) => {

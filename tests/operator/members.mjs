@@ -3,13 +3,14 @@
 import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, statfsSync } from 'node:fs';
+import { request as httpRequest } from 'node:http';
 import { connect } from 'node:net';
 import { homedir, tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 export const TOOLS = process.env.DAYMARK_TOOLS_DIR ?? join(homedir(), '.cache/daymark-tools');
-export const DEADLINE_MS = 15_000;
+export const DEADLINE_MS = 90_000;
 export const scratch = mkdtempSync(join(tmpdir(), 'daymark-operator-'));
 export const base64 = (bytes) => Buffer.from(bytes).toString('base64');
 
@@ -23,7 +24,10 @@ process.on('exit', () => {
 /** Starts a process that ends with this one at the latest. */
 export function run(command, log, environment = {}) {
   const output = openSync(log, 'a');
-  const child = spawn(command[0], command.slice(1), { stdio: ['ignore', output, output], env: { ...process.env, ...environment } });
+  const child = spawn(command[0], command.slice(1), {
+    stdio: ['ignore', output, output],
+    env: { ...process.env, ...environment },
+  });
   running.add(child);
   child.on('exit', () => running.delete(child));
   return child;
@@ -53,7 +57,10 @@ export async function freePort() {
   for (;;) {
     const port = 22_100 + (offset++ % 10_000);
     const socket = connect(port, '127.0.0.1');
-    const isTaken = await once(socket, 'connect').then(() => true, () => false);
+    const isTaken = await once(socket, 'connect').then(
+      () => true,
+      () => false,
+    );
     socket.destroy();
     if (!isTaken) return port;
   }
@@ -63,7 +70,10 @@ export async function freePort() {
 export function certificate(days) {
   const folder = mkdtempSync(join(scratch, 'certificate-'));
   const openssl = (line) => execFileSync('openssl', line.split(' '), { cwd: folder, stdio: 'pipe' });
-  openssl('req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=m -keyout key -out csr -addext subjectAltName=IP:127.0.0.1');
+  openssl(
+    'req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=m -keyout key -out csr ' +
+      '-addext subjectAltName=IP:127.0.0.1',
+  );
   openssl(`x509 -req -in csr -copy_extensions copy -signkey key -days ${days} -out crt`);
   return ['--cert-file', join(folder, 'crt'), '--key-file', join(folder, 'key')];
 }
@@ -95,20 +105,40 @@ class Member {
 
   start() {
     const mount = ['unshare', '--mount', 'sh', '-c', 'mount -t tmpfs -o size=450m none "$0" && exec "$@"', this.disk];
-    this.child = run([
-      ...(this.hasSmallDisk ? mount : []), process.env.DAYMARK_BIN, '--name', this.name, '--data-dir', join(this.disk, 'data'),
-      '--listen-client-urls', this.client, '--advertise-client-urls', this.client,
-      '--listen-peer-urls', this.peer, '--initial-advertise-peer-urls', this.peer, ...this.flags,
-    ], join(this.folder, 'log'), this.environment);
+    this.child = run(
+      [
+        ...(this.hasSmallDisk ? mount : []),
+        process.env.DAYMARK_BIN,
+        '--name',
+        this.name,
+        '--data-dir',
+        join(this.disk, 'data'),
+        '--listen-client-urls',
+        this.client,
+        '--advertise-client-urls',
+        this.client,
+        '--listen-peer-urls',
+        this.peer,
+        '--initial-advertise-peer-urls',
+        this.peer,
+        ...this.flags,
+      ],
+      join(this.folder, 'log'),
+      this.environment,
+    );
     return this;
   }
 
   async ready() {
     await eventually(async () => {
       const response = await fetch(`${this.client}/readyz`, { signal: AbortSignal.timeout(10_000) }).catch(() => {});
-      if (!response?.ok) throw new Error(`${this.name} is not ready:\n${readFileSync(join(this.folder, 'log'), 'utf8')}`);
+      if (!response?.ok) throw new Error(`${this.name} is not ready:\n${this.log()}`);
     });
     return this;
+  }
+
+  log() {
+    return readFileSync(join(this.folder, 'log'), 'utf8');
   }
 
   kill() {
@@ -138,6 +168,15 @@ class Member {
   /** Returns the revision. */
   async put(key, value, options = {}) {
     return (await this.call('kv/put', { key: base64(key), value: base64(value), ...options })).header.revision;
+  }
+
+  /** Changes a key of 1 MiB this often, while its watcher reads nothing. Returns a function that ends the watcher. */
+  async floodWatcher(key, changes) {
+    const watch = httpRequest(`${this.client}/v3/watch`, { method: 'POST' });
+    await once(watch.end(JSON.stringify({ create_request: { key: base64(key) } })), 'response');
+    await this.put(key, Buffer.alloc(2 ** 20));
+    for (let count = 0; count < changes; count++) await this.put(key, '', { ignore_value: true });
+    return () => watch.destroy();
   }
 
   async get(key) {

@@ -29,12 +29,13 @@ const rules = async () => (await ask('rules')).groups.flatMap((group) => group.r
 const instance = (member) => new URL(member.client).host;
 
 /** Waits until an alert is pending or fires for exactly one subject, which has these labels. */
-const alerts = (name, labels) => eventually(async () => {
-  const found = (await ask('alerts')).alerts.filter((alert) => alert.labels.alertname === name);
-  assert.equal(found.length, 1, `${name}: ${JSON.stringify(found)}`);
-  assert.deepEqual(found[0].labels, { ...found[0].labels, job: JOB, ...labels });
-  assert.doesNotMatch(found[0].annotations.summary, /error|no value| {2}| \./);
-});
+const alerts = (name, labels) =>
+  eventually(async () => {
+    const found = (await ask('alerts')).alerts.filter((alert) => alert.labels.alertname === name);
+    assert.equal(found.length, 1, `${name}: ${JSON.stringify(found)}`);
+    assert.deepEqual(found[0].labels, { ...found[0].labels, job: JOB, ...labels });
+    assert.doesNotMatch(found[0].annotations.summary, /error|no value| {2}| \./);
+  });
 
 function dashboardQueries() {
   const { panels } = JSON.parse(readFileSync(file('../../monitoring/dashboard.json')));
@@ -50,22 +51,38 @@ describe('monitoring', () => {
     [single] = await prepare('single');
     await startAll([a, b, c, single]);
     const configuration = join(scratch, 'prometheus.yml');
-    writeFileSync(configuration, JSON.stringify({
-      global: { scrape_interval: '1s', evaluation_interval: '1s' },
-      rule_files: [file('../../monitoring/alerts.yml')],
-      scrape_configs: [[JOB, [a, b, c]], [OTHER_JOB, [single]]]
-        .map(([name, members]) => ({ job_name: name, static_configs: [{ targets: members.map(instance) }] })),
-    }));
+    writeFileSync(
+      configuration,
+      JSON.stringify({
+        global: { scrape_interval: '1s', evaluation_interval: '1s' },
+        rule_files: [file('../../monitoring/alerts.yml')],
+        scrape_configs: [
+          [JOB, [a, b, c]],
+          [OTHER_JOB, [single]],
+        ].map(([name, members]) => ({ job_name: name, static_configs: [{ targets: members.map(instance) }] })),
+      }),
+    );
     prometheus = `127.0.0.1:${await freePort()}`;
-    run([join(TOOLS, 'prometheus/prometheus'), `--config.file=${configuration}`, `--web.listen-address=${prometheus}`,
-      `--storage.tsdb.path=${join(scratch, 'series')}`], join(scratch, 'prometheus.log'));
+    run(
+      [
+        join(TOOLS, 'prometheus/prometheus'),
+        `--config.file=${configuration}`,
+        `--web.listen-address=${prometheus}`,
+        `--storage.tsdb.path=${join(scratch, 'series')}`,
+      ],
+      join(scratch, 'prometheus.log'),
+    );
   });
   after(killAll);
 
   it('passes the tests of promtool, which name every alert', async () => {
-    const done = spawnSync(join(TOOLS, 'prometheus/promtool'), ['test', 'rules', file('alerts-test.yml')], { encoding: 'utf8' });
+    const done = spawnSync(join(TOOLS, 'prometheus/promtool'), ['test', 'rules', file('alerts-test.yml')], {
+      encoding: 'utf8',
+    });
     assert.equal(done.status, 0, done.stdout + done.stderr);
-    const [tests, manual] = ['alerts-test.yml', '../../docs/monitoring.md'].map((path) => readFileSync(file(path), 'utf8'));
+    const [tests, manual] = ['alerts-test.yml', '../../docs/monitoring.md'].map((path) =>
+      readFileSync(file(path), 'utf8'),
+    );
     for (const { name, labels, annotations } of await eventually(rules)) {
       assert.ok(tests.includes(`"${name}"`) && manual.includes(`\`${name}\``), `${name} has a test and is documented`);
       assert.ok(labels.severity && annotations.summary && annotations.remedy, name);
@@ -77,13 +94,18 @@ describe('monitoring', () => {
     await eventually(async () => {
       await a.put('other', 'value');
       for (const query of dashboardQueries().filter((it) => !it.includes(OF_BACKUPS))) {
-        assert.ok((await series(query)).some(({ value }) => value[1] !== 'NaN'), query);
+        assert.ok(
+          (await series(query)).some(({ value }) => value[1] !== 'NaN'),
+          query,
+        );
       }
     });
   });
 
   it('is silent while the cluster is healthy', async () => {
-    await eventually(async () => assert.equal((await series('count_over_time(etcd_server_has_leader[5m]) > 3')).length, 4));
+    await eventually(async () =>
+      assert.equal((await series('count_over_time(etcd_server_has_leader[5m]) > 3')).length, 4),
+    );
     for (const { name, health, state } of await rules()) {
       assert.equal(health, 'ok', name);
       // The disk of a busy machine may really be slow.
@@ -91,15 +113,17 @@ describe('monitoring', () => {
     }
   });
 
-  it('alerts for bookmarks that lag or are lost', async () => {
+  it('alerts for consumers that lag or are lost', async () => {
     await a.call('bookmark/create', { name: 'strict', key: base64('job'), max_lag: { revisions: 1 } });
     await a.put('job', '1');
     await a.put('job', '2');
     await alerts('DaymarkBookmarkLost', {});
     // Events with the previous value hold twice as much as is written.
     await single.call('bookmark/create', { name: 'away', key: base64('large'), prev_kv: true });
-    for (let count = 0; count < 66; count++) await single.put('large', Buffer.alloc(2 ** 20, count));
+    const endWatcher = await single.floodWatcher('large', 66);
     await alerts('DaymarkBookmarkLagging', { job: OTHER_JOB, name: 'away' });
+    await alerts('DaymarkSlowWatchers', { job: OTHER_JOB });
+    endWatcher();
   });
 
   it('alerts for certificates that end', async () => {

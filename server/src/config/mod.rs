@@ -206,6 +206,8 @@ impl Config {
         if client_tls.is_none() && listen_console.iter().any(|url| url.scheme.is_secure()) {
             return Err("--listen-console-urls with https needs a certificate; add --cert-file and --key-file".into());
         }
+        let needs_certificates = client_tls.as_ref().is_some_and(|tls| tls.client_cert_auth);
+        warn_of_open_console(&listen_console, needs_certificates, &mut warnings);
         let console_allows_writes = truth(given, "console-allow-writes");
         if console_allows_writes && listen_console.is_empty() {
             warnings.push("--console-allow-writes has no effect without --listen-console-urls".into());
@@ -396,6 +398,19 @@ fn listen_urls(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
         }
     }
     Ok(urls)
+}
+
+/// A console without TLS can open keys to more people than the ports for clients do.
+fn warn_of_open_console(urls: &[Url], needs_certificates: bool, warnings: &mut Vec<String>) {
+    let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    for url in urls.iter().filter(|url| !url.scheme.is_secure()) {
+        if needs_certificates || url.host_and_port().is_some_and(|(host, _)| !is_local(host)) {
+            warnings.push(format!(
+                "--listen-console-urls: {url} has no TLS and asks for no certificate: unless users are enabled, \
+                 whoever reaches it can read all keys"
+            ));
+        }
+    }
 }
 
 /// A URL without a host may come from an empty shell variable. It means all addresses; etcd refuses it.
@@ -606,6 +621,14 @@ mod tests {
             let (config, _) = config(&format!("--initial-cluster {cluster}")).expect(cluster);
             let names: Vec<_> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
             assert_eq!(names, ["a", "b"], "{cluster}");
+        }
+    }
+
+    #[test]
+    fn a_console_that_others_reach_causes_a_warning() {
+        for (url, count) in [("http://127.0.0.1:1", 0), ("http://[::1]:1", 0), ("http://0.0.0.0:1", 1)] {
+            let (_, warnings) = config(&format!("--listen-console-urls {url}")).expect("accepted");
+            assert_eq!(warnings.iter().filter(|line| line.contains("can read all keys")).count(), count, "{url}");
         }
     }
 

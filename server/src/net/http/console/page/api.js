@@ -21,11 +21,11 @@ const PLAIN_WORDS = [
   [/future revision/, 'This revision does not exist yet.'],
 ];
 
-/** A refusal by the member, in plain words. `reason` is the member's own text. */
+/** A refusal by the member, in plain words. `reason` is the member's own text, `status` that of HTTP. */
 export class Refusal extends Error {
-  constructor(reason) {
+  constructor(reason, status) {
     super(PLAIN_WORDS.find(([pattern]) => pattern.test(reason))?.[1] ?? reason);
-    this.reason = reason;
+    this.isTemporary = status >= 500;
     this.isDenied = /permission denied/.test(reason);
     this.isCompacted = /has been compacted/.test(reason);
   }
@@ -44,7 +44,7 @@ async function post(path, request, signal, needsLeader) {
   const failure = text.startsWith('{') ? JSON.parse(text) : { message: text || response.statusText };
   const reason = (failure.error ?? failure).message;
   if (NEEDS_LOGIN.test(reason) && token === session.token) dispatchEvent(new Event('loginneeded'));
-  throw new Refusal(reason);
+  throw new Refusal(reason, response.status);
 }
 
 /** A call that this member answers from its own state. */

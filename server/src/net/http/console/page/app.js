@@ -30,7 +30,9 @@ const PAGES = new Map([
   ['plots', { title: 'Last hour', show: showPlots }],
 ]);
 
-const [main, nav, corner, connection] = ['main', 'nav', '#session', '#connection'].map((it) => document.querySelector(it));
+const [main, nav, corner, connection] = ['main', 'nav', '#session', '#connection'].map((it) =>
+  document.querySelector(it),
+);
 /** These end the work of the present login, and of the present page. */
 let [visit, page] = [new AbortController(), new AbortController()];
 /** `{cluster, bookmarks, time}`. The bookmarks are missing if they could not be read. */
@@ -45,8 +47,14 @@ async function showPage() {
   const name = PAGES.has(wanted) ? wanted : 'members';
   const { title, show, below = name } = PAGES.get(name);
   document.title = `${title} · Daymark`;
-  fill(nav, [...PAGES].filter(([, it]) => !it.below).map(([other, it]) =>
-    h('a', { id: `to-${other}`, href: href(other), 'aria-current': other === below && 'page' }, it.title)));
+  fill(
+    nav,
+    [...PAGES]
+      .filter(([, it]) => !it.below)
+      .map(([other, it]) =>
+        h('a', { id: `to-${other}`, href: href(other), 'aria-current': other === below && 'page' }, it.title),
+      ),
+  );
   const follow = (follower) => {
     listener = follower;
     if (state) listener(state);
@@ -71,7 +79,10 @@ async function refreshState(signal) {
   try {
     const [cluster, bookmarks] = await Promise.all([
       call('api/cluster', {}, within(ANSWER_TIMEOUT_MS)),
-      callCluster('v3/bookmark/list', {}, within(BOOKMARKS_TIMEOUT_MS)).then((it) => it.bookmarks ?? [], () => undefined),
+      callCluster('v3/bookmark/list', {}, within(BOOKMARKS_TIMEOUT_MS)).then(
+        (it) => it.bookmarks ?? [],
+        () => undefined,
+      ),
     ]);
     if (signal.aborted) return;
     state = { cluster, bookmarks, time: new Date() };
@@ -89,11 +100,13 @@ async function refreshState(signal) {
 
 function showCorner(health) {
   const self = state && selfOf(state.cluster);
-  refresh(corner,
+  refresh(
+    corner,
     self && h('span.faint', {}, `on ${nameOf(self)}`),
     h('a', { id: 'health', href: href('members') }, health),
     !session.writes && badge('neutral', 'read-only'),
-    session.user && h('button', { id: 'log-out', onclick: logOut }, `Log out ${session.user}`));
+    session.user && h('button', { id: 'log-out', onclick: logOut }, `Log out ${session.user}`),
+  );
 }
 
 function logOut() {

@@ -11,7 +11,8 @@ export function toArray(bytes) {
   return array;
 }
 
-export const encode = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join('');
+export const encode = (text) =>
+  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join('');
 
 function decode(bytes) {
   try {
@@ -27,13 +28,16 @@ export function asText(bytes) {
   return text !== undefined && !/[^\P{Cc}\t\n\r]/u.test(text) ? text : undefined;
 }
 
-/** One line of text for any bytes. It has `\xNN` for a byte that is invisible or not UTF-8, and `\\` for a backslash. */
+/** Any bytes as one line, with `\xNN` for a byte that is invisible or not UTF-8, and `\\` for a backslash. */
 export function escaped(bytes) {
-  return bytes.replace(/[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]|\\/g, (part) => {
-    const letter = decode(part);
-    if (letter === '\\') return '\\\\';
-    return letter === undefined || /[\p{C}\p{Z}]/u.test(letter) ? escapeAll(part) : letter;
-  });
+  return bytes.replace(
+    /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]|\\/g,
+    (part) => {
+      const letter = decode(part);
+      if (letter === '\\') return '\\\\';
+      return letter === undefined || /[\p{C}\p{Z}]/u.test(letter) ? escapeAll(part) : letter;
+    },
+  );
 }
 
 /** The reverse of `escaped`. */
@@ -47,8 +51,10 @@ export function prefixEnd(prefix) {
 }
 
 /** The fields of a request for the keys with a prefix, from the key `from` on. */
-export const prefixRange = (prefix, from = '') =>
-  ({ key: btoa((from > prefix ? from : prefix) || '\0'), range_end: btoa(prefixEnd(prefix)) });
+export const prefixRange = (prefix, from = '') => ({
+  key: btoa((from > prefix ? from : prefix) || '\0'),
+  range_end: btoa(prefixEnd(prefix)),
+});
 
 /** The prefix whose keys a range of the API has, or undefined. */
 export function prefixOf({ key = '', range_end = '' }) {

@@ -1,7 +1,7 @@
 // Compares two lists of lines. Knows no page.
 
-/** A larger comparison would block the page. Its middle part counts as replaced instead. */
-const CELLS_MAX = 16_000_000;
+/** With more edits, the search would block the page. All lines between the outer changes count as replaced then. */
+const EDITS_MAX = 2000;
 /** Unchanged lines that are kept around a change. */
 const CONTEXT = 4;
 
@@ -18,29 +18,38 @@ export function diff(before, after) {
 
 const marked = (mark, lines) => lines.map((line) => [mark, line]);
 
-/** Keeps a longest common subsequence. `common[at(i, j)]` is its length for the lines from `i` and from `j` on. */
+/**
+ * Myers' algorithm. A path has passed `i` lines of `before` and `j` of `after`, and lies on the diagonal `i - j`. Each
+ * round adds one edit, and keeps for each diagonal only the path that has come furthest. Equal lines cost nothing.
+ */
 function align(before, after) {
-  const result = [];
-  let [i, j] = [0, 0];
-  if (before.length * after.length <= CELLS_MAX) {
-    const at = (row, column) => row * (after.length + 1) + column;
-    const common = new Uint16Array(at(before.length + 1, 0));
-    for (let row = before.length - 1; row >= 0; row--) {
-      for (let column = after.length - 1; column >= 0; column--) {
-        common[at(row, column)] = before[row] === after[column]
-          ? common[at(row + 1, column + 1)] + 1
-          : Math.max(common[at(row + 1, column)], common[at(row, column + 1)]);
-      }
-    }
-    while (i < before.length && j < after.length) {
-      if (before[i] === after[j]) {
-        result.push([' ', before[i++]]);
-        j++;
-      } else if (common[at(i + 1, j)] >= common[at(i, j + 1)]) result.push(['-', before[i++]]);
-      else result.push(['+', after[j++]]);
-    }
+  const follow = (i, j, mark, previous) => {
+    const first = i;
+    for (; i < before.length && before[i] === after[j]; j++) i++;
+    return { first, i, j, mark, previous };
+  };
+  let paths = [follow(0, 0)];
+  for (let edits = 0; edits <= EDITS_MAX; edits++) {
+    const whole = paths.find(({ i, j }) => i === before.length && j === after.length);
+    if (whole) return linesOn(whole, before, after);
+    paths = [...paths, undefined].map((above, index, all) => {
+      const below = all[index - 1];
+      return !above || below?.i >= above.i
+        ? follow(below.i + 1, below.j, '-', below)
+        : follow(above.i, above.j + 1, '+', above);
+    });
   }
-  return result.concat(marked('-', before.slice(i)), marked('+', after.slice(j)));
+  return marked('-', before).concat(marked('+', after));
+}
+
+function linesOn(path, before, after) {
+  const parts = [];
+  for (let step = path; step; step = step.previous) {
+    const { first, i, mark, previous } = step;
+    parts.push(marked(' ', before.slice(first, i)));
+    if (mark) parts.push([[mark, mark === '-' ? before[previous.i] : after[previous.j]]]);
+  }
+  return parts.reverse().flat();
 }
 
 /** Replaces each run of unchanged lines that are far from a change by `['…', count]`. */

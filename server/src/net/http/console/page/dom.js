@@ -44,8 +44,18 @@ export function href(page, parameters = {}) {
 export function table(name, headings, rows, emptyText) {
   if (!rows.length) return h('div.card', {}, h('p.empty', {}, emptyText));
   const cell = (tag, column, content) => h(headings[column].startsWith('#') ? `${tag}.number` : tag, {}, content);
-  const head = h('tr', {}, headings.map((heading, column) => cell('th', column, heading.replace('#', ''))));
-  const body = rows.map((row) => h('tr', {}, row.map((content, column) => cell('td', column, content))));
+  const head = h(
+    'tr',
+    {},
+    headings.map((heading, column) => cell('th', column, heading.replace('#', ''))),
+  );
+  const body = rows.map((row) =>
+    h(
+      'tr',
+      {},
+      row.map((content, column) => cell('td', column, content)),
+    ),
+  );
   return h('div.card', {}, h('table', { 'aria-label': name }, h('thead', {}, head), h('tbody', {}, body)));
 }
 
@@ -53,11 +63,22 @@ export function table(name, headings, rows, emptyText) {
 export const badge = (level, text) => h(`span.badge.${level}`, {}, text);
 
 export const notice = (level, title, ...details) =>
-  h(`div.notice.${level}`, {}, h('strong', {}, title), present(details).map((detail) => h('p', {}, detail)));
+  h(
+    `div.notice.${level}`,
+    {},
+    h('strong', {}, title),
+    present(details).map((detail) => h('p', {}, detail)),
+  );
 
 /** Figures side by side, each `[name, value, remark]`. */
-export const tiles = (figures) => h('dl.tiles', {}, figures.map(([name, value, remark]) =>
-  h('div.card', {}, h('dt', {}, name), h('dd', {}, value, remark && h('small', {}, remark)))));
+export const tiles = (figures) =>
+  h(
+    'dl.tiles',
+    {},
+    figures.map(([name, value, remark]) =>
+      h('div.card', {}, h('dt', {}, name), h('dd', {}, value, remark && h('small', {}, remark))),
+    ),
+  );
 
 /** A bar that is filled to a share between 0 and 1. */
 export function meter(share) {
@@ -71,8 +92,11 @@ export const textInput = (id, value, attributes) =>
 
 /** A list to choose from, each option `[value, text]`. */
 export const select = (id, options, chosen, choose) =>
-  h('select', { id, onchange: (event) => choose(event.target.value) },
-    options.map(([value, text]) => h('option', { value, selected: value === chosen }, text)));
+  h(
+    'select',
+    { id, onchange: (event) => choose(event.target.value) },
+    options.map(([value, text]) => h('option', { value, selected: value === chosen }, text)),
+  );
 
 /** A form that calls `submit` instead of loading another page. */
 export function form(tag, submit, ...children) {

@@ -9,12 +9,18 @@ function ask(title, verb, fields, act) {
   const [failure, confirm] = [h('div', { role: 'alert' }), h('button.primary', {}, verb)];
   async function submit() {
     confirm.disabled = true;
-    await act().then(() => dialog.close(), (error) => fill(failure, notice('bad', error.message)));
+    await act().then(
+      () => dialog.close(),
+      (error) => fill(failure, notice('bad', error.message)),
+    );
     confirm.disabled = false;
   }
   const cancel = h('button.end', { type: 'button', onclick: () => dialog.close() }, 'Cancel');
-  const dialog = h('dialog', { 'aria-label': title, onclose: () => dialog.remove() },
-    form('form.stack', submit, h('h1', {}, title), fields, failure, h('div.bar', {}, cancel, confirm)));
+  const dialog = h(
+    'dialog',
+    { 'aria-label': title, onclose: () => dialog.remove() },
+    form('form.stack', submit, h('h1', {}, title), fields, failure, h('div.bar', {}, cancel, confirm)),
+  );
   document.body.append(dialog);
   dialog.showModal();
 }

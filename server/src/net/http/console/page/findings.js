@@ -32,7 +32,8 @@ const warning = (title, ...details) => ({ level: 'warning', title, details });
 /** All findings, the worst first. */
 export function findings(cluster, bookmarks = []) {
   const ofMembers = cluster.members.flatMap((member) =>
-    [...ofMember(cluster, member)].map((finding) => ({ ...finding, member: member.id })));
+    [...ofMember(cluster, member)].map((finding) => ({ ...finding, member: member.id })),
+  );
   const all = [...ofLeader(cluster), ...ofAlarms(cluster), ...ofMembers, ...ofBookmarks(bookmarks)];
   return ['bad', 'warning'].flatMap((level) => all.filter((finding) => finding.level === level));
 }
@@ -40,9 +41,11 @@ export function findings(cluster, bookmarks = []) {
 function* ofLeader(cluster) {
   const strangers = cluster.members.filter((member) => member.isOfOtherCluster);
   if (strangers.length) {
-    yield bad(`Another cluster answers at the address of ${strangers.map(nameOf).join(', ')}`,
+    yield bad(
+      `Another cluster answers at the address of ${strangers.map(nameOf).join(', ')}`,
       'The members were started with different --initial-cluster or --initial-cluster-token. The log says what ' +
-      'differs. Stop the member with the wrong flags, remove its data directory, and start it with the right ones.');
+        'differs. Stop the member with the wrong flags, remove its data directory, and start it with the right ones.',
+    );
   }
   if (selfOf(cluster)?.report.leader) {
     if (!cluster.isReady) yield warning('This member is starting', 'It serves clients once it has caught up.');
@@ -54,17 +57,21 @@ function* ofLeader(cluster) {
   if (reached >= needed || !voters.length) {
     yield bad('This member has no leader', 'Writes fail until one is elected. If this lasts, read the log.');
   } else {
-    yield bad('The quorum is lost: there is no leader, and writes fail',
+    yield bad(
+      'The quorum is lost: there is no leader, and writes fail',
       `This member reaches ${reached} of ${voters.length} voters, and ${needed} are needed. Start ` +
-      `${missing.map(nameOf).join(', ')}, or repair the network. If they are lost for good, restore a backup.`);
+        `${missing.map(nameOf).join(', ')}, or repair the network. If they are lost for good, restore a backup.`,
+    );
   }
 }
 
 function* ofAlarms({ alarms, members }) {
   if (alarms.some(({ type }) => type === 'NOSPACE')) {
-    yield bad('The quota is reached: the cluster refuses writes (alarm NOSPACE)',
+    yield bad(
+      'The quota is reached: the cluster refuses writes (alarm NOSPACE)',
       'Run "daymark compact", "daymark defrag --cluster" and "daymark alarm disarm". If that frees too little, ' +
-      'delete keys or raise --quota-backend-bytes.');
+        'delete keys or raise --quota-backend-bytes.',
+    );
   }
   for (const alarm of alarms.filter(({ type }) => type === 'CORRUPT')) {
     const member = members.find(({ id }) => id === alarm.member);
@@ -77,18 +84,25 @@ function* ofMember(cluster, member) {
   const [name, { report }] = [nameOf(member), member];
   if (!report) {
     if (member.isOfOtherCluster || !(cluster.isReady || member.unreachable)) return;
-    yield warning(`${name} does not answer`, member.unreachable
-      ? `Start it, repair its connection, or replace it. The last attempt failed with: ${member.unreachable}`
-      : 'It has stopped, is overloaded, or runs a version before 0.2.0.');
+    yield warning(
+      `${name} does not answer`,
+      member.unreachable
+        ? `Start it, repair its connection, or replace it. The last attempt failed with: ${member.unreachable}`
+        : 'It has stopped, is overloaded, or runs a version before 0.2.0.',
+    );
     return;
   }
   if (report.refusesWrites) {
-    yield bad(`The disk of ${name} is nearly full: it refuses writes`,
-      `${size(report.freeBytes)} are free. Free space on the volume, enlarge it, or run "daymark compact".`);
+    yield bad(
+      `The disk of ${name} is nearly full: it refuses writes`,
+      `${size(report.freeBytes)} are free. Free space on the volume, enlarge it, or run "daymark compact".`,
+    );
   }
   if (report.quotaBytes > 0 && report.dataBytes > QUOTA_NOTICE * report.quotaBytes && !cluster.alarms.length) {
-    yield warning(`The data of ${name} takes ${Math.round((100 * report.dataBytes) / report.quotaBytes)} % of its quota`,
-      'Run "daymark compact" and "daymark defrag --cluster", or raise --quota-backend-bytes.');
+    yield warning(
+      `The data of ${name} takes ${Math.round((100 * report.dataBytes) / report.quotaBytes)} % of its quota`,
+      'Run "daymark compact" and "daymark defrag --cluster", or raise --quota-backend-bytes.',
+    );
   }
   for (const { use, expires } of report.certificates) {
     const [left, which] = [expires - report.time, `The ${use} certificate of ${name}`];
@@ -100,9 +114,13 @@ function* ofMember(cluster, member) {
     yield warning(`${name} has no contact with the leader`, 'Check the network between the two.');
   }
   const behind = entriesBehind(cluster, member);
-  if (report.isInstalling) yield warning(`${name} installs a snapshot`, 'It was far behind. Its log shows the progress.');
+  if (report.isInstalling)
+    yield warning(`${name} installs a snapshot`, 'It was far behind. Its log shows the progress.');
   else if (behind > MEMBER_LAG_NOTICE) {
-    yield warning(`${name} is ${count(behind)} log entries behind`, 'If this lasts, look at its disk, CPU and network.');
+    yield warning(
+      `${name} is ${count(behind)} log entries behind`,
+      'If this lasts, look at its disk, CPU and network.',
+    );
   }
 }
 
@@ -111,9 +129,11 @@ function* ofBookmarks(bookmarks) {
   for (const { name, state, lag, lost_reason: reason } of troubled.slice(0, BOOKMARKS_NAMED_MAX)) {
     yield state === 'LOST'
       ? warning(`The bookmark ${name} is lost`, `Its consumer has missed events, and has to list again: ${reason}.`)
-      : warning(`The consumer of the bookmark ${name} lags`,
-        `It is ${plural(lag.revisions, 'revision')} (${size(lag.bytes)}) and ${duration(lag.seconds)} behind. ` +
-        'Start or repair it, or delete the bookmark.');
+      : warning(
+          `The consumer of the bookmark ${name} lags`,
+          `It is ${plural(lag.revisions, 'revision')} (${size(lag.bytes)}) and ${duration(lag.seconds)} behind. ` +
+            'Start or repair it, or delete the bookmark.',
+        );
   }
   const more = troubled.length - BOOKMARKS_NAMED_MAX;
   if (more > 0) yield warning(`Further bookmarks lag or are lost: ${count(more)}`, 'The page "Lag" lists them.');

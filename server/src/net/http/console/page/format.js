@@ -17,7 +17,11 @@ export function size(bytes) {
 
 export function duration(seconds) {
   const value = Number(seconds ?? 0);
-  const [length, unit] = [[86400, 'day'], [3600, 'hour'], [60, 'minute']].find(([it]) => value >= 2 * it) ?? [1, 'second'];
+  const [length, unit] = [
+    [86400, 'day'],
+    [3600, 'hour'],
+    [60, 'minute'],
+  ].find(([it]) => value >= 2 * it) ?? [1, 'second'];
   return plural(Math.floor(value / length), unit);
 }
 

@@ -26,7 +26,10 @@ export class History {
   async older(count) {
     for (let left = count; left > 0 && !this.end; left--) {
       try {
-        const { header, kvs: [pair] } = await range({ key: this.#key, revision: String(this.#next) }, this.#signal);
+        const {
+          header,
+          kvs: [pair],
+        } = await range({ key: this.#key, revision: String(this.#next) }, this.#signal);
         this.#next ||= BigInt(header.revision);
         if (pair) this.#add(BigInt(pair.mod_revision), pair);
         else this.end = 'absent';

@@ -36,7 +36,10 @@ export async function showKey(root, { parameters, signal, follow }) {
   async function onOlder({ target }) {
     if (target.ariaBusy) return;
     Object.assign(target, { ariaBusy: 'true', textContent: 'Reading…' });
-    await readOlder().then(() => fill(failure), (error) => fill(failure, notice('bad', error.message)));
+    await readOlder().then(
+      () => fill(failure),
+      (error) => fill(failure, notice('bad', error.message)),
+    );
     choose({});
   }
 
@@ -49,10 +52,19 @@ export async function showKey(root, { parameters, signal, follow }) {
       return [h('button', attributes, count(it.revision)), what, it.pair && size(valueOf(it).length)];
     });
     const more = history.end === 'absent' ? 'Search for an earlier key of this name' : 'Older changes';
-    fill(list, h('div.bar', {}, h('h2', {}, 'History')), table('History', ['Revision', 'Change', '#Size'], rows, 'None.'),
-      h('div.bar', {}, ENDS[history.end]
-        ? h('span.faint', {}, ENDS[history.end])
-        : h('button', { id: 'older', onclick: onOlder }, more)), failure);
+    fill(
+      list,
+      h('div.bar', {}, h('h2', {}, 'History')),
+      table('History', ['Revision', 'Change', '#Size'], rows, 'None.'),
+      h(
+        'div.bar',
+        {},
+        ENDS[history.end]
+          ? h('span.faint', {}, ENDS[history.end])
+          : h('button', { id: 'older', onclick: onOlder }, more),
+      ),
+      failure,
+    );
     list.querySelectorAll('tbody tr')[choice.shown]?.classList.add('chosen');
     fill(detail, history.changes.length ? details(key, history.changes, choice, choose) : []);
   }
@@ -61,8 +73,14 @@ export async function showKey(root, { parameters, signal, follow }) {
   await history.older(CHANGES_AT_ONCE);
   const current = history.changes[0]?.pair;
   if (upTo) {
-    root.append(h('p', {}, `This is the key up to revision ${count(upTo)}. `,
-      h('a', { href: href('key', { key: escaped(key) }) }, 'Show it as it is now.')));
+    root.append(
+      h(
+        'p',
+        {},
+        `This is the key up to revision ${count(upTo)}. `,
+        h('a', { href: href('key', { key: escaped(key) }) }, 'Show it as it is now.'),
+      ),
+    );
   } else {
     root.append(current ? summary(current, signal) : notice('warning', 'This key does not exist.'));
     if (session.writes) root.append(actions(key, current));
@@ -76,7 +94,10 @@ function summary(pair, signal) {
   const left = h('span');
   if (pair.lease) {
     callCluster('v3/lease/timetolive', { ID: pair.lease }, signal)
-      .then(({ TTL = 0 }) => (Number(TTL) < 0 ? 'has ended' : `ends in ${duration(TTL)}`), () => 'its time is not known')
+      .then(
+        ({ TTL = 0 }) => (Number(TTL) < 0 ? 'has ended' : `ends in ${duration(TTL)}`),
+        () => 'its time is not known',
+      )
       .then((text) => fill(left, text));
   }
   return tiles([
@@ -88,22 +109,40 @@ function summary(pair, signal) {
   ]);
 }
 
-const actions = (key, pair) => h('div.bar', {},
-  h('button', { onclick: () => editKey({ key, pair }) }, pair ? 'Edit' : 'Create'),
-  pair && h('button.danger', { onclick: () => deleteKey(key, pair) }, 'Delete'));
+const actions = (key, pair) =>
+  h(
+    'div.bar',
+    {},
+    h('button', { onclick: () => editKey({ key, pair }) }, pair ? 'Edit' : 'Create'),
+    pair && h('button.danger', { onclick: () => deleteKey(key, pair) }, 'Delete'),
+  );
 
 function details(key, changes, choice, choose) {
   const [shown, base] = [changes[choice.shown], changes[choice.base]];
   const forms = formsFor([valueOf(shown), valueOf(base)]);
   const [form] = forms.find(([it]) => it === choice.form) ?? forms[0];
-  const others = changes.map((it, index) => [String(index), `revision ${count(it.revision)}`]).toSpliced(choice.shown, 1);
+  const others = changes
+    .map((it, index) => [String(index), `revision ${count(it.revision)}`])
+    .toSpliced(choice.shown, 1);
   const bases = select('base', [['', 'nothing'], ...others], choice.base, (index) => choose({ base: index }));
-  const bar = h('div.bar', {}, h('h2', {}, `Revision ${count(shown.revision)}`),
+  const bar = h(
+    'div.bar',
+    {},
+    h('h2', {}, `Revision ${count(shown.revision)}`),
     h('label.end', {}, 'Compare with', bases),
-    h('label', {}, 'Show as', select('form', forms, form, (wanted) => choose({ form: wanted }))),
-    shown.pair && h('button', { onclick: () => download(key, shown) }, 'Download'));
+    h(
+      'label',
+      {},
+      'Show as',
+      select('form', forms, form, (wanted) => choose({ form: wanted })),
+    ),
+    shown.pair && h('button', { onclick: () => download(key, shown) }, 'Download'),
+  );
   if (base) return [bar, diffBox(valueOf(base), valueOf(shown), form)];
-  return [bar, shown.pair ? valueBox(valueOf(shown), form) : h('div.card', {}, h('p.empty', {}, 'The key was deleted.'))];
+  return [
+    bar,
+    shown.pair ? valueBox(valueOf(shown), form) : h('div.card', {}, h('p.empty', {}, 'The key was deleted.')),
+  ];
 }
 
 function download(key, change) {

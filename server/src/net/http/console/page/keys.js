@@ -1,4 +1,4 @@
-// Keys by prefix, a page at a time. Keys with a further slash are folders, so a page costs the same with a million keys.
+// Keys by prefix, a page at a time. A page skips the keys within its folders, so it stays fast with a million keys.
 
 import { countKeys, range, readableRanges, session } from './api.js';
 import { escaped, prefixEnd, prefixOf, prefixRange, rangeText, unescaped } from './bytes.js';
@@ -26,8 +26,10 @@ export function crumbs(page, bytes) {
 }
 
 /** The heading of a page about a prefix. */
-export const prefixHeading = (page, title, prefix) =>
-  h('h1', {}, prefix ? [h('a', { href: href(page) }, title), h('span.faint', {}, ' › '), crumbs(page, prefix)] : title);
+export function prefixHeading(page, title, prefix) {
+  if (!prefix) return h('h1', {}, title);
+  return h('h1', {}, h('a', { href: href(page) }, title), h('span.faint', {}, ' › '), crumbs(page, prefix));
+}
 
 export const prefixField = (prefix) => textInput('prefix', escaped(prefix), { placeholder: 'all keys' });
 
@@ -40,38 +42,67 @@ export async function explainDenial(page, signal) {
     if (prefix === undefined) return keyLink(atob(allowed.key), rangeText(allowed));
     return h('a.key', { href: href(page === 'key' ? 'keys' : page, { prefix: escaped(prefix) }) }, rangeText(allowed));
   };
-  return table('Permissions', ['You may read'], ranges.map((allowed) => [link(allowed)]), 'You may read no keys.');
+  return table(
+    'Permissions',
+    ['You may read'],
+    ranges.map((allowed) => [link(allowed)]),
+    'You may read no keys.',
+  );
 }
 
 export async function showKeys(root, { parameters, signal }) {
-  const [prefix, from, isFlat] = [unescaped(parameters.prefix ?? ''), unescaped(parameters.from ?? ''), !!parameters.flat];
+  const [prefix, from, isFlat] = [
+    unescaped(parameters.prefix ?? ''),
+    unescaped(parameters.from ?? ''),
+    !!parameters.flat,
+  ];
   const field = prefixField(prefix);
   const search = () => go(href('keys', { prefix: field.value, flat: flat.checked && '1' }));
   const flat = h('input', { id: 'flat', type: 'checkbox', checked: isFlat, onchange: search });
   const open = () => field.value && go(href('key', { key: field.value }));
-  root.append(prefixHeading('keys', 'Keys', prefix), form('form.bar', search,
-    h('label.wide', {}, 'Prefix', field), h('button.primary', { id: 'list' }, 'List'),
-    h('button', { type: 'button', onclick: open, title: 'Also finds a key that was deleted' }, 'Open as key'),
-    session.writes && h('button', { type: 'button', onclick: () => editKey({ key: prefix }) }, 'New key'),
-    h('label', {}, flat, 'No folders')));
+  root.append(
+    prefixHeading('keys', 'Keys', prefix),
+    form(
+      'form.bar',
+      search,
+      h('label.wide', {}, 'Prefix', field),
+      h('button.primary', { id: 'list' }, 'List'),
+      h('button', { type: 'button', onclick: open, title: 'Also finds a key that was deleted' }, 'Open as key'),
+      session.writes && h('button', { type: 'button', onclick: () => editKey({ key: prefix }) }, 'New key'),
+      h('label', {}, flat, 'No folders'),
+    ),
+  );
 
-  const [total, { entries, next }] = await Promise.all([countKeys(prefix, signal), readPage(prefix, from, isFlat, signal)]);
-  const rows = await Promise.all(entries.map(async ({ name, pair }) => {
-    const text = escaped(name.slice(prefix.lastIndexOf('/') + 1) || name);
-    const lease = pair.lease && h('code', {}, leaseId(pair.lease));
-    if (pair) return [keyLink(name, text), '', count(pair.version), count(pair.mod_revision), lease];
-    const link = h('a.key.folder', { href: href('keys', { prefix: escaped(name) }) }, text);
-    return [link, count(await countKeys(name, signal)), '', '', ''];
-  }));
-  const pageLink = (id, text, first) => h('a', { id, href: href('keys', { ...parameters, from: escaped(first) }) }, text);
+  const [total, { entries, next }] = await Promise.all([
+    countKeys(prefix, signal),
+    readPage(prefix, from, isFlat, signal),
+  ]);
+  const rows = await Promise.all(
+    entries.map(async ({ name, pair }) => {
+      const text = escaped(name.slice(prefix.lastIndexOf('/') + 1) || name);
+      const lease = pair.lease && h('code', {}, leaseId(pair.lease));
+      if (pair) return [keyLink(name, text), '', count(pair.version), count(pair.mod_revision), lease];
+      const link = h('a.key.folder', { href: href('keys', { prefix: escaped(name) }) }, text);
+      return [link, count(await countKeys(name, signal)), '', '', ''];
+    }),
+  );
+  const pageLink = (id, text, first) =>
+    h('a', { id, href: href('keys', { ...parameters, from: escaped(first) }) }, text);
   const previous = from && pageBefore.get(pageId(prefix, from, isFlat));
   root.append(
     table('Keys', ['Name', '#Keys', '#Version', '#Changed at revision', '#Lease'], rows, 'There are no such keys.'),
-    h('div.bar', {}, h('span.faint', {}, `${plural(total, 'key')} with this prefix`), h('span.end'),
+    h(
+      'div.bar',
+      {},
+      h('span.faint', {}, `${plural(total, 'key')} with this prefix`),
+      h('span.end'),
       h('a', { href: href('watch', { prefix: escaped(prefix) }) }, 'Watch them'),
       h('a', { href: href('space', { prefix: escaped(prefix) }) }, 'Measure them'),
-      from && pageLink('first', '« First page', ''), previous && pageLink('previous', '‹ Previous page', previous),
-      next && pageLink('next', 'Next page ›', next)));
+      from && pageLink('first', '« First page', ''),
+      previous && pageLink('previous', '‹ Previous page', previous),
+      next && pageLink('next', 'Next page ›', next),
+    ),
+  );
   if (next) pageBefore.set(pageId(prefix, next, isFlat), from);
 }
 

@@ -19,9 +19,19 @@ export function showLogin(root) {
         fill(failure, notice('bad', error.message));
       }
     }
-    fill(root, form('form.card.stack.login', submit,
-      h('h1', {}, 'Log in'), warning, h('label', {}, 'User', user), h('label', {}, 'Password', password), failure,
-      h('button.primary', {}, 'Log in')));
+    fill(
+      root,
+      form(
+        'form.card.stack.login',
+        submit,
+        h('h1', {}, 'Log in'),
+        warning,
+        h('label', {}, 'User', user),
+        h('label', {}, 'Password', password),
+        failure,
+        h('button.primary', {}, 'Log in'),
+      ),
+    );
     user.focus();
   });
 }

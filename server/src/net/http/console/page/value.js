@@ -6,7 +6,11 @@ import { h } from './dom.js';
 import { plural } from './format.js';
 
 const LINES_MAX = 5000;
-const FORMS = [['json', 'JSON'], ['text', 'Text'], ['hex', 'Hex']];
+const FORMS = [
+  ['json', 'JSON'],
+  ['text', 'Text'],
+  ['hex', 'Hex'],
+];
 
 /** The forms in which all of these values can be shown, the best first, each `[form, name]`. */
 export function formsFor(values) {
@@ -16,8 +20,12 @@ export function formsFor(values) {
 
 function box(name, lines, element) {
   const hidden = lines.length - LINES_MAX;
-  return h('div.card.lines', { role: 'region', 'aria-label': name }, lines.slice(0, LINES_MAX).map(element),
-    hidden > 0 && h('div.gap', {}, `${plural(hidden, 'further line')}: download the value to see all`));
+  return h(
+    'div.card.lines',
+    { role: 'region', 'aria-label': name },
+    lines.slice(0, LINES_MAX).map(element),
+    hidden > 0 && h('div.gap', {}, `${plural(hidden, 'further line')}: download the value to see all`),
+  );
 }
 
 const remark = (text) => h('div.card', {}, h('p.empty', {}, text));
@@ -28,8 +36,11 @@ export const valueBox = (value, form) =>
 export function diffBox(before, after, form) {
   if (before === after) return remark('The values are the same.');
   const lines = diff(linesOf(before, form), linesOf(after, form));
-  if (lines.every(([mark]) => mark === ' ')) return remark('Only white space differs. Show the values as text to see it.');
-  return box('Difference', folded(lines), ([mark, line]) => mark === '…'
-    ? h('div.gap', {}, `  ${plural(line, 'unchanged line')}`)
-    : h({ '+': 'ins', '-': 'del', ' ': 'div' }[mark], {}, `${mark} ${line}`));
+  if (lines.every(([mark]) => mark === ' '))
+    return remark('Only white space differs. Show the values as text to see it.');
+  return box('Difference', folded(lines), ([mark, line]) =>
+    mark === '…'
+      ? h('div.gap', {}, `  ${plural(line, 'unchanged line')}`)
+      : h({ '+': 'ins', '-': 'del', ' ': 'div' }[mark], {}, `${mark} ${line}`),
+  );
 }

@@ -24,9 +24,19 @@ export async function showWatch(root, { parameters, signal }) {
     target.textContent = isPaused ? 'Resume' : 'Pause';
   };
   const restart = () => go(href('watch', { prefix: field.value, from: start.value }));
-  root.append(prefixHeading('watch', 'Watch', prefix), form('form.bar', restart,
-    h('label.wide', {}, 'Prefix', field), h('label', {}, 'From revision', start),
-    h('button.primary', { id: 'watch' }, 'Watch'), h('button', { type: 'button', onclick: pause }, 'Pause')), status, list);
+  root.append(
+    prefixHeading('watch', 'Watch', prefix),
+    form(
+      'form.bar',
+      restart,
+      h('label.wide', {}, 'Prefix', field),
+      h('label', {}, 'From revision', start),
+      h('button.primary', { id: 'watch' }, 'Watch'),
+      h('button', { type: 'button', onclick: pause }, 'Pause'),
+    ),
+    status,
+    list,
+  );
 
   repeat(DRAW_MS, signal, () => {
     const shown = total > EVENTS_MAX ? `; the latest ${EVENTS_MAX} are kept` : '';
@@ -50,7 +60,7 @@ export async function showWatch(root, { parameters, signal }) {
         state = ['good', 'live'];
       }
     } catch (error) {
-      const isFinal = error instanceof Refusal && !/does not serve clients yet/.test(error.reason);
+      const isFinal = error instanceof Refusal && !error.isTemporary;
       state = isFinal ? ['bad', 'ended'] : ['warning', 'reconnecting'];
       if (isFinal) throw error;
     }
@@ -68,5 +78,12 @@ function row({ time, revision, change, key, preview, bytes }) {
   const link = keyLink(key, escaped(key), revision);
   link.id = `event-${revision}-${btoa(key)}`;
   const level = { created: 'good', changed: 'neutral', deleted: 'bad' }[change];
-  return [clock(time), count(revision), badge(level, change), link, h('code', {}, preview), change !== 'deleted' && size(bytes)];
+  return [
+    clock(time),
+    count(revision),
+    badge(level, change),
+    link,
+    h('code', {}, preview),
+    change !== 'deleted' && size(bytes),
+  ];
 }
