@@ -17,20 +17,17 @@ ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.";
 /// The ways to call the program, with one line for each command.
 pub fn usage(tree: &Command) -> String {
     let mut text = "Usage:
-  daymark [flags]            start a member
-  daymark --config-file f    start a member with the settings of a YAML file
-  daymark -h | --help        show all flags of a member
-  daymark help COMMAND       show the flags of a command
-  etcdctl put | get | ...    write and read keys, as with any client of etcd
-
-Commands:
+  daymark [flags]            Start a member
+  daymark --config-file f    Start a member with the settings of a YAML file
+  daymark -h | --help        Show all flags of a member
+  daymark help COMMAND       Show the flags of a command
 "
     .to_owned();
     for command in tree.get_subcommands() {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        text.push_str(&format!("  daymark {:12}{about}\n", command.get_name()));
+        text.push_str(&format!("  daymark {:19}{about}\n", command.get_name()));
     }
-    text
+    text + "  etcdctl put | get | ...    Write and read keys, as with any client of etcd\n"
 }
 
 /// The script that completes commands and flags in a shell.

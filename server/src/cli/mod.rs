@@ -29,7 +29,7 @@ use crate::{etcd_snapshot, version};
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Show the members, and what is wrong with cause and remedy. Exit with 1 if there is a problem.
+    /// Show the members, and what is wrong with cause and remedy.
     Status(status::StatusArgs),
     /// Exit with 0 if a member serves, and with 1 if not. Needs no password.
     Health(health::HealthArgs),

@@ -8,7 +8,8 @@ use crate::fleet::daymark;
 fn help_names_each_command_and_each_has_its_own() {
     let help = daymark(&["--help"], &[]).expect(0, &["--initial-cluster"]).stdout;
     assert_eq!(daymark(&["help"], &[]).stdout, help);
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let listed =
+        help.lines().skip_while(|line| !line.contains("COMMAND")).skip(1).take_while(|line| !line.contains("etcdctl"));
     let commands: Vec<_> = listed.filter_map(|line| line.split_whitespace().nth(1)).collect();
     assert!(["status", "bench", "bookmark", "snapshot"].iter().all(|name| commands.contains(name)), "{commands:?}");
     let page = daymark(&["man"], &[]).expect(0, &[".TH daymark 1", r"\-\-quota\-backend\-bytes", r"\-\-cacert"]);

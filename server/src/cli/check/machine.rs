@@ -160,7 +160,9 @@ impl<'a> Inspection<'a> {
         let config = self.config;
         // All stay bound until the end, so that two flags with one port are found.
         let (mut bound, mut texts) = (Vec::new(), Vec::<String>::new());
-        for urls in [&config.listen_client, &config.listen_client_http, &config.listen_metrics, &config.listen_peer] {
+        let for_clients = [&config.listen_client, &config.listen_client_http];
+        for urls in for_clients.into_iter().chain([&config.listen_metrics, &config.listen_console, &config.listen_peer])
+        {
             let mut urls: Vec<_> = urls.iter().collect();
             // One flag may name an address with and without TLS.
             urls.sort_by_key(|url| &url.address);

@@ -88,9 +88,7 @@ impl DryRun {
         self.settings = settings::effective(&given, &flags, &config);
         warnings.extend(more);
         // These are in the list of what is ignored.
-        warnings.retain(|text| {
-            !text.starts_with("flags and environment are ignored") && !text.contains(" has no effect: ")
-        });
+        warnings.retain(|text| !text.starts_with("flags and environment are ignored") && !text.starts_with("flag --"));
         self.checks.extend(warnings.into_iter().map(|text| Check {
             outcome: Outcome::Warning,
             subject: "settings",

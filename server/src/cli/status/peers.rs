@@ -108,7 +108,8 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
             ),
             format!(
                 "Members of another cluster keep calling the peer URL of {name}. Probably --initial-cluster was \
-                 missing at its first start, or named only {name}."
+                 missing at its first start, or named only {name}. Or a new member keeps trying to join before \
+                 `daymark member add`."
             ),
             "Run `daymark status` at one of the other members. It shows the flags with which this one can join them.",
         ));
