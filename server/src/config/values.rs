@@ -111,6 +111,9 @@ pub fn stray(text: &str) -> Option<String> {
                 .into(),
         );
     }
+    if text.contains(" #") || text.contains("\t#") {
+        return Some("the comment behind it is part of the value: put it on a line of its own".into());
+    }
     (text.trim() != text).then(|| "the space around it is part of the value: leave it out".into())
 }
 
@@ -291,13 +294,16 @@ mod tests {
             ("\"m1\"", "the quotes"),
             ("'m1'", "the quotes"),
             ("m1 ", "the space"),
+            ("100 # ms", "the comment"),
+            ("/srv/data\t# the fast disk", "the comment"),
             ("m1\u{a0}", "a no-break space (U+00A0)"),
             ("\u{201c}m1\u{201d}", "a typographic quote (U+201C)"),
         ] {
             let told = stray(text).expect(text);
             assert!(told.starts_with(words), "{text}: {told}");
         }
-        for text in ["", "m1", "\"", "/srv/etcd data", "{\"maxsize\": 1}", "a=http://h:1,b=http://h:2", "städte"] {
+        for text in ["", "m1", "m#1", "\"", "/srv/etcd data", "{\"maxsize\": 1}", "a=http://h:1,b=http://h:2", "städte"]
+        {
             assert_eq!(stray(text), None, "{text}");
         }
     }
