@@ -14,7 +14,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use daymark_client::{
@@ -51,6 +51,7 @@ struct Shared {
     increments_unknown: AtomicU64,
     checked: AtomicU64,
     failed: AtomicU64,
+    write_micros_max: AtomicU64,
     stop: AtomicBool,
     wrong: Mutex<Vec<String>>,
     /// What the first calls failed with.
@@ -65,6 +66,8 @@ type Events = Mutex<Vec<Event>>;
 pub struct Registers {
     shared: Arc<Shared>,
     endpoints: Vec<String>,
+    /// The revision of the first write. A store that was used before may have compacted its earlier history.
+    first: i64,
     clients: Vec<JoinHandle<()>>,
     watchers: Vec<(Arc<Events>, JoinHandle<()>)>,
 }
@@ -78,6 +81,8 @@ pub struct Verdict {
     pub failed: u64,
     /// What the first of them were told.
     pub failures: Vec<String>,
+    /// The longest time that a write took, with all its retries.
+    pub write_max: Duration,
     /// The revision at the end.
     pub revision: i64,
     /// What must not be.
@@ -101,6 +106,7 @@ impl Registers {
     async fn start_with(endpoints: &[String], registers: usize, connect_all: fn(&[String]) -> Vec<Client>) -> Self {
         let shared = Arc::new(Shared::new(registers));
         let client = connect(&endpoints[0]);
+        let first = create(&client, "begin".into(), "begin".into()).await;
         for n in 0..registers {
             create(&client, register(n), value(0)).await;
         }
@@ -117,9 +123,15 @@ impl Registers {
         }
         let watch_one = |endpoint: &String| {
             let events = Arc::<Events>::default();
-            (events.clone(), tokio::spawn(watch(connect(endpoint), events)))
+            (events.clone(), tokio::spawn(watch(connect(endpoint), first, events)))
         };
-        Self { shared, endpoints: endpoints.to_vec(), clients, watchers: endpoints.iter().map(watch_one).collect() }
+        Self {
+            shared,
+            endpoints: endpoints.to_vec(),
+            first,
+            clients,
+            watchers: endpoints.iter().map(watch_one).collect(),
+        }
     }
 
     /// Calls that were checked so far.
@@ -155,7 +167,7 @@ impl Registers {
         for (endpoint, (events, watcher)) in self.endpoints.iter().zip(self.watchers) {
             let live = wait_for(&events, last).await;
             watcher.abort();
-            let whole = replay(&connect(endpoint), last).await;
+            let whole = replay(&connect(endpoint), self.first, last).await;
             if live != whole {
                 let at = live.iter().zip(&whole).position(|(a, b)| a != b).unwrap_or(live.len().min(whole.len()));
                 let (a, b) = (live.get(at), whole.get(at));
@@ -171,7 +183,15 @@ impl Registers {
         let [wrong, failures] =
             [&shared.wrong, &shared.failures].map(|all| std::mem::take(&mut *all.lock().expect("no holder panics")));
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Verdict { checked: count(&shared.checked), failed: count(&shared.failed), failures, revision: last, wrong }
+        let write_max = Duration::from_micros(count(&shared.write_micros_max));
+        Verdict {
+            checked: count(&shared.checked),
+            failed: count(&shared.failed),
+            failures,
+            write_max,
+            revision: last,
+            wrong,
+        }
     }
 }
 
@@ -192,6 +212,7 @@ impl Shared {
             increments_unknown: AtomicU64::new(0),
             checked: AtomicU64::new(0),
             failed: AtomicU64::new(0),
+            write_micros_max: AtomicU64::new(0),
             stop: AtomicBool::new(false),
             wrong: Mutex::default(),
             failures: Mutex::default(),
@@ -330,7 +351,10 @@ async fn write(shared: Arc<Shared>, clients: Vec<Client>, n: usize) {
         let before = shared.revision.load(Ordering::SeqCst);
         let lower = Compare::value(KeyRange::key(key.clone()), Is::Less, value(counter));
         let put = Op::put(key.clone(), value(counter), PutOptions::default());
-        match any(&clients).kv().txn(Txn::new().when([lower]).then([put])).await {
+        let begun = Instant::now();
+        let answer = any(&clients).kv().txn(Txn::new().when([lower]).then([put])).await;
+        shared.write_micros_max.fetch_max(begun.elapsed().as_micros() as u64, Ordering::Relaxed);
+        match answer {
             Ok(answer) => {
                 let revision = answer.header.map_or(0, |header| header.revision);
                 shared.check_write(n, counter, before, answer.succeeded, revision);
@@ -366,7 +390,8 @@ async fn count(shared: Arc<Shared>, clients: Vec<Client>, n: usize) {
         }
         tokio::time::sleep(4 * PAUSE).await;
         let key = format!("shared/{}", turn % SHARED);
-        let Ok(before) = any(&clients).kv().get(key.clone()).await else { continue };
+        let read = any(&clients).kv().get(key.clone()).await;
+        let Ok(before) = read.inspect_err(|error| shared.fail("read of a counter", error)) else { continue };
         let Some(kv) = before.kvs.first() else {
             shared.say(format!("{key} is not there"));
             continue;
@@ -379,15 +404,19 @@ async fn count(shared: Arc<Shared>, clients: Vec<Client>, n: usize) {
                 shared.increments.fetch_add(u64::from(answer.succeeded), Ordering::Relaxed);
                 shared.checked.fetch_add(1, Ordering::Relaxed);
             }
-            Err(_) => drop(shared.increments_unknown.fetch_add(1, Ordering::Relaxed)),
+            Err(error) => {
+                shared.increments_unknown.fetch_add(1, Ordering::Relaxed);
+                shared.fail("increment", &error);
+            }
         }
     }
 }
 
-/// From the first revision on, for as long as it is let; the client goes on by itself where it was after a break.
-async fn watch(client: Client, events: Arc<Events>) {
+/// From the revision `first` on, for as long as it is let; the client goes on by itself where it was after a break.
+async fn watch(client: Client, first: i64, events: Arc<Events>) {
     loop {
-        let start_revision = events.lock().expect("no holder panics").last().map_or(1, |(revision, ..)| revision + 1);
+        let start_revision =
+            events.lock().expect("no holder panics").last().map_or(first, |(revision, ..)| revision + 1);
         let options = WatchOptions { start_revision, ..Default::default() };
         let Ok(mut watcher) = client.watch().start(KeyRange::prefix(""), options).await else {
             tokio::time::sleep(10 * PAUSE).await;
@@ -437,11 +466,11 @@ async fn wait_for(events: &Events, last: i64) -> Vec<Event> {
     events
 }
 
-/// The whole history up to a revision, as a member has it.
-async fn replay(client: &Client, last: i64) -> Vec<Event> {
+/// The whole history between two revisions, as a member has it.
+async fn replay(client: &Client, first: i64, last: i64) -> Vec<Event> {
     let mut events: Vec<Event> = Vec::new();
     let reading = async {
-        let options = WatchOptions { start_revision: 1, ..Default::default() };
+        let options = WatchOptions { start_revision: first, ..Default::default() };
         let mut watcher = client.watch().start(KeyRange::prefix(""), options).await?;
         while events.last().is_none_or(|(revision, ..)| *revision < last) {
             if let Some(Update::Events(new)) = watcher.next().await? {

@@ -5,46 +5,27 @@
 mod released {
     pub mod client_library;
     pub mod contents;
+    pub mod fixtures;
 }
 
-use std::{collections::BTreeSet, ffi::OsString, fs, path::PathBuf, process::Command};
+use std::{collections::BTreeSet, ffi::OsString, process::Command};
 
 use daymark_client::{Client, Config, config::Tls};
 use daymark_server::config::{self, env::environment_name, file, flags};
 use daymark_tests::{
-    changing::Cluster,
-    package,
     pki::Authority,
     ports,
     process::{Program, Server, http_get},
     wire::runtime,
 };
-use released::contents::contents;
-use tempfile::TempDir;
-
-/// Client and peer port of each member of the recorded cluster, whose log names them. [`daymark_tests::ports`] leaves
-/// them free.
-const CLUSTER_PORTS: [(u16, u16); 3] = [(22010, 22011), (22020, 22021), (22030, 22031)];
-
-fn fixture(name: &str) -> String {
-    let path = package().join("fixtures/released").join(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
+use released::{
+    contents::contents,
+    fixtures::{fixture, recorded_cluster, unpack},
+};
 
 /// Lines of a fixture, without comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
-}
-
-/// A directory or file of the recorded data, unpacked.
-fn unpack(name: &str) -> (TempDir, PathBuf) {
-    let directory = tempfile::Builder::new().prefix("daymark-released-").tempdir().expect("a directory");
-    let archive = package().join("fixtures/released/data.tar.gz");
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(&archive).arg("-C").arg(directory.path()).args(["--no-same-owner", name]);
-    assert!(tar.status().expect("tar runs").success(), "{} has no {name}", archive.display());
-    let path = directory.path().join(name);
-    (directory, path)
 }
 
 fn assert_holds(access: &Config, expected: &str, what: &str) {
@@ -137,12 +118,7 @@ fn a_snapshot_of_the_released_state_is_restored() {
 
 #[test]
 fn a_cluster_of_the_released_state_goes_on() {
-    let (_directory, recorded) = unpack("cluster");
-    let mut cluster = Cluster::prepare_on(&Program::daymark(), &CLUSTER_PORTS, &[]);
-    for (number, name) in ["a", "b", "c"].into_iter().enumerate() {
-        fs::rename(recorded.join(name), cluster.data_dir(number)).expect("on the same file system");
-        cluster.forget_founding(number);
-    }
+    let mut cluster = recorded_cluster(&Program::daymark());
     let expected = fixture("cluster.txt");
     for start in ["first", "second"] {
         cluster.start_all();

@@ -3,6 +3,7 @@
 
 mod released {
     pub mod contents;
+    pub mod fixtures;
 }
 
 use std::{
@@ -31,7 +32,10 @@ use daymark_tests::{
     skip,
     wire::runtime,
 };
-use released::contents::contents;
+use released::{
+    contents::contents,
+    fixtures::{fixture, recorded_cluster},
+};
 use tokio::sync::oneshot;
 
 /// The released state, as `scripts/install-test-tools.sh` names it.
@@ -164,31 +168,50 @@ fn assert_equal(cluster: &Cluster, ctl: &Etcdctl, members: &[usize]) {
         let tails: Vec<_> = hashes.iter().map(|hash| hash.split_once(", ").map(|(_, tail)| tail)).collect();
         tails.iter().all(|tail| tail.is_some() && *tail == tails[0])
     });
-    let held: Vec<_> = members.iter().map(|member| held(&cluster.endpoint(*member))).collect();
+    let held: Vec<_> = members.iter().map(|member| held(&cluster.endpoint(*member), EVERYTHING)).collect();
     for (member, other) in members.iter().zip(&held) {
         assert_eq!(*other, held[0], "member {member} holds something else than member {}", members[0]);
     }
 }
 
-fn held(endpoint: &str) -> String {
+fn held(endpoint: &str, sections: &str) -> String {
     runtime().block_on(async {
         let client = Client::new(Config::new([endpoint])).expect("a valid endpoint");
-        contents(&client, EVERYTHING).await
+        contents(&client, sections).await
     })
 }
 
-/// Upgrades three members under load: the leader always as the next one, or as the last one.
-fn upgrade(test: &str, leader_next: bool, extra: &[&str]) {
+/// Each member still has the recorded keys, their history and the lease, beside what the load has added.
+fn assert_has_recorded(cluster: &Cluster) {
+    let recorded = fixture("cluster.txt");
+    for member in 0..3 {
+        let held = held(&cluster.endpoint(member), &recorded);
+        let mut found = held.lines();
+        // In their order, so that each line is looked for in its own section.
+        for line in recorded.lines().filter(|line| !line.starts_with("revision ")) {
+            assert!(found.any(|found| found == line), "member {member} has lost {line}");
+        }
+    }
+}
+
+/// Upgrades the three members that `prepare` makes under load: the leader always as the next one, or as the last one.
+/// `check` gets each upgraded cluster.
+fn upgrade(test: &str, leader_next: bool, prepare: impl Fn(&Program) -> Cluster, check: fn(&Cluster)) {
     let (Some(released), Some(ctl)) = (released_or_skip(test), etcdctl(test)) else { return };
     // Members that are held up elect anew at any time, which fails calls that cannot be repeated.
-    let is_smooth = |_| fails_in_an_upgrade(&released, &ctl, leader_next, extra).is_empty();
+    let is_smooth = |_| {
+        let mut cluster = prepare(&released);
+        cluster.start_all();
+        let failures = fails_in_an_upgrade(&mut cluster, &ctl, leader_next);
+        check(&cluster);
+        failures.is_empty()
+    };
     assert!((0..TRIES).any(is_smooth), "applications see an upgrade each time");
 }
 
 /// What calls failed with. Nothing that was acknowledged may be lost in any case.
-fn fails_in_an_upgrade(released: &Program, ctl: &Etcdctl, leader_next: bool, extra: &[&str]) -> Vec<String> {
+fn fails_in_an_upgrade(cluster: &mut Cluster, ctl: &Etcdctl, leader_next: bool) -> Vec<String> {
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(released, all.len(), extra);
     let load = Load::start(all.iter().map(|member| cluster.endpoint(*member)).collect());
     cluster.set_program(&Program::daymark());
     let mut left = all.to_vec();
@@ -207,15 +230,16 @@ fn fails_in_an_upgrade(released: &Program, ctl: &Etcdctl, leader_next: bool, ext
     }
     load.go_on();
     let verdict = load.finish();
-    println!("{} calls checked, {} failed: {:#?}", verdict.checked, verdict.failed, verdict.failures);
+    let Verdict { checked, failed, failures, write_max, .. } = &verdict;
+    println!("{checked} calls checked, the longest write took {write_max:.2?}, {failed} failed: {failures:#?}");
     assert!(verdict.wrong.is_empty(), "{:#?}", verdict.wrong);
-    assert_equal(&cluster, ctl, &all);
+    assert_equal(cluster, ctl, &all);
     verdict.failures
 }
 
 #[test]
-fn a_cluster_is_upgraded_under_load_leader_first() {
-    upgrade("a_cluster_is_upgraded_under_load_leader_first", true, &[]);
+fn recorded_members_are_upgraded_under_load_leader_first() {
+    upgrade("recorded_members_are_upgraded_under_load_leader_first", true, recorded_cluster, assert_has_recorded);
 }
 
 #[test]
@@ -225,7 +249,12 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     let [ca, certificate, key] = ["ca.pem", "peer.pem", "peer.key"].map(|file| authority.file(file));
     let flags = ["--peer-trusted-ca-file", &ca, "--peer-cert-file", &certificate, "--peer-key-file", &key];
     let extra = [&flags[..], &["--peer-client-cert-auth"]].concat();
-    upgrade("a_cluster_with_tls_is_upgraded_under_load_leader_last", false, &extra);
+    upgrade(
+        "a_cluster_with_tls_is_upgraded_under_load_leader_last",
+        false,
+        |released| Cluster::prepare(released, 3, &extra),
+        |_| (),
+    );
 }
 
 /// A released member would stop at a command of bookmarks, and would not keep their events.
