@@ -333,6 +333,12 @@ impl Cluster {
         String::from_utf8_lossy(&fs::read(self.log_path(number)).unwrap_or_default()).into_owned()
     }
 
+    /// Waits until the log of a member has a line with all of these words.
+    pub fn wait_logged(&self, number: usize, words: &[&str]) {
+        let has_line = |log: &str| log.lines().any(|line| words.iter().all(|word| line.contains(word)));
+        eventually(&format!("a line with {words:?} of member {number}"), || has_line(&self.log(number)));
+    }
+
     fn log_tail(&self, number: usize) -> String {
         let log = self.log(number);
         let from = log.len().saturating_sub(LOG_TAIL_BYTES);

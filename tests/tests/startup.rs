@@ -16,6 +16,7 @@ use std::{
 };
 
 use daymark_client::{Client, Config};
+use daymark_server::config::table::{self, Flag, Handling};
 use daymark_tests::{
     changing::{Cluster, eventually},
     etcd, ports,
@@ -318,12 +319,6 @@ fn a_founded_member_ignores_founding_flags() {
     assert_eq!(runtime().block_on(value(&server)), "kept");
 }
 
-/// Waits until the log of a member has a line with all of these words.
-fn wait_told(cluster: &Cluster, number: usize, words: &[&str]) {
-    let is_told = |log: &str| log.lines().any(|line| words.iter().all(|word| line.contains(word)));
-    eventually(&format!("a line with {words:?} of member {number}"), || is_told(&cluster.log(number)));
-}
-
 /// The commonest mistake of a first start, made by the member that was started first, so that nobody could tell it.
 #[test]
 fn a_wrong_initial_cluster_is_told_to_both_sides_with_the_way_out() {
@@ -332,14 +327,14 @@ fn a_wrong_initial_cluster_is_told_to_both_sides_with_the_way_out() {
     let wrong = right.replace(&cluster.peer_url(1), "http://127.0.0.1:1");
     cluster.found_anew(2, &wrong, "new");
     cluster.spawn(2);
-    wait_told(&cluster, 2, &["still waiting for a leader: 1 of 3 members reachable (m0, m1 missing); 2 are needed"]);
+    cluster.wait_logged(2, &["still waiting for a leader: 1 of 3 members reachable (m0, m1 missing); 2 are needed"]);
     [0, 1].into_iter().for_each(|number| cluster.spawn(number));
     [0, 1].into_iter().for_each(|number| cluster.wait_healthy(number));
     let differs = format!("m1={}", cluster.peer_url(1));
     let existing = "--initial-cluster-state=existing";
-    wait_told(&cluster, 0, &["does not belong to this cluster", &differs, "m1=http://127.0.0.1:1 there", existing]);
+    cluster.wait_logged(0, &["does not belong to this cluster", &differs, "m1=http://127.0.0.1:1 there", existing]);
     let dir = cluster.data_dir(2).to_string_lossy().into_owned();
-    wait_told(&cluster, 2, &["does not belong to this cluster", &differs, "remove its data directory", &dir, existing]);
+    cluster.wait_logged(2, &["does not belong to this cluster", &differs, "remove its data directory", &dir, existing]);
     let refusals = cluster.log(0).matches("refused a connection of a member").count();
     assert!(refusals <= 1, "said {refusals} times");
     // As told.
@@ -376,6 +371,31 @@ fn settings_are_logged_as_they_are_understood_without_passwords() {
         assert!(log.contains(setting), "{setting}: {log}");
     }
     assert!(!log.contains("s3cret"), "{log}");
+}
+
+/// A new flag fails here until the start logs it.
+#[test]
+fn every_setting_with_an_effect_is_logged() {
+    // They have one value, name a source of the other settings, or are secret.
+    const NOT_LOGGED: [&str; 4] = ["logger", "version", "config-file", "discovery-password"];
+    let mut logs = String::new();
+    // A member that has been founded does not ask them.
+    let by_service = ["--discovery-endpoints=127.0.0.1:1", "--discovery-token=t"];
+    for discovery in [by_service, ["--discovery-srv=example.test", "--discovery-srv-name=blue"]] {
+        let mut cluster = Cluster::prepare(&Program::daymark(), 1, &["--peer-auto-tls"]);
+        cluster.start_all();
+        cluster.terminate(0);
+        cluster.forget_founding(0);
+        cluster.set_extra(&[&discovery[..], &["--peer-auto-tls"]].concat());
+        cluster.restart(0);
+        cluster.terminate(0);
+        logs += &cluster.log(0);
+    }
+    let has_effect = |flag: &&Flag| flag.handling == Handling::Used && !flag.name.starts_with("experimental-");
+    let names = table::settings().filter(has_effect).map(|flag| flag.name);
+    let missing: Vec<_> =
+        names.filter(|name| !NOT_LOGGED.contains(name) && !logs.contains(&format!("\"{name}\":"))).collect();
+    assert!(missing.is_empty(), "the start does not log {missing:?}");
 }
 
 async fn member_id(server: &Server) -> u64 {

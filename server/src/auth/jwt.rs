@@ -91,6 +91,11 @@ impl Jwt {
         Self { options: "test".to_owned(), method, keys: Keys::from_secret(method, secret), ttl }
     }
 
+    /// The options of `--auth-token`. They name the key files, but hold no secret.
+    pub fn options(&self) -> &str {
+        &self.options
+    }
+
     /// Signs a token for a user, valid from `now` for the configured time.
     pub fn sign(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         let header = json!({ "alg": self.method.name(), "typ": "JWT" });

@@ -8,9 +8,9 @@ use super::storage::wal_dir;
 use super::{memory_budget, net_threads, texts};
 use crate::auth::token::TokenSpec;
 use crate::config::discovery::Discovery;
-use crate::config::tls::{CertificateSource, TlsOptions};
+use crate::config::tls::{CertificateSource, TlsOptions, Versions};
 use crate::config::values::duration_text;
-use crate::config::{AutoCompaction, Config, LogOutput};
+use crate::config::{AutoCompaction, Config, LogOutput, LogRotation};
 
 /// Logs all settings. This comes after all checks of flags, so that a refused start logs only its error.
 pub(super) fn log(config: &Config, is_initialized: bool) {
@@ -18,6 +18,9 @@ pub(super) fn log(config: &Config, is_initialized: bool) {
     log_service(config);
     if config.client_tls.is_some() || config.peer_tls.is_some() {
         log_tls(config);
+    }
+    if let Some(discovery) = &config.discovery {
+        log_discovery(discovery);
     }
     config.written_directories().iter().for_each(|dir| warn_of_wide_mode(dir));
 }
@@ -72,12 +75,9 @@ fn log_service(config: &Config) {
         LogOutput::File(path) => path.display().to_string(),
     });
     let corrupt_check = config.corrupt_check_interval.unwrap_or_default();
-    let (endpoints, domain, user) = match &config.discovery {
-        Some(Discovery::Service(service)) => {
-            (service.endpoints.join(","), "", service.user.as_ref().map_or("", |user| user.name.as_str()))
-        }
-        Some(Discovery::Dns(records)) => (String::new(), &*records.domain, ""),
-        None => (String::new(), "", ""),
+    let auth_token = match &config.auth_token {
+        TokenSpec::Simple => "simple".to_owned(),
+        TokenSpec::Jwt(jwt) => format!("jwt,{}", jwt.options()),
     };
     tracing::info!(
         "grpc-keepalive-min-time" = duration_text(config.transport.keepalive_min_time),
@@ -90,48 +90,114 @@ fn log_service(config: &Config) {
         "compact-hash-check-time" = duration_text(config.compact_hash_check_interval),
         "max-learners" = config.learners_max,
         "strict-reconfig-check" = config.strict_changes,
-        "auth-token" = if config.auth_token == TokenSpec::Simple { "simple" } else { "jwt" },
+        "auth-token" = auth_token,
         "auth-token-ttl" = duration_text(config.auth_token_ttl),
         "bcrypt-cost" = config.bcrypt_cost,
         cors = all_if_empty(&config.cors),
         "host-whitelist" = all_if_empty(&config.host_whitelist),
         "enable-grpc-gateway" = config.gateway,
+        "socket-reuse-address" = true,
         "socket-reuse-port" = config.socket.reuse_port,
         metrics = if config.metrics_extensive { "extensive" } else { "basic" },
         "log-level" = format!("{:?}", config.log.level).to_lowercase(),
+        "log-format" = if config.log.json { "json" } else { "console" },
         "log-outputs" = ?outputs.collect::<Vec<_>>(),
         "enable-log-rotation" = config.log.rotation.is_some(),
-        "discovery-endpoints" = endpoints,
-        "discovery-srv" = domain,
-        "discovery-user" = user,
+        "log-rotation-config-json" = config.log.rotation.as_ref().map(rotation_json).unwrap_or_default(),
         "daymark-memory-budget-bytes" = memory_budget(config),
         "daymark-net-threads" = net_threads(config.net_threads),
         "further settings"
     );
 }
 
+/// In the units of `--log-rotation-config-json`, where 0 means no limit.
+fn rotation_json(rotation: &LogRotation) -> String {
+    let (size, days) = (rotation.file_bytes_max >> 20, rotation.age_max.unwrap_or_default().as_secs() / (24 * 3600));
+    format!(r#"{{"maxsize": {size}, "maxage": {days}, "maxbackups": {}}}"#, rotation.files_max.unwrap_or(0))
+}
+
+fn log_discovery(discovery: &Discovery) {
+    match discovery {
+        Discovery::Dns(records) => tracing::info!(
+            "discovery-srv" = records.domain,
+            "discovery-srv-name" = records.service_suffix.strip_prefix('-').unwrap_or_default(),
+            "discovery settings"
+        ),
+        Discovery::Service(service) => {
+            let tls = service.tls.as_ref();
+            tracing::info!(
+                "discovery-endpoints" = service.endpoints.join(","),
+                "discovery-token" = service.token,
+                "discovery-dial-timeout" = duration_text(service.dial_timeout),
+                "discovery-request-timeout" = duration_text(service.request_timeout),
+                "discovery-keepalive-time" = duration_text(service.keepalive_time),
+                "discovery-keepalive-timeout" = duration_text(service.keepalive_timeout),
+                "discovery-insecure-transport" = tls.is_none(),
+                "discovery-insecure-skip-tls-verify" = tls.is_some_and(|tls| tls.insecure_skip_verify),
+                "discovery-cert" = path_text(tls.and_then(|tls| tls.cert.as_ref())),
+                "discovery-key" = path_text(tls.and_then(|tls| tls.key.as_ref())),
+                "discovery-cacert" = path_text(tls.and_then(|tls| tls.cacert.as_ref())),
+                "discovery-user" = service.user.as_ref().map_or("", |user| user.name.as_str()),
+                "discovery settings"
+            );
+        }
+    }
+}
+
+fn path_text(path: Option<&PathBuf>) -> String {
+    path.map(|path| path.display().to_string()).unwrap_or_default()
+}
+
+fn key_file(tls: &TlsOptions) -> Option<&PathBuf> {
+    match &tls.certificate {
+        CertificateSource::Files { key, .. } => Some(key),
+        CertificateSource::SelfMade { .. } => None,
+    }
+}
+
+/// The validity of a certificate that the member makes itself.
+fn self_made_years(side: Option<&TlsOptions>) -> Option<u32> {
+    match side?.certificate {
+        CertificateSource::Files { .. } => None,
+        CertificateSource::SelfMade { validity_years, .. } => Some(validity_years),
+    }
+}
+
 fn log_tls(config: &Config) {
     let (client, peer) = (config.client_tls.as_ref(), config.peer_tls.as_ref().map(|peer| &peer.server));
-    let file = |side: Option<&TlsOptions>, of: fn(&TlsOptions) -> Option<&PathBuf>| {
-        side.and_then(of).map(|path| path.display().to_string()).unwrap_or_default()
-    };
+    let file = |side: Option<&TlsOptions>, of: fn(&TlsOptions) -> Option<&PathBuf>| path_text(side.and_then(of));
+    let outgoing = config.peer_tls.as_ref().and_then(|tls| tls.client_certificate.as_ref());
+    // Both sides have the same versions and suites.
+    let either = client.or(peer);
+    let allows = |version: fn(Versions) -> bool| either.is_some_and(|tls| version(tls.versions));
     let of_certificate = |tls: &TlsOptions| match &tls.certificate {
         CertificateSource::Files { certificate, .. } => certificate.display().to_string(),
         CertificateSource::SelfMade { .. } => "made by this member".to_owned(),
     };
     tracing::info!(
         "cert-file" = client.map(of_certificate).unwrap_or_default(),
+        "key-file" = file(client, key_file),
+        "auto-tls" = self_made_years(client).is_some(),
         "trusted-ca-file" = file(client, |tls| tls.trusted_ca.as_ref()),
         "client-crl-file" = file(client, |tls| tls.revocations.as_ref()),
         "client-cert-auth" = client.is_some_and(|tls| tls.client_cert_auth),
         "client-cert-allowed-hostname" = client.map(|tls| tls.allowed_hostnames.join(",")).unwrap_or_default(),
         "client-cert-allowed-cn" = client.map(|tls| tls.allowed_common_names.join(",")).unwrap_or_default(),
         "peer-cert-file" = peer.map(of_certificate).unwrap_or_default(),
+        "peer-key-file" = file(peer, key_file),
+        "peer-auto-tls" = self_made_years(peer).is_some(),
+        "peer-client-cert-file" = path_text(outgoing.map(|(certificate, _)| certificate)),
+        "peer-client-key-file" = path_text(outgoing.map(|(_, key)| key)),
+        "peer-client-cert-auth" = peer.is_some_and(|tls| tls.trusted_ca.is_some()),
         "peer-trusted-ca-file" = file(peer, |tls| tls.trusted_ca.as_ref()),
         "peer-crl-file" = file(peer, |tls| tls.revocations.as_ref()),
         "peer-cert-allowed-hostname" = peer.map(|tls| tls.allowed_hostnames.join(",")).unwrap_or_default(),
         "peer-cert-allowed-cn" = peer.map(|tls| tls.allowed_common_names.join(",")).unwrap_or_default(),
         "peer-skip-client-san-verification" = config.peer_tls.as_ref().is_some_and(|tls| tls.skip_origin_check),
+        "self-signed-cert-validity" = self_made_years(client).or(self_made_years(peer)),
+        "cipher-suites" = either.map(|tls| tls.cipher_suites.join(",")).unwrap_or_default(),
+        "tls-min-version" = if allows(|versions| versions.tls12) { "TLS1.2" } else { "TLS1.3" },
+        "tls-max-version" = if allows(|versions| versions.tls13) { "TLS1.3" } else { "TLS1.2" },
         "TLS settings"
     );
 }
