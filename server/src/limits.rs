@@ -317,6 +317,10 @@ pub const ASK_TIMEOUT_OF_FOUNDERS: Duration = Duration::from_secs(1);
 pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(5);
 /// The pause between two requests for the member list.
 pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
+/// A member that waits logs what it waits for after this time. Elections and ordinary starts are shorter.
+pub const WAIT_LOGGED_AFTER: Duration = Duration::from_secs(5);
+/// Time until it logs that again.
+pub const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Peer URLs of one member. It has one for each network and scheme.
 pub const PEER_URLS_MAX: usize = 64;

@@ -1,5 +1,6 @@
-//! Logs problems between members for the operator: which members are missing while there is no leader, members of
-//! another cluster, and clocks that differ. Each problem is logged once and then rarely. This file only logs.
+//! Logs problems between members for the operator: which members are missing while there is no leader, a
+//! snapshot that takes long to arrive, members of another cluster, and clocks that differ. Each problem is logged once
+//! and then rarely. This file only logs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +12,13 @@ use tokio::time::Instant;
 
 use crate::bootstrap::cluster_mismatch::{self, ClusterInfo, LocalMember};
 use crate::config::values::duration_text;
+use crate::limits::{WAIT_LOG_INTERVAL, WAIT_LOGGED_AFTER};
 use crate::peers::ask;
 use crate::peers::tls::PeerTls;
 use crate::published::Published;
 
 /// Time between two checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// A missing leader is logged after this time. Elections are shorter.
-const LEADERLESS_MIN: Duration = Duration::from_secs(5);
-/// Time between two messages about a missing leader.
-const LEADERLESS_REMINDER: Duration = Duration::from_secs(30);
 /// Time between two messages about a problem that stays until an operator solves it.
 const REMINDER: Duration = Duration::from_secs(600);
 /// A larger difference between two clocks is logged, as in etcd.
@@ -47,6 +45,7 @@ struct LogTimes(HashMap<Subject, Instant>);
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Subject {
     NoLeader,
+    Snapshot,
     /// Asking a member which cluster it belongs to.
     Question(u64),
     /// The remedy for a member of another cluster. It changes when one of the clusters begins to serve.
@@ -70,6 +69,7 @@ impl PeerMonitor {
     /// Checks the other members at intervals and logs problems. Never returns.
     pub async fn run(self) {
         let (mut logged, mut led) = (LogTimes::default(), Instant::now());
+        let mut receiving_since = None;
         loop {
             self.published.activity.pause(LOOK_INTERVAL).await;
             let mut unreachable = self.raft.unreachable();
@@ -78,8 +78,8 @@ impl PeerMonitor {
             if !self.raft.is_leaderless() || self.raft.status().leader_changes_seen > 0 {
                 led = Instant::now();
                 logged.0.remove(&Subject::NoLeader);
-            } else if led.elapsed() >= LEADERLESS_MIN.max(2 * self.election)
-                && logged.is_due(Subject::NoLeader, LEADERLESS_REMINDER)
+            } else if led.elapsed() >= WAIT_LOGGED_AFTER.max(2 * self.election)
+                && logged.is_due(Subject::NoLeader, WAIT_LOG_INTERVAL)
             {
                 self.log_leaderless(&unreachable);
             }
@@ -88,6 +88,7 @@ impl PeerMonitor {
                     self.explain(member.member_id, &mut logged).await;
                 }
             }
+            self.follow_snapshot(&mut receiving_since, &mut logged);
             self.compare_clocks(&mut logged);
         }
     }
@@ -102,9 +103,33 @@ impl PeerMonitor {
         match self.raft.reachability() {
             // A new member knows no other one before it receives a log.
             reachability if reachability.voters == 0 => {
-                tracing::warn!(unreachable = ?why, "still waiting for the cluster to reach this member");
+                tracing::warn!(
+                    unreachable = ?why,
+                    "peer-urls" = ?self.me.peer_urls,
+                    remedy = "let these URLs lead from the other machines to --listen-peer-urls of this member; the \
+                              log of the leader says why it cannot connect",
+                    "still waiting for the cluster to reach this member"
+                );
             }
             reachability => tracing::warn!(unreachable = ?why, "still waiting for a leader: {reachability}"),
+        }
+    }
+
+    /// Logs a snapshot that takes long to arrive or to be installed. Only its sender logs the bytes and the speed.
+    fn follow_snapshot(&self, since: &mut Option<Instant>, logged: &mut LogTimes) {
+        let traffic = self.raft.peer_traffic();
+        let Some(sender) = traffic.iter().find(|peer| peer.received_snapshots.under_way > 0) else {
+            *since = None;
+            return;
+        };
+        let waited = since.get_or_insert_with(Instant::now).elapsed();
+        if waited >= WAIT_LOGGED_AFTER && logged.is_due(Subject::Snapshot, WAIT_LOG_INTERVAL) {
+            let from =
+                self.published.member_name(sender.member_id).unwrap_or_else(|| format!("{:x}", sender.member_id));
+            tracing::info!(
+                waited_secs = waited.as_secs(),
+                "still waiting for a snapshot from {from}, whose log shows the progress"
+            );
         }
     }
 

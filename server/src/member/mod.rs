@@ -12,6 +12,7 @@ mod listeners;
 mod metrics;
 mod net;
 mod settings;
+mod start_log;
 mod storage;
 
 use std::fmt;
@@ -36,6 +37,7 @@ use crate::bootstrap::host_names::HostNames;
 use crate::bootstrap::identity::{self, Bootstrapped, FindFounders};
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
+use crate::config::discovery::Discovery;
 use crate::config::gates::Gate;
 use crate::config::tls::CertificateSource;
 use crate::config::values::Url;
@@ -53,10 +55,14 @@ use crate::published::mailbox::Mailbox;
 use crate::services::corruption;
 use certificates::OwnCertificates;
 use listeners::Listeners;
+use start_log::StartLog;
 use storage::{Storage, wal_dir};
 
 /// Stops the process after a failure, with the facts. Any thread may call it, once for each cause.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// What a member waits for while it checks `--initial-cluster`.
+const PEERS: &str = "the addresses and the answers of the other members";
 
 /// One running member.
 pub struct Member {
@@ -87,12 +93,17 @@ impl Member {
         let mut ask = |urls: &[String], members| peers::ask::cluster_info(urls, members, config);
         let mut names = HostNames::of_system();
         let mut resolve = |urls: &[String]| names.resolve(urls);
+        let start_log = StartLog::begin();
+        let founders_or_peers = source_of_members(config);
+        start_log.wait_for(&founders_or_peers);
         let discovered = identity::discover(config, &*disk, &wal_dir(config), find_founders)?;
         let config = discovered.as_ref().unwrap_or(config);
         let mut ask_founders = |urls: &[String], cluster_id| peers::ask::founders(urls, cluster_id, config);
         let is_initialized = Wal::identity_on_disk(&*disk, &wal_dir(config))?.is_some();
+        start_log.wait_for(PEERS);
         let start = identity::bootstrap(config, &*disk, &wal_dir(config), &mut ask, &mut ask_founders, &mut resolve)?;
         let identity = start.identity;
+        start_log.wait_for(format!("the disk, to open log and state in {}", config.data_dir.display()));
         let lock = storage::lock_data_dir(&*disk, &config.data_dir)?;
         let net_threads = net_threads(config.net_threads);
         let memory = limits::split_memory(memory_budget(config));
@@ -102,11 +113,13 @@ impl Member {
         }
         let peer_tls = config.peer_tls.as_ref().map(PeerTls::open).transpose()?;
         let storage = Storage::open(config, disk.clone(), identity, &memory)?;
+        start_log.wait_for(founders_or_peers);
         let start = identity::discover_again(start, config, &storage.recovered, find_founders)?;
         let Bootstrapped { raft: bootstrap, members: known, .. } =
             identity::join_again(start, config, &storage.recovered, &mut ask)?;
         let founders = identity::names_of_others(&bootstrap, identity.member_id);
 
+        start_log.wait_for(format!("the disk, to read the state in {}", config.data_dir.display()));
         let mailboxes: Vec<_> = (0..net_threads).map(|_| Mailbox::new(limits::APPLIED_BYTES_MAX)).collect();
         let (cluster_id, member_id) = (identity.cluster_id, identity.member_id);
         let tokens = Tokens::new(config.auth_token.clone(), config.auth_token_ttl);
@@ -188,11 +201,14 @@ impl Member {
         let _ = peer_http.set(Box::new(net.taker()));
         // As in etcd, a member that waits for others answers health checks, so that nobody restarts it.
         for_metrics.open(&net);
+        start_log.follow(catching_up(raft.clone(), published.clone()));
         net::wait_published(config, &published, &publication)?;
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
+            start_log.wait_for("the hashes of the other members, for the initial corruption check");
             compare_at_start(held, &raft, config.election)?;
         }
+        drop(start_log);
         tracing::info!("ready to serve client requests");
         for_clients.open(&net);
         tracing::info!(
@@ -243,6 +259,28 @@ impl Member {
             tracing::error!("a thread had panicked");
         }
         tracing::info!("closed etcd server");
+    }
+}
+
+/// What a member without a log waits for, to learn who the other members are.
+fn source_of_members(config: &Config) -> String {
+    match &config.discovery {
+        Some(Discovery::Service(service)) => format!("all founders to register with {}", service.endpoints.join(",")),
+        Some(Discovery::Dns(records)) => format!("the SRV records of {} and their addresses", records.domain),
+        None => PEERS.to_owned(),
+    }
+}
+
+/// Describes how far a member with a leader has caught up. Without a leader, `PeerMonitor` logs whom it waits for.
+fn catching_up(raft: Handle, published: Arc<Published>) -> impl Fn() -> Option<String> + Send {
+    move || {
+        let status = raft.status();
+        let leader = status.leader?;
+        let leader = published.member_name(leader).unwrap_or_else(|| format!("{leader:x}"));
+        let (applied, last) = (published.applied_index(), status.last_index.unwrap_or(0));
+        Some(format!(
+            "this member to catch up with the leader {leader}: entry {applied} is applied, {last} is in the log"
+        ))
     }
 }
 

@@ -95,6 +95,7 @@ impl RegistryClient {
                 endpoints,
                 "cluster-size" = size,
                 "found-peers" = found,
+                registered = registry.members.iter().map(Registered::name).collect::<Vec<_>>().join(","),
                 "waiting for peers from discovery service"
             );
             self.wait_for_others(revision).await?;

@@ -1,0 +1,158 @@
+//! A member that waits, or whose clock differs, says so in its log. `startup.rs` has the wait for a first leader.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{Shutdown, TcpListener, TcpStream},
+    os::unix::fs::PermissionsExt,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use daymark_client::{Client, Config};
+use daymark_tests::{
+    changing::{Cluster, eventually},
+    ctl::Etcdctl,
+    etcd, ports,
+    process::{Program, Server},
+    wire::runtime,
+};
+
+/// A slow link passes so many bytes between two pauses: 80 kB a second.
+const PIECE_BYTES: usize = 8000;
+const PIECE_PAUSE: Duration = Duration::from_millis(100);
+
+/// Sets the time of day back by an hour. libfaketime would do that, but it blocks in jemalloc.
+const EARLIER_CLOCK: &str = "
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    if (result == 0 && clock == CLOCK_REALTIME) time->tv_sec -= 3600;
+    return result;
+}";
+
+fn client(endpoint: &str) -> Client {
+    Client::new(Config::new([endpoint])).expect("a valid endpoint")
+}
+
+/// Adds a second member as a learner, so that the first one keeps its quorum. It listens on another port than the one
+/// in its peer URL, which is returned.
+fn add_misdirected_learner(cluster: &mut Cluster, ctl: &Etcdctl) -> u16 {
+    let joiner = cluster.prepare_joiner(&[0]);
+    cluster.change(ctl, &[0], &format!("member add m1 --learner --peer-urls={}", cluster.peer_url(joiner)));
+    let port = ports::free();
+    cluster.set_extra(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    port
+}
+
+/// Passes connections on to `port`. What they send is slow as long as `is_slow` is set.
+fn relay(listener: TcpListener, port: u16, is_slow: Arc<AtomicBool>) {
+    fn copy(mut from: &TcpStream, mut to: &TcpStream, is_slow: &AtomicBool) -> io::Result<()> {
+        let mut piece = [0; PIECE_BYTES];
+        loop {
+            match from.read(&mut piece)? {
+                0 => return to.shutdown(Shutdown::Write),
+                bytes => to.write_all(&piece[..bytes])?,
+            }
+            if is_slow.load(Ordering::Relaxed) {
+                thread::sleep(PIECE_PAUSE);
+            }
+        }
+    }
+    thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+            let is_slow = is_slow.clone();
+            thread::spawn(move || {
+                thread::scope(|scope| {
+                    scope.spawn(|| copy(&far, &near, &AtomicBool::new(false)));
+                    copy(&near, &far, &is_slow)
+                })
+            });
+        }
+    });
+}
+
+#[test]
+fn a_founder_says_that_it_waits_for_discovery() {
+    let service = Server::start(&Program::daymark(), &[]);
+    let endpoint = service.endpoint();
+    runtime().block_on(async { client(&endpoint).kv().put("/_etcd/registry/t/_config/size", "3").await }).expect("put");
+    let flags = ["--discovery-token", "t", "--discovery-endpoints", &endpoint];
+    let mut cluster = Cluster::prepare(&Program::daymark(), 1, &flags);
+    cluster.forget_founding(0);
+    cluster.spawn(0);
+    cluster.wait_logged(0, &["waiting for peers from discovery service", "\"registered\":\"m0\""]);
+    cluster.wait_logged(0, &["still starting: waiting for all founders to register with", &endpoint]);
+}
+
+#[test]
+fn a_new_member_says_that_it_waits_for_answers() {
+    let mut cluster = Cluster::prepare(&Program::daymark(), 1, &[]);
+    let address = cluster.peer_url(0).replace("http://", "");
+    let _silent = TcpListener::bind(address).expect("a free port");
+    let joiner = cluster.prepare_joiner(&[0]);
+    cluster.spawn(joiner);
+    cluster.wait_logged(joiner, &["still starting: waiting for the addresses and the answers of the other members"]);
+}
+
+#[test]
+fn a_new_member_names_the_url_at_which_nobody_reaches_it() {
+    let Some(ctl) = etcd::etcdctls("a_new_member_names_the_url_at_which_nobody_reaches_it").pop() else { return };
+    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    add_misdirected_learner(&mut cluster, &ctl);
+    cluster.spawn(1);
+    let url = cluster.peer_url(1);
+    cluster.wait_logged(1, &["still waiting for the cluster to reach this member", &url, "--listen-peer-urls"]);
+}
+
+#[test]
+fn a_member_says_that_it_waits_for_a_snapshot() {
+    let Some(ctl) = etcd::etcdctls("a_member_says_that_it_waits_for_a_snapshot").pop() else { return };
+    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    runtime().block_on(async {
+        let kv = client(&cluster.endpoint(0)).kv();
+        for key in 0..50 {
+            let value: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
+            kv.put(key.to_string(), value).await.expect("put");
+        }
+    });
+    // A lone member releases its log before it stops, so the new member needs a snapshot.
+    cluster.terminate(0);
+    cluster.restart(0);
+    let port = add_misdirected_learner(&mut cluster, &ctl);
+    let is_slow = Arc::new(AtomicBool::new(true));
+    relay(TcpListener::bind(cluster.peer_url(1).replace("http://", "")).expect("a free port"), port, is_slow.clone());
+    cluster.spawn(1);
+    cluster.wait_logged(1, &["still waiting for a snapshot from m0"]);
+    cluster.wait_logged(1, &["still starting: waiting for this member to catch up with the leader m0"]);
+    is_slow.store(false, Ordering::Relaxed);
+    eventually("it serves", || cluster.log(1).contains("ready to serve client requests"));
+}
+
+#[test]
+fn members_warn_of_clocks_that_differ() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let [source, library, wrapper] = ["clock.c", "clock.so", "daymark"].map(|name| directory.path().join(name));
+    fs::write(&source, EARLIER_CLOCK).expect("written");
+    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
+    assert!(compiled.expect("the build needs a C compiler, too").success());
+    let program = Program::daymark();
+    let script = format!("#!/bin/sh\nLD_PRELOAD='{}' exec '{}' \"$@\"\n", library.display(), program.binary.display());
+    fs::write(&wrapper, script).expect("written");
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("our own file");
+
+    let mut cluster = Cluster::prepare(&program, 2, &[]);
+    cluster.spawn(0);
+    cluster.set_program(&Program { binary: wrapper, ..program });
+    cluster.spawn(1);
+    cluster.wait_logged(0, &["prober found high clock drift", "\"name\":\"m1\"", "\"is-ahead\":false"]);
+    cluster.wait_logged(1, &["prober found high clock drift", "\"name\":\"m0\"", "\"is-ahead\":true"]);
+}
