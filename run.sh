@@ -6,7 +6,6 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/scripts/common.sh"
 
 (cd "$here" && install_toolchain)
-say "building into $CARGO_TARGET_DIR (the first time RocksDB takes about ten minutes)"
-(cd "$here" && cargo build --release --locked --workspace </dev/null)
+(cd "$here" && build_workspace)
 say "starting a member; stop it with Ctrl-C"
 exec "$CARGO_TARGET_DIR/release/daymark" "$@"

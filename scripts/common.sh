@@ -80,3 +80,36 @@ install_toolchain() {
 find_go() {
     command -v go || { [ -x /usr/local/go/bin/go ] && echo /usr/local/go/bin/go; }
 }
+
+# compiling: the libraries whose C or C++ is being compiled into the target directory now. Cargo is silent about them.
+compiling() {
+    local scripts entry names=()
+    scripts=$(cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' '\n' | grep -aF "$CARGO_TARGET_DIR/release/build/") || true
+    for entry in librocksdb-sys=RocksDB aws-lc-sys=AWS-LC tikv-jemalloc-sys=jemalloc; do
+        grep -q "/${entry%=*}-[0-9a-f]*/build-script-" <<<"$scripts" && names+=("${entry#*=}")
+    done
+    entry=${names[*]:-}
+    echo "${entry// /, }"
+}
+
+# report_build: says every half minute what the build does, until its input ends.
+report_build() {
+    local began=$SECONDS what spent
+    until read -r -t "${DAYMARK_REPORT_SECONDS:-30}" || [ $? -le 128 ]; do
+        what=$(compiling) spent=$((SECONDS - began))
+        [[ $what != RocksDB* ]] || what+=" (RocksDB needs about 20 minutes of one core, the first time only)"
+        say "$((spent / 60)) min $((spent % 60)) s so far: compiling ${what:-Rust}"
+    done
+}
+
+# build_workspace [ARGUMENT...]: always the whole workspace and always this profile, so that RocksDB is compiled once.
+build_workspace() {
+    local began=$SECONDS reports status=0
+    say "building into $CARGO_TARGET_DIR on $(nproc) cores"
+    exec {reports}> >(report_build)
+    # Without its bar, which our lines would break.
+    CARGO_TERM_PROGRESS_WHEN=never cargo build --release --locked --workspace "$@" </dev/null {reports}>&- || status=$?
+    exec {reports}>&-
+    [ "$status" -eq 0 ] || return "$status"
+    say "built in $(((SECONDS - began) / 60)) min $(((SECONDS - began) % 60)) s"
+}

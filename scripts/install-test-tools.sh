@@ -227,6 +227,23 @@ install_released() {
     rm -rf "$work" "$CARGO_TARGET_DIR/release/$program"*
 }
 
+# For tests/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
+install_packaging_tools() {
+    local root="$tools_dir/debian-12" helm="$tools_dir/helm-4.2.0"
+    install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap python3-yaml skopeo umoci
+    if [ ! -d "$root" ] && [ "$(id -u)" -eq 0 ]; then
+        say "installing a minimal Debian 12 into $root"
+        rm -rf --one-file-system "$root.new"
+        unshare --mount mmdebstrap --quiet --variant=minbase --include=systemd,etcd-client bookworm "$root.new" </dev/null >&2 &&
+            mv "$root.new" "$root" || fail "Debian 12 could not be installed into $root"
+    fi
+    # Debian has no Helm.
+    if [ ! -x "$helm/bin/helm" ] && command -v micromamba >/dev/null; then
+        say "fetching Helm into $helm"
+        micromamba create -q -y -p "$helm" -c conda-forge kubernetes-helm=4.2.0 </dev/null >&2 || fail "Helm could not be installed"
+    fi
+}
+
 if [ "${1:-}" = measuring ]; then
     go=$(find_go) || fail "measuring needs Go 1.26, on PATH or in /usr/local/go"
     install_etcd_3_7
@@ -255,3 +272,4 @@ fi
 install_rust_client
 install_python_clients
 install_node_client
+install_packaging_tools

@@ -27,7 +27,8 @@ once() {
 check_shell() {
     install_packages shellcheck
     # "A && B || fail" is meant as it is written: either may fail.
-    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run
+    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/release \
+        packaging/debian/{postinst,prerm,postrm} packaging/archive/daymark-portable
 }
 
 check_python() {

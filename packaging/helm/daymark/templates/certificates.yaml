@@ -1,0 +1,33 @@
+{{- if .Values.tls.certManager.issuerRef }}
+{{- if not .Values.tls.enabled }}{{ fail "tls.certManager.issuerRef needs tls.enabled=true" }}{{ end }}
+{{- $name := include "daymark.name" . }}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-member
+  labels: {{- include "daymark.labels" . | nindent 4 }}
+spec:
+  secretName: {{ include "daymark.memberSecret" . }}
+  issuerRef: {{ toJson .Values.tls.certManager.issuerRef }}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, server auth, client auth]
+  dnsNames:
+    - "*.{{ include "daymark.domain" . }}"
+    - {{ $name }}
+    - {{ $name }}.{{ .Release.Namespace }}
+    - {{ $name }}.{{ .Release.Namespace }}.svc
+    - {{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-client
+  labels: {{- include "daymark.labels" . | nindent 4 }}
+spec:
+  secretName: {{ include "daymark.clientSecret" . }}
+  issuerRef: {{ toJson .Values.tls.certManager.issuerRef }}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  usages: [digital signature, client auth]
+  # The user, once users are enabled.
+  commonName: root
+{{- end }}

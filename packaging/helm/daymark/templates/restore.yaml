@@ -1,0 +1,58 @@
+{{- if include "daymark.restoring" . }}
+{{- if and .Values.restore.time .Values.restore.revision }}{{ fail "set restore.time or restore.revision, not both" }}{{ end }}
+{{- $name := include "daymark.name" . }}
+{{- range $index := until (int .Values.replicas) }}
+{{- with $ }}
+{{- $pod := printf "%s-%d" $name $index }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A job cannot be changed, so each attempt has its own.
+  name: {{ $pod }}-restore-{{ list .Values.restore .Values.storage.directory | toJson | sha256sum | trunc 6 }}
+  labels: {{- include "daymark.labels" . | nindent 4 }}
+spec:
+  backoffLimit: 0
+  template:
+    metadata:
+      labels: {{- include "daymark.selector" . | nindent 8 }}
+        app.kubernetes.io/component: restore
+    spec:
+      {{- include "daymark.pod" . | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        - name: restore
+          {{- include "daymark.container" . | nindent 10 }}
+          resources: {{ toJson .Values.resources }}
+          args:
+            - backup
+            - restore
+            - "--from={{ include "daymark.backupPlace" . }}"
+            {{- with .Values.restore.time }}
+            - "--time={{ . }}"
+            {{- else }}
+            - --revision={{ int64 .Values.restore.revision }}
+            {{- end }}
+            - --data-dir=/var/lib/daymark/{{ .Values.storage.directory }}
+            - --name={{ $pod }}
+            - --initial-advertise-peer-urls={{ include "daymark.scheme" . }}://{{ $pod }}.{{ include "daymark.domain" . }}:2380
+            - --initial-cluster={{ include "daymark.initialCluster" . }}
+          {{- with .Values.backup.secret }}
+          envFrom:
+            - secretRef: {name: {{ . }}}
+          {{- end }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: data, mountPath: /var/lib/daymark}
+            {{- if not .Values.backup.to }}
+            - {name: backups, mountPath: /var/backups/daymark, readOnly: true}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: data, persistentVolumeClaim: {claimName: data-{{ $pod }}}}
+        {{- if not .Values.backup.to }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}-backup}}
+        {{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,82 @@
+# docs/install.md explains how to install, scale and restore, and how to replace a member.
+
+image:
+  # Where you have pushed the image of the release. Required.
+  repository: ""
+  # Empty: the version of the chart.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The number of members. Changing it adds or removes no member: use `daymark member` first.
+replicas: 3
+# What a member with an empty volume does: found the cluster ("new"), or join it after `daymark member add` ("existing").
+clusterState: new
+clusterDomain: cluster.local
+
+# Further settings of the members, as variables. Put numbers in quotes. A change restarts one member after the other.
+#   ETCD_AUTO_COMPACTION_RETENTION: 1h
+#   ETCD_QUOTA_BACKEND_BYTES: "4294967296"
+settings: {}
+
+storage:
+  # Kubernetes does not let a StatefulSet change these two later.
+  size: 10Gi
+  className: ""
+  # The data directory within each volume. A restore makes a new one.
+  directory: data
+
+tls:
+  # For clients and between members; both have to show certificates. Choose this before the first start.
+  enabled: false
+  # Secrets with tls.crt, tls.key and ca.crt. Empty: NAME-member-tls and NAME-client-tls.
+  memberSecret: ""
+  # For backups and for commands in the pods.
+  clientSecret: ""
+  certManager:
+    # With an issuer, cert-manager makes both secrets. It has to fill in ca.crt, as a CA issuer does.
+    #   {name: my-ca, kind: Issuer}
+    issuerRef: {}
+
+backup:
+  enabled: false
+  # s3://bucket/prefix. Empty: a volume, which is kept when the chart is uninstalled.
+  to: ""
+  every: 1m
+  fullEvery: 24h
+  keep: 168h
+  # A secret with variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL, ETCDCTL_USER.
+  secret: ""
+  storage:
+    size: 20Gi
+    className: ""
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+
+restore:
+  # With a time or a revision, members and backups stop, and one job for each member restores the backup into
+  # storage.directory, which has to be new.
+  time: ""
+  revision: ""
+
+# A member takes a quarter of its memory limit, at most 400 MiB, unless ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
+resources:
+  requests: {cpu: 250m, memory: 512Mi}
+
+# "required": one member a node, so that the loss of a node costs one member. "preferred": also runs on fewer nodes.
+antiAffinity: required
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+serviceAccountName: ""
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}

@@ -1,0 +1,60 @@
+"""Packages a program that is built already: make_release.py PROGRAM DIRECTORY. Started by scripts/release."""
+import hashlib
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import components
+import debian_package
+import oci_image
+from file_tree import Tree, compress
+from release_inputs import CHECKOUT, PACKAGING, Inputs
+
+
+def make_archive(inputs: Inputs, licences: str) -> tuple[str, bytes]:
+    tree = Tree()
+    tree.add("bin/daymark", inputs.program, 0o755)
+    tree.add("bin/daymark-portable", (PACKAGING / "archive/daymark-portable").read_bytes(), 0o755)
+    tree.add("lib/ld.so", inputs.loader.read_bytes(), 0o755)
+    for library in inputs.libraries:
+        tree.add(f"lib/{library.name}", library.read_bytes())
+    inputs.add_shared_files(tree, "share", "site-functions")
+    tree.add_directory("systemd", PACKAGING / "systemd")
+    tree.add("LICENSE", (CHECKOUT / "LICENSE").read_bytes())
+    tree.add("licenses.txt", licences)
+    tree.add("README", (PACKAGING / "archive/README").read_text().format(
+        version=inputs.version, glibc=inputs.newest_symbol("GLIBC"), glibcxx=inputs.newest_symbol("GLIBCXX")))
+    name = f"daymark-{inputs.version}-linux-{inputs.architecture}"
+    return f"{name}.tar.gz", compress(tree.tar(inputs.time, name))
+
+
+def make_chart(inputs: Inputs) -> tuple[str, bytes]:
+    source = PACKAGING / "helm/daymark"
+    if not {f"version: {inputs.version}", f"appVersion: {inputs.version}"} <= set((source / "Chart.yaml").read_text().splitlines()):
+        sys.exit(f"error: set version and appVersion in {source}/Chart.yaml to {inputs.version}")
+    tree = Tree()
+    tree.add_directory("daymark", source)
+    return f"daymark-{inputs.version}.tgz", compress(tree.tar(inputs.time))
+
+
+def main(program: Path, out: Path) -> None:
+    inputs = Inputs(program)
+    print(f"==> packaging Daymark {inputs.version} into {out}", file=sys.stderr)
+    linked = components.of_program()
+    everything = linked + components.of_system(inputs)
+    licences = components.licence_texts(everything)
+    with ThreadPoolExecutor() as threads:
+        made = [threads.submit(debian_package.make, inputs, components.licence_texts(linked)),
+                threads.submit(make_archive, inputs, licences), threads.submit(oci_image.make, inputs, licences)]
+        files = dict([make_chart(inputs), *(future.result() for future in made)])
+    files[f"daymark-{inputs.version}.cdx.json"] = components.cyclonedx(inputs, everything).encode()
+    files[f"daymark-{inputs.version}-licenses.txt"] = licences.encode()
+    files["SHA256SUMS"] = "".join(f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n" for name in sorted(files)).encode()
+    out.mkdir(parents=True, exist_ok=True)
+    for name, content in files.items():
+        (out / name).write_bytes(content)
+        print(f"{len(content) / 1e6:6.1f} MB  {name}")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), Path(sys.argv[2]))

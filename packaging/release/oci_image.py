@@ -1,0 +1,84 @@
+"""The container image: one layer with the program, its libraries and CA certificates, and no shell."""
+import datetime
+import hashlib
+import json
+from typing import Any
+
+from components import CA_BUNDLE_SOURCES
+from file_tree import Tree, compress
+from release_inputs import Inputs
+
+# The usual id of "nonroot". The Helm chart names it, too.
+USER = 65532
+SECOND = 1_000_000_000
+MEDIA = "application/vnd.oci.image"
+
+
+def root_files(inputs: Inputs, licences: str) -> Tree:
+    tree = Tree()
+    tree.add("usr/bin/daymark", inputs.program, 0o755)
+    for library in [inputs.loader, *inputs.libraries]:
+        tree.add(str(library.relative_to("/")), library.read_bytes(), 0o755)
+    # Not this machine's bundle, to which its owner may have added authorities.
+    bundle = b"".join(file.read_bytes().strip() + b"\n" for file in sorted(CA_BUNDLE_SOURCES.glob("*.crt")))
+    tree.add("etc/ssl/certs/ca-certificates.crt", bundle)
+    tree.add("etc/passwd", f"root:x:0:0::/:/sbin/nologin\ndaymark:x:{USER}:{USER}::/var/lib/daymark:/sbin/nologin\n")
+    tree.add("etc/group", f"root:x:0:\ndaymark:x:{USER}:\n")
+    tree.add("etc/nsswitch.conf", "hosts: files dns\n")
+    tree.add("etc/hosts", "127.0.0.1 localhost\n::1 localhost\n")
+    tree.add("usr/share/doc/daymark/licenses.txt", licences)
+    tree.add("tmp", None, 0o1777)
+    for directory in ["var/lib/daymark", "var/backups/daymark"]:
+        tree.add(directory, None, 0o700, USER)
+    return tree
+
+
+def digest(content: bytes) -> str:
+    return f"sha256:{hashlib.sha256(content).hexdigest()}"
+
+
+def configuration(inputs: Inputs, layer: bytes) -> dict[str, Any]:
+    created = f"{datetime.datetime.fromtimestamp(inputs.time, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+    labels = {"title": "Daymark", "version": inputs.version, "source": inputs.homepage, "licenses": "Apache-2.0"}
+    return {
+        "created": created, "architecture": inputs.architecture, "os": "linux",
+        # No flags and no variables of the member: it refuses a flag together with its variable, so either would forbid
+        # the other. Its default data directory is in the working directory, which is the volume.
+        "config": {
+            "User": f"{USER}:{USER}", "Entrypoint": ["/usr/bin/daymark"], "Env": ["PATH=/usr/bin"],
+            "WorkingDir": "/var/lib/daymark", "Volumes": {"/var/lib/daymark": {}},
+            "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}},
+            "Healthcheck": {"Test": ["CMD", "/usr/bin/daymark", "health"], "Interval": 10 * SECOND,
+                            "Timeout": 10 * SECOND, "StartPeriod": 60 * SECOND, "Retries": 3},
+            "Labels": {f"org.opencontainers.image.{name}": value for name, value in labels.items()},
+        },
+        "rootfs": {"type": "layers", "diff_ids": [digest(layer)]},
+        "history": [{"created": created, "created_by": "scripts/release"}],
+    }
+
+
+def make(inputs: Inputs, licences: str) -> tuple[str, bytes]:
+    """An OCI layout with Docker's manifest.json beside it, so that tools of both kinds load it."""
+    layout = Tree()
+
+    def path(blob: dict[str, Any]) -> str:
+        return "blobs/" + blob["digest"].replace(":", "/")
+
+    def add_blob(kind: str, content: bytes) -> dict[str, Any]:
+        blob = {"mediaType": f"{MEDIA}.{kind}", "digest": digest(content), "size": len(content)}
+        layout.add(path(blob), content)
+        return blob
+
+    files = root_files(inputs, licences).tar(inputs.time)
+    layer = add_blob("layer.v1.tar+gzip", compress(files))
+    config = add_blob("config.v1+json", json.dumps(configuration(inputs, files)).encode())
+    manifest = {"schemaVersion": 2, "mediaType": f"{MEDIA}.manifest.v1+json", "config": config, "layers": [layer]}
+    tag = f"daymark:{inputs.version}"
+    entry = add_blob("manifest.v1+json", json.dumps(manifest).encode()) | {
+        "platform": {"architecture": inputs.architecture, "os": "linux"},
+        "annotations": {"org.opencontainers.image.ref.name": inputs.version, "io.containerd.image.name": f"docker.io/library/{tag}"},
+    }
+    layout.add("index.json", json.dumps({"schemaVersion": 2, "mediaType": f"{MEDIA}.index.v1+json", "manifests": [entry]}))
+    layout.add("oci-layout", json.dumps({"imageLayoutVersion": "1.0.0"}))
+    layout.add("manifest.json", json.dumps([{"Config": path(config), "RepoTags": [tag], "Layers": [path(layer)]}]))
+    return f"daymark-{inputs.version}-image-{inputs.architecture}.tar", layout.tar(inputs.time)

@@ -1,0 +1,55 @@
+"""What all files of a release are made from: the program, its libraries, and facts of the checkout."""
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+from file_tree import Tree, compress
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+PACKAGING = CHECKOUT / "packaging"
+
+
+def output(*command: str | Path, cwd: Path = CHECKOUT) -> str:
+    """What a command prints. Its failure ends the release."""
+    # The program reads these, and its help may show them.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD", "AWS_"))}
+    done = subprocess.run(command, cwd=cwd, env=environment | {"LC_ALL": "C"}, stdin=subprocess.DEVNULL,
+                          capture_output=True, encoding="utf-8", check=False)
+    if done.returncode != 0:
+        sys.exit(f"error: {' '.join(map(str, command))} failed:\n{done.stderr}")
+    return done.stdout
+
+
+class Inputs:
+    def __init__(self, program: Path) -> None:
+        package = tomllib.loads((CHECKOUT / "Cargo.toml").read_text())["workspace"]["package"]
+        self.version: str = package["version"]
+        self.homepage: str = package["repository"]
+        self.time = int(os.environ["SOURCE_DATE_EPOCH"])
+        self.architecture = output("dpkg", "--print-architecture").strip()
+        if f"Daymark Version: {self.version}" not in output(program, "--version").splitlines():
+            sys.exit(f"error: {program} is not Daymark {self.version}, the version of this checkout")
+        self.program_path = program
+        self.program = program.read_bytes()
+        loaded = output("ldd", program)
+        self.libraries = [Path(path) for path in re.findall(r"=> (/\S+)", loaded)]
+        self.loader = Path(re.findall(r"^\s+(/\S+)", loaded, re.MULTILINE)[0])
+
+    def newest_symbol(self, family: str) -> str:
+        """The newest version of GLIBC or GLIBCXX that the program asks for."""
+        versions = re.findall(rf"\b{family}_([0-9.]+)", output("objdump", "-p", self.program_path))
+        return max(versions, key=lambda version: [int(part) for part in version.split(".")])
+
+    def add_shared_files(self, tree: Tree, share: str, zsh_directory: str) -> None:
+        """Adds completion, manual page, documents and the files for monitoring below the directory `share`."""
+        for shell, path in [("bash", "bash-completion/completions/daymark"), ("zsh", f"zsh/{zsh_directory}/_daymark"),
+                            ("fish", "fish/vendor_completions.d/daymark.fish")]:
+            tree.add(f"{share}/{path}", output(self.program_path, "completion", shell))
+        tree.add(f"{share}/man/man1/daymark.1.gz", compress(output(self.program_path, "man"), 9))
+        tree.add(f"{share}/doc/daymark/README.md", (CHECKOUT / "README.md").read_bytes())
+        tree.add(f"{share}/doc/daymark/changelog.gz", compress((CHECKOUT / "CHANGELOG.md").read_bytes(), 9))
+        tree.add_directory(f"{share}/doc/daymark/docs", CHECKOUT / "docs")
+        tree.add_directory(f"{share}/daymark/monitoring", CHECKOUT / "monitoring")

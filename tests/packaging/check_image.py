@@ -1,0 +1,65 @@
+"""The image runs as its configuration says, and the archive runs on a system without glibc."""
+import json
+import shutil
+from pathlib import Path
+
+from sandbox import WORK, add_kernel_files, attempt, bind, enter, released, run, start, stop, succeeds_eventually, unpack_image
+
+IMAGE_BYTES_MAX = 60_000_000
+# What is left for the program in that. One that is not optimised is larger.
+PROGRAM_BYTES_MAX = 53_000_000
+
+
+def image() -> None:
+    root, config = unpack_image()
+    archive = released("*-image-*.tar")
+    as_docker = json.loads(run("skopeo", "--tmpdir", WORK, "inspect", "--config", "--raw", f"docker-archive:{archive}"))
+    assert as_docker["config"] == config
+    unpacked = sum(file.stat().st_size for file in root.rglob("*") if file.is_file())
+    print(f"the image has {archive.stat().st_size / 1e6:.1f} MB, unpacked {unpacked / 1e6:.1f} MB")
+    assert archive.stat().st_size < IMAGE_BYTES_MAX
+    assert unpacked - (root / "usr/bin/daymark").stat().st_size < IMAGE_BYTES_MAX - PROGRAM_BYTES_MAX
+    assert (root / "etc/ssl/certs/ca-certificates.crt").read_text().count("BEGIN CERTIFICATE") > 100
+
+    bind(root, root)
+    add_kernel_files(root)
+    for volume in config["Volumes"]:
+        bind(root / volume[1:], root / volume[1:])
+    run("mount", "-o", "remount,bind,ro", root)
+    assert not config["User"].startswith("0:")
+    inside = enter(root, config["User"], dict(pair.split("=", 1) for pair in config["Env"]), config["WorkingDir"])
+    kind, *health = config["Healthcheck"]["Test"]
+    assert kind == "CMD" and attempt(*inside, *health).returncode == 1
+    member = start("image", [*inside, *config["Entrypoint"]])
+    succeeds_eventually(*inside, *health)
+    run("etcdctl", "put", "greeting", "hello")
+    stop(member)
+    member = start("image", [*inside, *config["Entrypoint"], "--log-level=warn"])
+    succeeds_eventually(*inside, *health)
+    assert run("etcdctl", "get", "greeting", "--print-value-only") == "hello\n"
+    stop(member)
+
+
+def archive() -> None:
+    root = WORK / "busybox"
+    (root / "bin").mkdir(parents=True)
+    (root / "opt").mkdir()
+    shutil.copy("/bin/busybox", root / "bin")
+    for tool in ["sh", "dirname", "readlink"]:
+        (root / "bin" / tool).symlink_to("busybox")
+    add_kernel_files(root)
+    run("tar", "-xf", released("*-linux-*.tar.gz"), "-C", root / "opt", "--strip-components=1")
+    assert "Daymark Version" in run(root / "opt/bin/daymark", "--version")
+    inside = enter(root, variables={"PATH": "/bin"})
+    assert attempt(*inside, "/opt/bin/daymark", "--version").returncode != 0
+    (root / "bin/daymark").symlink_to(Path("/opt/bin/daymark-portable"))
+    (root / "etc").mkdir()
+    (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
+    member = start("archive", [*inside, "daymark"])
+    succeeds_eventually(*inside, "daymark", "health")
+    run("etcdctl", "put", "greeting", "hello")
+    stop(member)
+
+
+image()
+archive()

@@ -1,0 +1,98 @@
+"""A stand-in for Kubernetes, just enough for the chart: a pod is the image's files, read-only, with its volumes, user and
+variables, in a network namespace with a new address. One hosts file stands for DNS."""
+import itertools
+import os
+import re
+import subprocess
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from sandbox import WORK, add_kernel_files, bind, enter, run, start, stop, unpack_image
+
+Manifest = dict[str, Any]
+HOSTS, VOLUMES, SECRETS = WORK / "hosts", WORK / "volumes", WORK / "secrets"
+IMAGE_ROOT, IMAGE = unpack_image()
+numbers = itertools.count(2)
+addresses = {"localhost": "127.0.0.1"}
+
+
+def publish(host: str, address: str) -> None:
+    addresses[host] = address
+    # In place, because pods have this very file, and without a moment in which it is empty.
+    with open(HOSTS, "r+") as file:
+        file.write("".join(f"{address:<15} {host}\n" for host, address in addresses.items()))
+
+
+def prepare_network() -> None:
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    run("ip", "link", "add", "pods", "up", "type", "bridge")
+    run("ip", "address", "add", "10.0.0.1/24", "dev", "pods")
+    HOSTS.touch()
+    bind(HOSTS, Path("/etc/hosts"))
+    publish("localhost", "127.0.0.1")
+
+
+class Pod:
+    def __init__(self, name: str, spec: Manifest, config_maps: dict[str, dict[str, str]], domain: str | None = None) -> None:
+        number = next(numbers)
+        self.name, self.address, network = name, f"10.0.0.{number}", f"pod{number}"
+        (self.container,) = spec["containers"]
+        run("ip", "netns", "add", network)
+        run("ip", "link", "add", network, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", network)
+        run("ip", "-n", network, "address", "add", f"{self.address}/24", "dev", "eth0")
+        for device in ["lo", "eth0"]:
+            run("ip", "-n", network, "link", "set", device, "up")
+        if domain:
+            publish(f"{name}.{domain}", self.address)
+        security = spec["securityContext"]
+        user = f"{security['runAsUser']}:{security['runAsGroup']}"
+        assert user == IMAGE["User"]
+        root = self.mount(WORK / network, spec)
+        self.inside = ["nsenter", f"--net=/run/netns/{network}", *enter(root, user, self.variables(config_maps), IMAGE["WorkingDir"])]
+        self.process: subprocess.Popen[bytes] = start(name, [*self.inside, *IMAGE["Entrypoint"], *self.container.get("args", [])])
+
+    def mount(self, root: Path, spec: Manifest) -> Path:
+        run("cp", "-al", IMAGE_ROOT, root)
+        bind(root, root)
+        add_kernel_files(root)
+        bind(HOSTS, root / "etc/hosts")
+        volumes = {volume["name"]: volume for volume in spec["volumes"]}
+        for mount in self.container["volumeMounts"]:
+            volume = volumes[mount["name"]]
+            if "secret" in volume:
+                source = SECRETS / volume["secret"]["secretName"]
+            else:
+                source = VOLUMES / (f"{root.name}-{mount['name']}" if "emptyDir" in volume else volume["persistentVolumeClaim"]["claimName"])
+                source.mkdir(parents=True, exist_ok=True)
+                os.chown(source, 0, spec["securityContext"]["fsGroup"])
+                source.chmod(0o2775)
+            bind(source, root / mount["mountPath"][1:], mount.get("readOnly", False))
+        run("mount", "-o", "remount,bind,ro", root)
+        return root
+
+    def variables(self, config_maps: dict[str, dict[str, str]]) -> dict[str, str]:
+        found = dict(pair.split("=", 1) for pair in IMAGE["Env"])
+        for source in self.container.get("envFrom", []):
+            found |= config_maps[source["configMapRef"]["name"]]
+        for variable in self.container.get("env", []):
+            if "valueFrom" in variable:
+                found[variable["name"]] = {"metadata.name": self.name}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            else:
+                found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], variable["value"])
+        return found
+
+    def get(self, port_name: str, path: str) -> str | None:
+        (port,) = (port["containerPort"] for port in self.container["ports"] if port["name"] == port_name)
+        try:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{self.address}:{port}{path}", timeout=5) as answer:
+                return answer.read().decode()
+        except OSError:
+            return None
+
+    def passes(self, probe: str) -> bool:
+        request = self.container[probe]["httpGet"]
+        return self.get(request["port"], request["path"]) is not None
+
+    def delete(self) -> None:
+        stop(self.process)

@@ -1,0 +1,85 @@
+"""What the checks of a release share. tests/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
+namespaces of its own: mounts, addresses and processes end with it."""
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+RELEASE, WORK = Path(sys.argv[1]), Path(sys.argv[2])
+DEADLINE_SECONDS = 120
+Command = Sequence[str | Path]
+
+
+def released(pattern: str) -> Path:
+    (file,) = RELEASE.glob(pattern)
+    return file
+
+
+def attempt(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=600)
+
+
+def run(*command: str | Path) -> str:
+    done = attempt(*command)
+    assert done.returncode == 0, f"{' '.join(map(str, command))}: {done.returncode}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def eventually(what: str, holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while not holds():
+        if time.monotonic() > deadline:
+            for log in sorted(WORK.glob("*.log")):
+                print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
+            sys.exit(f"never happened: {what}")
+        time.sleep(0.1)
+
+
+def succeeds_eventually(*command: str | Path) -> None:
+    eventually(" ".join(map(str, command)), lambda: attempt(*command).returncode == 0)
+
+
+def start(name: str, command: Command) -> subprocess.Popen[bytes]:
+    with open(WORK / f"{name}.log", "ab") as log:
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    # As in etcd, a member ends by the signal once it has shut down.
+    assert process.wait(DEADLINE_SECONDS) in (0, -15), process
+
+
+def enter(root: Path, user: str = "0:0", variables: Mapping[str, str] | None = None, directory: str = "/") -> list[str | Path]:
+    """The beginning of a command that runs in `root` as uid:gid, with only these variables."""
+    uid, gid = user.split(":")
+    return ["env", "-i", *(f"{name}={value}" for name, value in (variables or {}).items()),
+            "/usr/bin/unshare", f"--root={root}", f"--wd={directory}", f"--setuid={uid}", f"--setgid={gid}"]
+
+
+def bind(source: Path, target: Path, read_only: bool = False) -> None:
+    if not target.exists():
+        target.parent.mkdir(parents=True, exist_ok=True)
+        (target.mkdir if source.is_dir() else target.touch)()
+    run("mount", "--bind", *(["-o", "ro"] if read_only else []), source, target)
+
+
+def add_kernel_files(root: Path) -> None:
+    for path in ["proc", "dev/null", "dev/urandom"]:
+        bind(Path("/", path), root / path)
+
+
+def unpack_image() -> tuple[Path, dict[str, Any]]:
+    """The files and the configuration of the image, as skopeo and umoci read them."""
+    archive = f"oci-archive:{released('*-image-*.tar')}"
+    run("skopeo", "--insecure-policy", "--tmpdir", WORK, "copy", archive, f"oci:{WORK}/layout:it")
+    run("umoci", "unpack", "--image", f"{WORK}/layout:it", WORK / "bundle")
+    return WORK / "bundle/rootfs", json.loads(run("skopeo", "inspect", "--config", "--raw", f"oci:{WORK}/layout:it"))["config"]
+
+
+assert os.getpid() == 1, "this check mounts and listens: run it in namespaces of its own"
+run("ip", "link", "set", "lo", "up")

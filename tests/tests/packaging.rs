@@ -1,0 +1,170 @@
+//! The files that `scripts/release` makes of the program under test: they are the same each time, and they install and
+//! run. The checks that need a machine of their own are in `tests/packaging`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::{Arc, Mutex, PoisonError, Weak},
+};
+
+use daymark_tests::{process::Program, skip};
+use serde_json::Value;
+use tempfile::TempDir;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const REMEDY: &str = "run scripts/install-test-tools.sh";
+const NAMESPACES: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
+
+fn checkout() -> PathBuf {
+    daymark_tests::package().parent().expect("the workspace").to_path_buf()
+}
+
+fn tool(path: &str) -> PathBuf {
+    let default = || std::env::home_dir().expect("a home").join(".cache/daymark-tools");
+    std::env::var_os("DAYMARK_TOOLS_DIR").map_or_else(default, PathBuf::from).join(path)
+}
+
+/// The standard output of a command that has to succeed.
+fn output(command: &mut Command) -> String {
+    let done = command.stdin(Stdio::null()).output().expect("it starts");
+    let (printed, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    assert!(done.status.success(), "{command:?}: {}\n{printed}\n{errors}", done.status);
+    printed.into_owned()
+}
+
+/// Whether these programs are there; says so if not.
+fn has(test: &str, programs: &[&str]) -> bool {
+    let missing = programs.iter().find(|program| Command::new(program).arg("--help").output().is_err());
+    missing.inspect(|program| skip::missing_tool(test, program, REMEDY)).is_none()
+}
+
+/// One release for all tests that run at the same time.
+fn release(test: &str) -> Option<Arc<TempDir>> {
+    static SHARED: Mutex<Weak<TempDir>> = Mutex::new(Weak::new());
+    if !has(test, &["dpkg-shlibdeps"]) {
+        return None;
+    }
+    let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+    let release = shared.upgrade().unwrap_or_else(|| {
+        let out = tempfile::tempdir().expect("a directory");
+        let mut script = Command::new(checkout().join("scripts/release"));
+        output(script.arg("--program").arg(Program::daymark().binary).arg("--out").arg(out.path()));
+        Arc::new(out)
+    });
+    *shared = Arc::downgrade(&release);
+    Some(release)
+}
+
+/// Whether the checks of `tests/packaging` can run here; says so if not.
+fn can_isolate(test: &str) -> bool {
+    let tried = Command::new("unshare").args(NAMESPACES).arg("true").output();
+    let can = tried.is_ok_and(|done| done.status.success());
+    if !can {
+        skip::unable(test, "it needs root, for namespaces of its own");
+    }
+    can
+}
+
+fn check(test: &str, script: &str, argument: Option<&Path>) {
+    let Some(release) = release(test) else { return };
+    let work = tempfile::tempdir().expect("a directory");
+    let mut command = Command::new("unshare");
+    // Debian's Python, which has Debian's YAML library.
+    command.args(NAMESPACES).args(["/usr/bin/python3", "-B"]).arg(checkout().join("tests/packaging").join(script));
+    print!("{}", output(command.arg(release.path()).arg(work.path()).args(argument)));
+}
+
+#[test]
+fn the_package_installs_serves_upgrades_and_keeps_data() {
+    let (test, debian) = ("the_package_installs_serves_upgrades_and_keeps_data", tool("debian-12"));
+    match can_isolate(test) {
+        true if debian.exists() => check(test, "check_package.py", Some(&debian)),
+        true => skip::missing_tool(test, "a minimal Debian 12", REMEDY),
+        false => {}
+    }
+}
+
+#[test]
+fn image_and_archive_run_without_a_system_around_them() {
+    let test = "image_and_archive_run_without_a_system_around_them";
+    if can_isolate(test) && has(test, &["skopeo", "umoci", "busybox"]) {
+        check(test, "check_image.py", None);
+    }
+}
+
+#[test]
+fn the_chart_founds_scales_repairs_and_restores_a_cluster() {
+    let test = "the_chart_founds_scales_repairs_and_restores_a_cluster";
+    let helm = Some(tool("helm-4.2.0/bin/helm")).filter(|helm| helm.exists()).unwrap_or_else(|| "helm".into());
+    if can_isolate(test) && has(test, &["skopeo", "umoci", helm.to_str().expect("a plain path")]) {
+        check(test, "check_chart.py", Some(&helm));
+    }
+}
+
+#[test]
+fn lintian_finds_no_fault_in_the_package() {
+    let test = "lintian_finds_no_fault_in_the_package";
+    let Some(release) = release(test).filter(|_| has(test, &["lintian"])) else { return };
+    output(Command::new("sh").args(["-c", "lintian --fail-on error,warning *.deb"]).current_dir(release.path()));
+}
+
+/// The second run has another checkout, program path, umask, time zone and locale, and newer files.
+#[test]
+fn two_releases_have_the_same_checksums() {
+    let Some(first) = release("two_releases_have_the_same_checksums") else { return };
+    let work = tempfile::tempdir().expect("a directory");
+    let script = r#"umask 077; cp -r "$1" program; mkdir copy
+        export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$2" log -1 --format=%ct)} TZ=Asia/Tokyo LC_ALL=C
+        tar -c -C "$2" --exclude=./.git --exclude=./target --exclude=./dist . | tar -xm --no-same-permissions -C copy
+        copy/scripts/release --program program --out second; cd second; sha256sum --check SHA256SUMS"#;
+    let mut bash = Command::new("bash");
+    let program = fs::canonicalize(Program::daymark().binary).expect("it is there");
+    output(bash.args(["-ec", script, "bash"]).arg(program).arg(checkout()).current_dir(work.path()));
+    let sums = |release: &Path| fs::read_to_string(release.join("SHA256SUMS")).expect("checksums");
+    assert_eq!(sums(first.path()), sums(&work.path().join("second")));
+    assert_eq!(sums(first.path()).lines().count() + 1, fs::read_dir(first.path()).expect("readable").count());
+}
+
+#[test]
+fn components_are_those_of_the_program_with_their_licences() {
+    let Some(release) = release("components_are_those_of_the_program_with_their_licences") else { return };
+    let read = |end: &str| fs::read_to_string(release.path().join(format!("daymark-{VERSION}{end}"))).expect("there");
+    let (list, texts): (Value, _) = (serde_json::from_str(&read(".cdx.json")).expect("JSON"), read("-licenses.txt"));
+    let field = |component: &Value, name: &str| component[name].as_str().expect("a text").to_owned();
+    let components = list["components"].as_array().expect("a list");
+    let components: Vec<_> = components.iter().map(|each| (field(each, "name"), field(each, "version"))).collect();
+    let names = |wanted: &str| components.iter().any(|(name, _)| name == wanted);
+    for name in ["RocksDB", "LZ4", "jemalloc", "AWS-LC", "openraft", "libc6", "ca-certificates"] {
+        assert!(names(name), "{name}");
+    }
+    assert!(!names("proptest") && !names("bindgen"), "these only test and build");
+    for (name, version) in &components {
+        assert!(texts.contains(&format!("\n{name} {version}\n")), "no text for {name}");
+    }
+    for holder in ["Yann Collet", "Jason Evans", "The LevelDB Authors"] {
+        assert!(texts.contains(holder), "{holder}");
+    }
+    // Panics name their source files, so the program itself tells of crates that are in it.
+    let mut grep = Command::new("grep");
+    let paths = output(grep.args(["-aoP", r"/registry/src/[^/]+/\K[\w.+-]+(?=/)"]).arg(Program::daymark().binary));
+    for directory in paths.lines() {
+        assert!(components.iter().any(|(name, version)| directory == format!("{name}-{version}")), "{directory}");
+    }
+}
+
+/// Cargo is played by a script that runs a build script of RocksDB until the build has reported it.
+#[test]
+fn a_build_says_what_it_compiles_and_passes_its_failure_on() {
+    let work = tempfile::tempdir().expect("a directory");
+    let build_script = work.path().join("release/build/librocksdb-sys-0123abcd/build-script-build");
+    fs::create_dir_all(build_script.parent().expect("it has one")).expect("made");
+    fs::write(&build_script, "until grep -q RocksDB said; do sleep 0.1; done; exit 7\n").expect("written");
+    let script = r#". "$1"; built=$2; cargo() { timeout 60 sh "$built"; }; build_workspace 2>said || echo "status $?""#;
+    let mut bash = Command::new("bash");
+    bash.args(["-euc", script, "bash"]).arg(checkout().join("scripts/common.sh")).arg(&build_script);
+    bash.env("CARGO_TARGET_DIR", work.path()).env("DAYMARK_REPORT_SECONDS", "0.1").current_dir(work.path());
+    assert_eq!(output(&mut bash), "status 7\n");
+    let said = fs::read_to_string(work.path().join("said")).expect("written");
+    assert!(said.contains(" s so far: compiling RocksDB") && !said.contains("built in"), "{said}");
+}
