@@ -293,6 +293,30 @@ fn links_between_documents_resolve() {
 }
 
 #[test]
+fn links_to_headings_resolve() {
+    let anchor = |heading: &str| -> String {
+        let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
+        kept.map(|letter| if letter == ' ' { '-' } else { letter.to_ascii_lowercase() }).collect()
+    };
+    let mut broken = Vec::new();
+    for (path, text) in files(".md") {
+        let targets = text.split("](").skip(1).filter_map(|piece| piece.split(')').next()?.split_once('#'));
+        for (file, wanted) in
+            targets.filter(|(file, _)| file.is_empty() || (file.ends_with(".md") && !file.contains("://")))
+        {
+            let own = root().join(&path);
+            let page =
+                fs::read_to_string(if file.is_empty() { own } else { own.with_file_name(file) }).unwrap_or_default();
+            let mut headings = page.lines().filter(|line| line.starts_with('#'));
+            if !headings.any(|heading| anchor(heading.trim_start_matches('#')) == wanted) {
+                broken.push(format!("{path}: {file}#{wanted}"));
+            }
+        }
+    }
+    assert_none("links to headings that do not exist", &broken);
+}
+
+#[test]
 fn metrics_of_our_own_are_documented() {
     let operations = fs::read_to_string(root().join("docs/operations.md")).expect("a document");
     let sources =
