@@ -25,8 +25,9 @@ SITE = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mou
 # Runs in the new namespaces of a machine, whose directory is $1, and then keeps them alive.
 BOOT = """
 for directory in etc usr/bin var; do
-    mkdir -p "$1/upper/$directory" "$1/work/$directory"
-    mount -t overlay overlay -o "lowerdir=/$directory,upperdir=$1/upper/$directory,workdir=$1/work/$directory" "/$directory"
+    upper="$1/upper/$directory" work="$1/work/$directory"
+    mkdir -p "$upper" "$work"
+    mount -t overlay overlay -o "lowerdir=/$directory,upperdir=$upper,workdir=$work" "/$directory"
 done
 mkdir -p /var/lib/daymark /etc/daymark
 for directory in /run /etc/daymark; do mount -t tmpfs -o mode=755 tmpfs $directory; done
@@ -86,8 +87,7 @@ class Machine:
         """Types commands into a root shell on a terminal, up to the first that fails. Returns the exit code and all
         output. Exported variables stay for the next call."""
         home, exported = (shlex.quote(str(self.directory / name)) for name in ["home", "exported"])
-        script = f". {exported}; cd {home}; before=$(export -p)\n{commands}\n"
-        script += f'cd {home}; [ "$(export -p | grep -v PWD=)" = "$(grep -v PWD= <<<"$before")" ] || export -p >{exported}'
+        script = f". {exported}; cd {home}\n{commands}\nexport -p >{exported}"
         enter = ["nsenter", "--target", str(self.holder.pid), "--net", "--mount", "setsid", "--ctty"]
         terminal, line = os.openpty()
         shell = subprocess.Popen([*enter, "bash", "-euo", "pipefail", "-c", script], env=self.variables,

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import page
-from checks import CHECKS, Job
+from job_checks import CHECKS, Job
 from machines import SITE, open_site
 
 # The exit code on a machine that permits no such namespaces or mounts.
@@ -67,7 +67,7 @@ def main() -> None:
 
     titles = page.jobs(arguments.page.read_text()).keys()
     if unmatched := titles ^ CHECKS.keys():
-        sys.exit(f"each job of the page needs a check in checks.py, and each check a job: {sorted(unmatched)}")
+        sys.exit(f"each job of the page needs a check in job_checks.py, and each check a job: {sorted(unmatched)}")
     with tempfile.TemporaryDirectory(prefix="daymark-jobs-") as site:
         probe = subprocess.run([*SITE, "sh", "-c", PROBE, site], capture_output=True, text=True, check=False)
     if probe.returncode != 0:

@@ -56,7 +56,8 @@ use crate::services::corruption;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
-use storage::{Storage, wal_dir};
+use storage::Storage;
+pub(crate) use storage::wal_dir;
 
 /// Stops the process after a failure, with the facts. Any thread may call it, once for each cause.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
@@ -202,6 +203,7 @@ impl Member {
         // As in etcd, a member that waits for others answers health checks, so that nobody restarts it.
         for_metrics.open(&net);
         start_log.follow(catching_up(raft.clone(), published.clone()));
+        let serve_clients = for_clients.open_early(&net);
         net::wait_published(config, &published, &publication)?;
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
@@ -210,7 +212,8 @@ impl Member {
         }
         drop(start_log);
         tracing::info!("ready to serve client requests");
-        for_clients.open(&net);
+        published.diagnosis.note_serving();
+        serve_clients();
         tracing::info!(
             "local-member-id" = format!("{member_id:x}"),
             "listen-peer-urls" = ?texts(&config.listen_peer),
@@ -364,7 +367,7 @@ pub fn net_threads(asked: usize) -> usize {
     }
 }
 
-fn memory_budget(config: &Config) -> u64 {
+pub(crate) fn memory_budget(config: &Config) -> u64 {
     limits::memory_budget(config.memory_budget_bytes, machine::memory_bytes())
 }
 

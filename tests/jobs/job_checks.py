@@ -65,9 +65,9 @@ def check(title: str) -> Callable[[Callable[[Job], None]], None]:
     return lambda function: CHECKS.update({title: function})
 
 
-def put(on: Machine, key: str, value: str, flags: str = "") -> None:
+def put(on: Machine, key: str, value: str, etcdctl: str = "etcdctl") -> None:
     """Tries again, because a busy machine may cause an election at any time."""
-    eventually(f"a put on {on.name}", lambda: on.succeeds(f"etcdctl {flags} put {key} {value}"))
+    eventually(f"a put on {on.name}", lambda: on.succeeds(f"{etcdctl} put {key} {value}"))
 
 
 def assert_serves(on: Machine, members: list[Machine], scheme: str = "http") -> None:
@@ -75,7 +75,7 @@ def assert_serves(on: Machine, members: list[Machine], scheme: str = "http") -> 
     for member in members:
         endpoint = f"{scheme}://{member.address}:2379"
         etcdctl = f"ETCDCTL_ENDPOINTS={endpoint} etcdctl"
-        eventually(f"{member.name} takes a write", lambda: on.succeeds(f"{etcdctl} put after job"))
+        put(on, "after", "job", etcdctl)
         assert on.run(f"{etcdctl} get kept --print-value-only") == "before\n"
     listed = json.loads(on.run("etcdctl member list -w json"))["members"]
     found = sorted((member["name"], member["peerURLs"]) for member in listed)
@@ -86,13 +86,13 @@ def assert_serves(on: Machine, members: list[Machine], scheme: str = "http") -> 
 def restarted_beside_writes(job: Job, members: list[Machine]) -> Iterator[None]:
     """Each member gets a new process meanwhile, and no write that a client was told of is lost."""
     client, pids = job.machine("e"), [member.member_pid() for member in members]
-    endpoints = "--endpoints " + ",".join(f"{member.address}:2379" for member in members)
+    etcdctl = "etcdctl --endpoints " + ",".join(f"{member.address}:2379" for member in members)
     is_over = threading.Event()
 
     def write() -> int:
         count = 0
         while not is_over.wait(0.05):
-            put(client, f"load/{count}", "value", endpoints)
+            put(client, f"load/{count}", "value", etcdctl)
             count += 1
         return count
 
@@ -102,7 +102,7 @@ def restarted_beside_writes(job: Job, members: list[Machine]) -> Iterator[None]:
             yield
         finally:
             is_over.set()
-    assert len(client.run(f"etcdctl {endpoints} get load/ --prefix --keys-only").split()) == written.result() > 0
+    assert len(client.run(f"{etcdctl} get load/ --prefix --keys-only").split()) == written.result() > 0
     assert all(member.member_pid() != pid for member, pid in zip(members, pids))
     assert_serves(members[0], members)
 
