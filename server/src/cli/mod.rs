@@ -11,6 +11,7 @@ mod http;
 mod maintenance;
 mod manual;
 mod members;
+mod mirror;
 pub mod output;
 mod restart;
 mod status;
@@ -24,7 +25,7 @@ use clap::{Args, FromArgMatches, Subcommand};
 use crate::client_flags::{self, ClientFlags};
 use crate::config::flags::{self, Given, ParseError, Parsed};
 use crate::config::values::lookalike;
-use crate::{etcd_snapshot, version};
+use crate::{backup, etcd_snapshot, migrate, version};
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
@@ -50,6 +51,13 @@ pub enum Command {
     /// The state of a cluster as one file, in etcd's form.
     #[command(subcommand)]
     Snapshot(etcd_snapshot::cli::SnapshotCommand),
+    /// Continuous backups, and the restore of any time or revision.
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Move a running cluster into a new one with every revision: from etcd to Daymark, or back.
+    Migrate(migrate::MigrateArgs),
+    /// Keep a copy of a prefix in another cluster.
+    Mirror(mirror::MirrorArgs),
     /// Load a server and measure it.
     Bench(daymark_benches::cli::BenchArgs),
     /// Print the script that completes commands and flags in a shell.
@@ -75,6 +83,9 @@ impl Command {
             Self::Restart(arguments) => arguments.run(),
             Self::Bookmark(arguments) => arguments.run().map(done),
             Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
+            Self::Backup(command) => command.run().map(done),
+            Self::Migrate(arguments) => arguments.run().map(done),
+            Self::Mirror(arguments) => arguments.run().map(done),
             Self::Bench(arguments) => daymark_benches::cli::run(&arguments).map(done).or_else(|error| {
                 eprintln!("daymark bench: {error:#}");
                 Ok(ExitCode::FAILURE)
