@@ -205,6 +205,31 @@ install_node_client() {
     stamp "$source"/package*.json >"$dir/built-from"
 }
 
+install_browser() {
+    local source="$here/tests/operator" dir="$tools_dir/browser"
+    install_packages chromium fonts-dejavu-core
+    is_built "$dir" "$source"/package*.json && return 0
+    say "fetching Playwright into $dir"
+    mkdir -p "$dir"
+    cp "$source"/package*.json "$dir/"
+    (cd "$dir" && npm ci --no-audit --no-fund --ignore-scripts --loglevel=error) </dev/null >&2 ||
+        fail "Playwright could not be installed"
+    stamp "$source"/package*.json >"$dir/built-from"
+}
+
+# Debian's package is only unpacked, because its installation would start a service.
+install_prometheus() {
+    local dir="$tools_dir/prometheus" work
+    [ -x "$dir/promtool" ] && return 0
+    say "fetching Prometheus into $dir"
+    work=$(mktemp -d)
+    (cd "$work" && apt-get download -q prometheus && dpkg-deb -x prometheus_*.deb .) </dev/null >&2 ||
+        fail "Prometheus could not be fetched; run apt-get update"
+    mkdir -p "$dir"
+    mv "$work/usr/bin/prometheus" "$work/usr/bin/promtool" "$dir/"
+    rm -rf "$work"
+}
+
 # compiled_with CRATE: what that is compiled with, as name@version, in the workspace that this runs in.
 compiled_with() {
     cargo tree --locked -p "$1" -e normal,build --prefix none -f '{p}' </dev/null |
@@ -248,6 +273,23 @@ install_released() {
     rm -rf "$work" "$CARGO_TARGET_DIR/release/$program"*
 }
 
+# For tests/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
+install_packaging_tools() {
+    local root="$tools_dir/debian-12" helm="$tools_dir/helm-4.2.0"
+    install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap python3-yaml skopeo umoci
+    if [ ! -d "$root" ] && [ "$(id -u)" -eq 0 ]; then
+        say "installing a minimal Debian 12 into $root"
+        rm -rf --one-file-system "$root.new"
+        unshare --mount mmdebstrap --quiet --variant=minbase --include=systemd,etcd-client bookworm "$root.new" </dev/null >&2 &&
+            mv "$root.new" "$root" || fail "Debian 12 could not be installed into $root"
+    fi
+    # Debian has no Helm.
+    if [ ! -x "$helm/bin/helm" ] && command -v micromamba >/dev/null; then
+        say "fetching Helm into $helm"
+        micromamba create -q -y -p "$helm" -c conda-forge kubernetes-helm=4.2.0 </dev/null >&2 || fail "Helm could not be installed"
+    fi
+}
+
 if [ "${1:-}" = measuring ]; then
     go=$(find_go) || fail "measuring needs Go 1.26, on PATH or in /usr/local/go"
     install_etcd_3_7
@@ -278,3 +320,6 @@ fi
 install_rust_client
 install_python_clients
 install_node_client
+install_browser
+install_prometheus
+install_packaging_tools

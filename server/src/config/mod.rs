@@ -55,6 +55,9 @@ pub struct Config {
     /// Listeners for HTTP only. If there are any, `listen_client` serves gRPC only.
     pub listen_client_http: Vec<Url>,
     pub listen_metrics: Vec<Url>,
+    /// Listeners for the console. Without any, it is off.
+    pub listen_console: Vec<Url>,
+    pub console_allows_writes: bool,
     pub advertise_client: Vec<Url>,
     pub advertise_peer: Vec<Url>,
     pub socket: SocketOptions,
@@ -199,11 +202,22 @@ impl Config {
         if client_tls.is_none() && listen_metrics.iter().any(|url| url.scheme.is_secure()) {
             return Err("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".into());
         }
+        let listen_console = listen_urls(given, "listen-console-urls")?;
+        if client_tls.is_none() && listen_console.iter().any(|url| url.scheme.is_secure()) {
+            return Err("--listen-console-urls with https needs a certificate; add --cert-file and --key-file".into());
+        }
+        let needs_certificates = client_tls.as_ref().is_some_and(|tls| tls.client_cert_auth);
+        warn_of_open_console(&listen_console, needs_certificates, &mut warnings);
+        let console_allows_writes = truth(given, "console-allow-writes");
+        if console_allows_writes && listen_console.is_empty() {
+            warnings.push("--console-allow-writes has no effect without --listen-console-urls".into());
+        }
         let listen_peer = listen_urls(given, "listen-peer-urls")?;
         for (flag, urls) in [
             ("listen-client-urls", &listen_client),
             ("listen-client-http-urls", &listen_client_http),
             ("listen-metrics-urls", &listen_metrics),
+            ("listen-console-urls", &listen_console),
             ("listen-peer-urls", &listen_peer),
         ] {
             warn_of_missing_hosts(flag, urls, &mut warnings);
@@ -218,6 +232,8 @@ impl Config {
             listen_peer,
             peer_tls,
             listen_metrics,
+            listen_console,
+            console_allows_writes,
             client_tls,
             advertise_client: advertise_client(given, &mut warnings)?,
             advertise_peer,
@@ -271,9 +287,9 @@ impl Config {
 }
 
 impl Config {
-    /// Whether a listener for clients or metrics needs TLS.
+    /// Whether a listener for clients, metrics or the console needs TLS.
     pub fn needs_tls(&self) -> bool {
-        let all = [&self.listen_client, &self.listen_client_http, &self.listen_metrics];
+        let all = [&self.listen_client, &self.listen_client_http, &self.listen_metrics, &self.listen_console];
         all.into_iter().flatten().any(|url| url.scheme.is_secure())
     }
 
@@ -382,6 +398,19 @@ fn listen_urls(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
         }
     }
     Ok(urls)
+}
+
+/// A console without TLS can open keys to more people than the ports for clients do.
+fn warn_of_open_console(urls: &[Url], needs_certificates: bool, warnings: &mut Vec<String>) {
+    let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    for url in urls.iter().filter(|url| !url.scheme.is_secure()) {
+        if needs_certificates || url.host_and_port().is_some_and(|(host, _)| !is_local(host)) {
+            warnings.push(format!(
+                "--listen-console-urls: {url} has no TLS and asks for no certificate: unless users are enabled, \
+                 whoever reaches it can read all keys"
+            ));
+        }
+    }
 }
 
 /// A URL without a host may come from an empty shell variable. It means all addresses; etcd refuses it.
@@ -596,12 +625,21 @@ mod tests {
     }
 
     #[test]
+    fn a_console_that_others_reach_causes_a_warning() {
+        for (url, count) in [("http://127.0.0.1:1", 0), ("http://[::1]:1", 0), ("http://0.0.0.0:1", 1)] {
+            let (_, warnings) = config(&format!("--listen-console-urls {url}")).expect("accepted");
+            assert_eq!(warnings.iter().filter(|line| line.contains("can read all keys")).count(), count, "{url}");
+        }
+    }
+
+    #[test]
     fn contradictions_are_refused_in_etcds_words() {
         for (line, words) in [
             ("--listen-client-urls http://0.0.0.0:2379", "--advertise-client-urls is required"),
             ("--listen-peer-urls http://host.example:1", "expected IP in URL for binding"),
             ("--listen-peer-urls http://localhost:1/x", "must not contain a path"),
             ("--listen-metrics-urls https://localhost:1", "must be provided for metrics secure url"),
+            ("--listen-console-urls https://localhost:1", "add --cert-file and --key-file"),
             ("--listen-peer-urls https://localhost:1", "must be provided for peer url"),
             ("--election-timeout 400", "at least as 5 times"),
             ("--election-timeout 60000", "is too long"),
