@@ -3,7 +3,7 @@ import json
 import shutil
 from pathlib import Path
 
-from sandbox import WORK, add_kernel_files, attempt, bind, enter, released, run, start, stop, succeeds_eventually, unpack_image
+from sandbox import WORK, add_kernel_files, attempt, bind, enter, released, run, start, start_container, stop, succeeds_eventually, unpack_image
 
 IMAGE_BYTES_MAX = 60_000_000
 # What is left for the program in that. One that is not optimised is larger.
@@ -30,11 +30,11 @@ def image() -> None:
     inside = enter(root, config["User"], dict(pair.split("=", 1) for pair in config["Env"]), config["WorkingDir"])
     kind, *health = config["Healthcheck"]["Test"]
     assert kind == "CMD" and attempt(*inside, *health).returncode == 1
-    member = start("image", [*inside, *config["Entrypoint"]])
+    member = start_container("image", [*inside, *config["Entrypoint"]])
     succeeds_eventually(*inside, *health)
     run("etcdctl", "put", "greeting", "hello")
     stop(member)
-    member = start("image", [*inside, *config["Entrypoint"], "--log-level=warn"])
+    member = start_container("image", [*inside, *config["Entrypoint"], "--log-level=warn"])
     succeeds_eventually(*inside, *health)
     assert run("etcdctl", "get", "greeting", "--print-value-only") == "hello\n"
     stop(member)

@@ -1,6 +1,7 @@
 """The life of the Debian package on a Debian 12 without a compiler. systemd does not run there: a stand-in notes what the
 package asks of it, and this check starts the services as their units say."""
 import re
+import select
 import shlex
 import socket
 import subprocess
@@ -8,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from sandbox import DEADLINE_SECONDS, WORK, add_kernel_files, attempt, enter, eventually, released, run, start, stop
+from sandbox import WORK, add_kernel_files, attempt, enter, eventually, released, run, start, stop
 
 ROOT = WORK / "root"
 VARIABLES = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive"}
@@ -27,6 +28,7 @@ esac
 def prepare_machine() -> None:
     run("cp", "-a", sys.argv[3], ROOT)
     add_kernel_files(ROOT)
+    (ROOT / "etc/hosts").write_text("127.0.0.1 localhost\n")
     assert attempt(*INSIDE, "sh", "-c", "command -v cc || command -v cargo").returncode != 0
     (ROOT / "run/systemd/system").mkdir(parents=True)
     (ROOT / "usr/bin/systemctl").rename(ROOT / "usr/bin/systemctl.real")
@@ -62,10 +64,10 @@ def start_unit(name: str) -> subprocess.Popen[bytes]:
     assert not user.startswith("0:")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
         notifications.bind("\0notify")
-        notifications.settimeout(DEADLINE_SECONDS)
         process = start(name, [*enter(ROOT, user, variables | {"NOTIFY_SOCKET": "@notify"}, unit.get("WorkingDirectory", "/")), *command])
-        while unit["Type"] == "notify" and b"READY=1" not in notifications.recv(4096):
-            pass
+        if unit["Type"] == "notify":
+            eventually(f"{name} says that it is ready", lambda: select.select([notifications], [], [], 0)[0])
+            assert notifications.recv(4096) == b"READY=1"
     return process
 
 

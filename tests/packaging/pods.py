@@ -8,7 +8,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from sandbox import WORK, add_kernel_files, bind, enter, run, start, stop, unpack_image
+from sandbox import WORK, add_kernel_files, bind, enter, run, start_container, stop, unpack_image
 
 Manifest = dict[str, Any]
 HOSTS, VOLUMES, SECRETS = WORK / "hosts", WORK / "volumes", WORK / "secrets"
@@ -50,7 +50,7 @@ class Pod:
         assert user == IMAGE["User"]
         root = self.mount(WORK / network, spec)
         self.inside = ["nsenter", f"--net=/run/netns/{network}", *enter(root, user, self.variables(config_maps), IMAGE["WorkingDir"])]
-        self.process: subprocess.Popen[bytes] = start(name, [*self.inside, *IMAGE["Entrypoint"], *self.container.get("args", [])])
+        self.process: subprocess.Popen[bytes] = start_container(name, [*self.inside, *IMAGE["Entrypoint"], *self.container.get("args", [])])
 
     def mount(self, root: Path, spec: Manifest) -> Path:
         run("cp", "-al", IMAGE_ROOT, root)

@@ -2,6 +2,7 @@
 namespaces of its own: mounts, addresses and processes end with it."""
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -49,9 +50,16 @@ def start(name: str, command: Command) -> subprocess.Popen[bytes]:
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:
-    process.terminate()
-    # As in etcd, a member ends by the signal once it has shut down.
-    assert process.wait(DEADLINE_SECONDS) in (0, -15), process
+    """Sends SIGTERM to a program, or to the first process of a container."""
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    os.kill(int(children[0]) if children else process.pid, signal.SIGTERM)
+    eventually(f"SIGTERM ends {process.args!r}", lambda: process.poll() is not None)
+    assert process.returncode in (0, -signal.SIGTERM, 128 + signal.SIGTERM), process
+
+
+def start_container(name: str, command: Command) -> subprocess.Popen[bytes]:
+    """As process 1, which the kernel spares all signals that it does not handle."""
+    return start(name, ["unshare", "--pid", "--fork", "--kill-child", *command])
 
 
 def enter(root: Path, user: str = "0:0", variables: Mapping[str, str] | None = None, directory: str = "/") -> list[str | Path]:

@@ -106,7 +106,9 @@ fn the_chart_founds_scales_repairs_and_restores_a_cluster() {
 fn lintian_finds_no_fault_in_the_package() {
     let test = "lintian_finds_no_fault_in_the_package";
     let Some(release) = release(test).filter(|_| has(test, &["lintian"])) else { return };
-    output(Command::new("sh").args(["-c", "lintian --fail-on error,warning *.deb"]).current_dir(release.path()));
+    // Spelling in the program would take half of the time.
+    let lintian = "lintian --fail-on error,warning --dont-check-part binaries/spelling *.deb";
+    output(Command::new("sh").args(["-c", lintian]).current_dir(release.path()));
 }
 
 /// The second run has another checkout, program path, umask, time zone and locale, and newer files.
