@@ -6,6 +6,6 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/scripts/common.sh"
 
 (cd "$here" && install_toolchain)
-(cd "$here" && build_workspace)
+(cd "$here" && build_workspace --bin daymark)
 say "starting a member; stop it with Ctrl-C"
 exec "$CARGO_TARGET_DIR/release/daymark" "$@"

@@ -7,7 +7,15 @@ from pathlib import Path
 
 import yaml  # type: ignore[import-untyped]
 from pods import SECRETS, VOLUMES, Manifest, Pod, prepare_network
-from sandbox import DEADLINE_SECONDS, WORK, attempt, eventually, released, run, succeeds_eventually
+from sandbox import (
+    DEADLINE_SECONDS,
+    WORK,
+    attempt,
+    eventually,
+    released,
+    run,
+    succeeds_eventually,
+)
 
 HELM, CHART = sys.argv[3], released("daymark-*.tgz")
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
@@ -98,7 +106,7 @@ def one_member_grows() -> None:
     pods = ready([first, grown.member(1)])
     holds(grown, pods, "hello")
     for pod in pods:
-        pod.delete()
+        pod.kill()
 
 
 def lose_a_pod_and_a_volume(release: Release, pods: list[Pod]) -> None:
@@ -123,8 +131,9 @@ def back_up_and_restore(release: Release, pods: list[Pod]) -> None:
     etcdctl(release, pods[0], "put", "greeting", "wrong")
     restoring = Release("daymark", *SECURE, "storage.directory=restored", f"restore.revision={revision}")
     assert [each["spec"]["replicas"] for each in [restoring.stateful_set, *restoring.all("Deployment")]] == [0, 0]
-    for pod in [backup, *pods]:
-        pod.delete()
+    backup.delete()
+    for pod in pods:
+        pod.kill()
     for job in restoring.pods("Job"):
         assert job.process.wait(DEADLINE_SECONDS) == 0, (WORK / f"{job.name}.log").read_text()
     holds(release, Release("daymark", *SECURE, "storage.directory=restored", "clusterState=existing").members(), "right")

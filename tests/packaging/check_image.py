@@ -3,7 +3,20 @@ import json
 import shutil
 from pathlib import Path
 
-from sandbox import WORK, add_kernel_files, attempt, bind, enter, released, run, start, start_container, stop, succeeds_eventually, unpack_image
+from sandbox import (
+    WORK,
+    add_kernel_files,
+    attempt,
+    bind,
+    enter,
+    released,
+    run,
+    start,
+    start_container,
+    stop,
+    succeeds_eventually,
+    unpack_image,
+)
 
 IMAGE_BYTES_MAX = 60_000_000
 # What is left for the program in that. One that is not optimised is larger.

@@ -9,7 +9,17 @@ import sys
 import time
 from pathlib import Path
 
-from sandbox import WORK, add_kernel_files, attempt, enter, eventually, released, run, start, stop
+from sandbox import (
+    WORK,
+    add_kernel_files,
+    attempt,
+    enter,
+    eventually,
+    released,
+    run,
+    start,
+    stop,
+)
 
 ROOT = WORK / "root"
 VARIABLES = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive"}

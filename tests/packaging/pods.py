@@ -3,12 +3,22 @@ variables, in a network namespace with a new address. One hosts file stands for 
 import itertools
 import os
 import re
+import signal
 import subprocess
 import urllib.request
 from pathlib import Path
 from typing import Any
 
-from sandbox import WORK, add_kernel_files, bind, enter, run, start_container, stop, unpack_image
+from sandbox import (
+    WORK,
+    add_kernel_files,
+    bind,
+    enter,
+    run,
+    start_container,
+    stop,
+    unpack_image,
+)
 
 Manifest = dict[str, Any]
 HOSTS, VOLUMES, SECRETS = WORK / "hosts", WORK / "volumes", WORK / "secrets"
@@ -96,3 +106,7 @@ class Pod:
 
     def delete(self) -> None:
         stop(self.process)
+
+    def kill(self) -> None:
+        """Quicker for the last members of a cluster, which would try for seconds to hand leadership over."""
+        stop(self.process, signal.SIGKILL)

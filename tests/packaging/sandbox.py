@@ -49,12 +49,12 @@ def start(name: str, command: Command) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
-def stop(process: subprocess.Popen[bytes]) -> None:
-    """Sends SIGTERM to a program, or to the first process of a container."""
+def stop(process: subprocess.Popen[bytes], number: int = signal.SIGTERM) -> None:
+    """Sends a signal to a program, or to the first process of a container."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-    os.kill(int(children[0]) if children else process.pid, signal.SIGTERM)
-    eventually(f"SIGTERM ends {process.args!r}", lambda: process.poll() is not None)
-    assert process.returncode in (0, -signal.SIGTERM, 128 + signal.SIGTERM), process
+    os.kill(int(children[0]) if children else process.pid, number)
+    eventually(f"signal {number} ends {process.args!r}", lambda: process.poll() is not None)
+    assert number == signal.SIGKILL or process.returncode in (0, -number, 128 + number), process
 
 
 def start_container(name: str, command: Command) -> subprocess.Popen[bytes]:
