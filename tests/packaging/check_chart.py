@@ -5,7 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 
-import yaml  # type: ignore[import-untyped]
+import yaml
 from pods import SECRETS, VOLUMES, Manifest, Pod, prepare_network
 from sandbox import (
     DEADLINE_SECONDS,

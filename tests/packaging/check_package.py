@@ -97,6 +97,7 @@ def first_installation() -> subprocess.Popen[bytes]:
     assert enabled() == ["daymark.service"]
     assert any((ROOT / "var/lib/daymark/data").iterdir())
     assert (ROOT / "etc/daymark/backup.env").stat().st_mode & 0o077 == 0
+    assert any((ROOT / "usr/share/daymark/monitoring").iterdir())
     assert run(*INSIDE, "dpkg", "--verify", "daymark") == ""
     verified = attempt(*INSIDE, "systemd-analyze", "verify", "--man=no", "daymark.service", "daymark-backup.service")
     assert (verified.returncode, verified.stderr) == (0, ""), verified.stderr
