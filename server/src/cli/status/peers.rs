@@ -88,8 +88,12 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         findings.push(Problem.of(
             "other-cluster",
             format!("The endpoints lead to different clusters: {strangers} is no member of this one."),
-            "--endpoints is wrong, or that member was first started with a wrong --initial-cluster or --initial-cluster-token.",
-            format!("Correct --endpoints. Or stop that member, remove its data directory, and start it with {SAME_FLAGS}."),
+            "--endpoints is wrong, or that member was first started with a wrong --initial-cluster or \
+             --initial-cluster-token.",
+            format!(
+                "Correct --endpoints. Or stop that member, remove its data directory, and start it with \
+                 {SAME_FLAGS}."
+            ),
         ));
     }
     if let [only] = &survey.members[..]
@@ -104,7 +108,8 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
             ),
             format!(
                 "Members of another cluster keep calling the peer URL of {name}. Probably --initial-cluster was \
-                 missing at its first start, or named only {name}."
+                 missing at its first start, or named only {name}. Or a new member keeps trying to join before \
+                 `daymark member add`."
             ),
             "Run `daymark status` at one of the other members. It shows the flags with which this one can join them.",
         ));
