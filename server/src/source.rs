@@ -16,8 +16,8 @@ pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 /// Calls about leases that run at once.
 pub const LEASE_CALLS_MAX: usize = 64;
 
-/// The TTL of a lease that ended before it was asked for. Its keys are deleted by events that follow.
-const ENDED_LEASE_TTL_SECS: i64 = 60;
+/// The TTL that a lease gets if it ended before it was asked for. Its keys are deleted by events that follow.
+pub const ENDED_LEASE_TTL_SECS: i64 = 60;
 
 /// A client whose watches leave a member that is cut off. It needs a tokio runtime.
 pub fn connect(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
@@ -35,10 +35,15 @@ pub async fn header(client: &Client) -> Result<ResponseHeader, ClientError> {
     answer.header.ok_or(ClientError::Protocol("an answer without a header"))
 }
 
-/// The revision of users and roles; `None` for etcd 3.4, which does not tell it.
-pub async fn auth_revision(client: &Client) -> Result<Option<u64>, ClientError> {
+/// A number that changes with users and roles, and when authentication is enabled, which takes no revision.
+pub fn auth_version_of(revision: u64, is_enabled: bool) -> u64 {
+    2 * revision + u64::from(is_enabled)
+}
+
+/// The cluster's [`auth_version_of`]; `None` for etcd 3.4, which does not tell it.
+pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
     match client.auth().status().await {
-        Ok(status) => Ok(Some(status.auth_revision)),
+        Ok(status) => Ok(Some(auth_version_of(status.auth_revision, status.enabled))),
         Err(error) if says(&error, "unknown method") => Ok(None),
         Err(error) => Err(error),
     }
@@ -64,11 +69,11 @@ pub fn leases_of<'a>(events: impl IntoIterator<Item = &'a Event>) -> impl Iterat
     events.into_iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.lease).filter(|id| *id != 0)
 }
 
-/// The ids of leases with their granted TTLs in seconds.
+/// The ids of leases with their granted TTLs in seconds, which are 0 for those that have ended.
 pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i64, i64)>, ClientError> {
     let ask = async |id| {
         let granted = client.lease().time_to_live(id, false).await?.granted_ttl;
-        Ok((id, if granted > 0 { granted } else { ENDED_LEASE_TTL_SECS }))
+        Ok((id, granted.max(0)))
     };
     stream::iter(ids).map(ask).buffer_unordered(LEASE_CALLS_MAX).try_collect().await
 }

@@ -195,13 +195,16 @@ impl Catalog {
 
     /// The names of the files that no restore to the last `keep` needs, the oldest first.
     pub fn expired(&self, now: Time, keep: Duration) -> Vec<String> {
-        let is_old_full = |entry: &&Entry| entry.is_full() && now.since(entry.time) >= keep;
-        let Some(base) = self.entries.iter().rfind(is_old_full) else { return Vec::new() };
-        let is_needed = |entry: &Entry| {
-            entry.time >= base.time || (entry.series == base.series && entry.revision() > base.revision())
+        let newest = self.entries.iter().rfind(|entry| entry.is_full());
+        let is_abandoned = |time: Time| newest.is_some_and(|newest| time < newest.time);
+        let partial = self.partial.iter().filter(|(_, time)| is_abandoned(*time)).map(|(name, _)| name.clone());
+        let base = self.entries.iter().rfind(|entry| entry.is_full() && now.since(entry.time) >= keep);
+        let is_expired = |entry: &&Entry| {
+            base.is_some_and(|base| {
+                entry.time < base.time && (entry.series != base.series || entry.revision() <= base.revision())
+            })
         };
-        let partial = self.partial.iter().filter(|(_, time)| *time < base.time).map(|(name, _)| name.clone());
-        self.entries.iter().filter(|entry| !is_needed(entry)).map(Entry::name).chain(partial).collect()
+        self.entries.iter().filter(is_expired).map(Entry::name).chain(partial).collect()
     }
 }
 

@@ -26,7 +26,7 @@ pub struct Changes {
     /// In the order of their times.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// The leases that the events name.
+    /// The leases that the events name. The TTL is 0 if the lease ended before it was asked for.
     #[prost(message, repeated, tag = "4")]
     pub leases: Vec<Lease>,
     /// All events of whole revisions, as a watch returns them.
@@ -47,9 +47,9 @@ pub struct Position {
     pub witness_key: bytes::Bytes,
     #[prost(bytes = "vec", tag = "4")]
     pub witness_digest: Vec<u8>,
-    /// The revision of users and roles in the last full backup.
+    /// The version of users and roles in the last full backup.
     #[prost(uint64, tag = "5")]
-    pub auth_revision: u64,
+    pub auth_version: u64,
     /// The size of the events since the last full backup.
     #[prost(uint64, tag = "6")]
     pub bytes_since_full: u64,

@@ -38,11 +38,11 @@ use crate::etcd_snapshot::status::size;
 #[derive(Subcommand, Clone, Debug)]
 pub enum BackupCommand {
     /// Back up a running cluster, of Daymark or etcd, until stopped: first everything, then the changes.
-    Run(RunArgs),
+    Run(Box<RunArgs>),
     /// Show which times and revisions can be restored.
     List(ListArgs),
     /// Create the data directory of one member from backups. For a cluster, repeat it for each member.
-    Restore(RestoreArgs),
+    Restore(Box<RestoreArgs>),
 }
 
 /// The flags of `daymark backup run`.

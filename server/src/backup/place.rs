@@ -5,7 +5,7 @@ use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
@@ -80,10 +80,11 @@ impl Place {
         }
     }
 
-    /// Opens a snapshot of this size, and checks it. One from a bucket takes space in `temporary_dir`.
-    pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &std::path::Path) -> anyhow::Result<EtcdFile> {
+    /// Opens a snapshot of this size. One from a bucket takes space in `temporary_dir`. The outer error is that of the
+    /// download, the inner one that of the file.
+    pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
         if let Self::Directory(dir) = self {
-            return Ok(EtcdFile::open(&dir.join(name), Checksum::Required)?.0);
+            return Ok(EtcdFile::open(&dir.join(name), Checksum::Required).map(|(file, _)| file));
         }
         let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin("downloading", bytes));
         self.read(name, &mut |piece| {
@@ -91,7 +92,7 @@ impl Place {
             copy.write(piece)
         })?;
         drop(progress);
-        Ok(copy.open(Checksum::Required)?.0)
+        Ok(copy.open(Checksum::Required).map(|(file, _)| file))
     }
 
     /// Deletes a file, if it exists.

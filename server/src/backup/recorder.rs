@@ -31,6 +31,8 @@ use crate::source;
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// Events of this size are written before their time, which bounds the memory.
 const FILE_BYTES_MAX: usize = 32 << 20;
+/// Events that wait in memory while the place fails. Later ones wait in the history of the cluster.
+const PENDING_BYTES_MAX: usize = 512 << 20;
 /// A restore reads all changes since a full backup. So the next one is due when they reach half its size, or this.
 const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 /// How long a watch may stay silent although it has not reached the cluster's revision.
@@ -59,13 +61,16 @@ pub struct Recorder {
     /// Receives SIGTERM and SIGINT.
     stop: mpsc::Receiver<()>,
     full: Option<FullBackup>,
+    /// Deletes expired files, which takes minutes in an object store.
+    expiry: Option<JoinHandle<()>>,
 }
 
 /// A full backup under way.
 struct FullBackup {
+    name: String,
     thread: JoinHandle<anyhow::Result<Entry>>,
     /// The position's fields of the same names when it began.
-    auth_revision: u64,
+    auth_version: u64,
     bytes_since_full: u64,
 }
 
@@ -79,6 +84,8 @@ struct Series {
     pending: Changes,
     pending_leases: BTreeMap<i64, Lease>,
     pending_bytes: usize,
+    /// When a write has last failed.
+    failed_at: Option<Instant>,
     /// The newest full backup that the changes continue.
     full: Option<Entry>,
 }
@@ -92,7 +99,7 @@ impl Recorder {
         let endpoints = config.endpoints.clone();
         let client = runtime.wait(async { source::connect(config, token) })?;
         let (runtime, reach, stop) = (runtime.clone(), reach.clone(), mpsc::channel().1);
-        Ok(Self { runtime, reach, endpoints, client, place, schedule, last_success, stop, full: None })
+        Ok(Self { runtime, reach, endpoints, client, place, schedule, last_success, stop, full: None, expiry: None })
     }
 
     /// Up to when a restore is possible, in seconds since 1970.
@@ -103,6 +110,8 @@ impl Recorder {
     /// Saves everything up to now.
     pub fn run_once(mut self) -> anyhow::Result<()> {
         let mut run = || {
+            // First, because the place may be full.
+            delete_expired(&self.place, self.schedule.keep)?;
             let mut series = self.open_series()?;
             self.catch_up(&mut series)?;
             self.begin_full_if_due(&series)?;
@@ -112,7 +121,7 @@ impl Recorder {
             self.write(&mut series)?;
             full?;
             println!("backed up to revision {} in {}", series.written_revision, self.place);
-            self.delete_expired()
+            delete_expired(&self.place, self.schedule.keep)
         };
         run().map_err(|error| self.explain(error))
     }
@@ -121,14 +130,20 @@ impl Recorder {
     pub fn run(mut self) -> anyhow::Result<()> {
         self.stop = self.watch_signals()?;
         eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
-        loop {
-            let Err(error) = self.open_series().and_then(|series| self.record(series)) else { return Ok(()) };
+        self.begin_expiry();
+        let outcome = loop {
+            let Err(error) = self.open_series().and_then(|series| self.record(series)) else { break Ok(()) };
             let error = self.explain(error);
             eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
             if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
-                return Err(error);
+                break Err(error);
             }
+        };
+        if let Some(full) = &self.full {
+            // If this fails, the next expiry deletes it.
+            let _ = self.place.delete(&format!("{}.part", full.name));
         }
+        outcome
     }
 
     fn record(&mut self, mut series: Series) -> anyhow::Result<()> {
@@ -141,13 +156,16 @@ impl Recorder {
                     written_at = Some(Instant::now());
                     // Neither failure stops the changes, which continue the older backups.
                     let upkeep = match has_full_ended {
-                        true => self.end_full(&mut series).and_then(|()| self.delete_expired()),
+                        true => self.end_full(&mut series),
                         false => self.begin_full_if_due(&series),
                     };
                     if let Err(error) = upkeep {
                         eprintln!("{} {:#}", Time::now(), self.explain(error));
                     }
-                    self.write(&mut series)?;
+                    self.write_or_keep(&mut series)?;
+                    if has_full_ended || series.failed_at.is_some() {
+                        self.begin_expiry();
+                    }
                 }
                 if self.is_stopped_within(MARK_INTERVAL.min(self.schedule.every)) {
                     return self.catch_up(&mut series);
@@ -201,6 +219,7 @@ impl Recorder {
             pending: Changes::after(position),
             pending_leases: BTreeMap::new(),
             pending_bytes: 0,
+            failed_at: None,
         })
     }
 
@@ -218,7 +237,7 @@ impl Recorder {
                 self.add(series, events)?;
             }
             if series.pending_bytes >= FILE_BYTES_MAX {
-                self.write(series)?;
+                self.write_or_keep(series)?;
             }
         }
         series.pending.marks.push(mark);
@@ -241,6 +260,21 @@ impl Recorder {
         position.bytes_since_full += bytes as u64;
         series.pending_bytes += bytes;
         series.pending.events.extend(events);
+        Ok(())
+    }
+
+    /// Keeps the changes in memory while the place fails, because the cluster may compact them meanwhile.
+    fn write_or_keep(&self, series: &mut Series) -> anyhow::Result<()> {
+        if series.pending_bytes >= PENDING_BYTES_MAX {
+            return self.write(series);
+        }
+        if series.failed_at.is_none_or(|at| at.elapsed() >= RETRY_PAUSE_MAX.min(self.schedule.every)) {
+            let failure = self.write(series).err();
+            series.failed_at = failure.is_some().then(Instant::now);
+            if let Some(error) = failure {
+                eprintln!("{} the changes wait in memory: {error:#}", Time::now());
+            }
+        }
         Ok(())
     }
 
@@ -267,12 +301,12 @@ impl Recorder {
         if self.full.is_some() {
             return Ok(());
         }
-        let Position { auth_revision: saved_auth_revision, bytes_since_full, revision, .. } = series.pending.position;
+        let Position { auth_version: saved_auth_version, bytes_since_full, revision, .. } = series.pending.position;
         // Only a snapshot has the hashes of passwords.
-        let auth_revision = self.runtime.wait(source::auth_revision(&self.client))?.unwrap_or_default();
+        let auth_version = self.runtime.wait(source::auth_version(&self.client))?.unwrap_or_default();
         let is_due = series.full.is_none_or(|full| {
             Time::now().since(full.time) >= self.schedule.full_every
-                || auth_revision != saved_auth_revision
+                || auth_version != saved_auth_version
                 || bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2)
         });
         if !is_due {
@@ -282,6 +316,7 @@ impl Recorder {
         let (runtime, client, place) = (self.runtime.clone(), self.client.clone(), self.place.clone());
         let (endpoints, cluster_id) = (self.endpoints.clone(), series.pending.position.cluster_id);
         let header = ResponseHeader { cluster_id, revision, ..ResponseHeader::default() };
+        let name = entry.name();
         let thread = std::thread::Builder::new().name("full backup".into()).spawn(move || {
             let endpoint = runtime.wait(source::member_with(&client, &endpoints, &header))?;
             let mut bytes = 0;
@@ -295,28 +330,36 @@ impl Recorder {
             entry.bytes = bytes;
             Ok(entry)
         })?;
-        self.full = Some(FullBackup { thread, auth_revision, bytes_since_full });
+        self.full = Some(FullBackup { name, thread, auth_version, bytes_since_full });
         Ok(())
     }
 
     /// Waits for the full backup that is under way.
     fn end_full(&mut self, series: &mut Series) -> anyhow::Result<()> {
-        let Some(FullBackup { thread, auth_revision, bytes_since_full }) = self.full.take() else { return Ok(()) };
+        let Some(FullBackup { thread, auth_version, bytes_since_full, .. }) = self.full.take() else { return Ok(()) };
         let entry = thread.join().map_err(|_| anyhow!("its thread has panicked")).flatten();
+        if entry.is_err() {
+            // The member may refuse snapshots, for example because its disk is nearly full.
+            self.endpoints.rotate_left(1);
+        }
         let entry = entry.context("the full backup has failed")?;
         eprintln!("{} saved the full backup {} ({})", Time::now(), entry.name(), size(entry.bytes));
         if entry.series == series.id {
             let position = &mut series.pending.position;
-            position.auth_revision = auth_revision;
+            position.auth_version = auth_version;
             position.bytes_since_full = position.bytes_since_full.saturating_sub(bytes_since_full);
             series.full = Some(entry);
         }
         Ok(())
     }
 
-    fn delete_expired(&self) -> anyhow::Result<()> {
-        let expired = Catalog::read(&self.place)?.expired(Time::now(), self.schedule.keep);
-        expired.iter().try_for_each(|name| self.place.delete(name))
+    fn begin_expiry(&mut self) {
+        if self.expiry.as_ref().is_none_or(JoinHandle::is_finished) {
+            let (place, keep) = (self.place.clone(), self.schedule.keep);
+            let delete =
+                move || delete_expired(&place, keep).unwrap_or_else(|error| eprintln!("{} {error:#}", Time::now()));
+            self.expiry = Some(std::thread::spawn(delete));
+        }
     }
 
     fn watch_signals(&self) -> anyhow::Result<mpsc::Receiver<()>> {
@@ -338,6 +381,10 @@ impl Recorder {
             None => error,
         }
     }
+}
+
+fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
+    Catalog::read(place)?.expired(Time::now(), keep).iter().try_for_each(|name| place.delete(name))
 }
 
 /// Why the cluster does not continue a series; `None` if it does.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -23,6 +24,9 @@ use crate::etcd_snapshot::writer::Lease;
 /// A restored cluster continues at least this far above the newest revision in the backups: eleven days of 1,000 writes
 /// a second.
 const REVISION_GAP: i64 = 1_000_000_000;
+
+/// A state that may be older than this is not taken for the one of a time.
+const MARK_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The flags of `daymark backup restore`.
 #[derive(Args, Clone, Debug)]
@@ -112,15 +116,20 @@ fn choose(place: &Place, catalog: &Catalog, args: &RestoreArgs) -> anyhow::Resul
     // A file has the marks since the file before it.
     let mut files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();
     files.truncate(files.partition_point(|entry| entry.time <= time) + 1);
+    let mut next = None::<Mark>;
     for file in files.into_iter().rev() {
-        let is_before = |mark: &Mark| mark.unix_millis <= time.0;
-        if let Some(mark) = Changes::read(place, file)?.marks.into_iter().rfind(is_before) {
-            eprintln!(
-                "the last state that is known at {time} is of {}, revision {}",
-                Time(mark.unix_millis),
-                mark.revision
-            );
-            return Ok((span.series, mark.revision.max(span.from_revision)));
+        for mark in Changes::read(place, file)?.marks.into_iter().rev() {
+            let (at, revision) = (Time(mark.unix_millis), mark.revision);
+            if at > time {
+                next = Some(mark);
+                continue;
+            }
+            if let Some(next) = next.filter(|next| next.revision != revision && time.since(at) > MARK_AGE_MAX) {
+                let (next_at, last) = (Time(next.unix_millis), next.revision);
+                bail!("no backup was running at {time}; give --revision, from {revision} ({at}) to {last} ({next_at})");
+            }
+            eprintln!("the last state that is known at {time} is of {at}, revision {revision}");
+            return Ok((span.series, revision.max(span.from_revision)));
         }
     }
     Ok((span.series, span.from_revision))
@@ -141,7 +150,8 @@ fn fill(
     for full in catalog.series(wanted.series).rev().filter(covers) {
         let name = full.name();
         eprintln!("reading {name}");
-        let usable = place.snapshot(&name, full.bytes, directory.path()).and_then(|file| {
+        // Each member has to choose the same file, so a failed download ends the restore.
+        let usable = place.snapshot(&name, full.bytes, directory.path())?.and_then(|file| {
             let revision = file.revision()?;
             let is_too_new = wanted.is_exact && revision > wanted.revision;
             ensure!(!is_too_new, "it has changes up to revision {revision}, the earliest that it can restore");

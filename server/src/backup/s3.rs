@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{env, fmt, io};
 
 use anyhow::{Context, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::Args;
 use daymark_client::config::Tls;
@@ -17,6 +18,7 @@ use http::{Method, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use md5::{Digest, Md5};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
@@ -169,6 +171,10 @@ impl Bucket {
         };
         let mut headers = BTreeMap::from([("host", self.server.authority.clone())]);
         headers.extend(range.map(|range| ("range", range)));
+        if method == Method::PUT {
+            // Buckets with Object Lock demand it.
+            headers.insert("content-md5", BASE64_STANDARD.encode(Md5::digest(&body)));
+        }
         let mut pauses = PAUSES_MILLIS.into_iter();
         loop {
             let unsigned =

@@ -25,6 +25,7 @@ use crate::apply::state::{alarms, auth, lease, members};
 use crate::bootstrap::ids;
 use crate::limits;
 use crate::published::leases::LeaseRecord;
+use crate::source::ENDED_LEASE_TTL_SECS;
 
 /// Disk space that is needed in addition to the state, for the first log file and the temporary files of merges.
 pub const ROOM_BESIDE_STATE_BYTES: u64 = limits::WAL_SEGMENT_BYTES + (128 << 20);
@@ -184,9 +185,16 @@ fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
     Ok(ids::first_u64(&hash.finalize()) as u32)
 }
 
-/// Of several records of one lease, the last one counts.
+/// Of several records of one lease, the last one with a TTL counts.
 fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> {
-    let known: BTreeMap<u64, Lease> = leases.into_iter().map(|lease| (lease.id.cast_unsigned(), lease)).collect();
+    let mut known = BTreeMap::new();
+    for lease in leases {
+        if lease.ttl > 0 {
+            known.insert(lease.id.cast_unsigned(), lease);
+        } else {
+            known.entry(lease.id.cast_unsigned()).or_insert(Lease { ttl: ENDED_LEASE_TTL_SECS, ..lease });
+        }
+    }
     for (number, record) in known.values().enumerate() {
         let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
         lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;

@@ -38,6 +38,7 @@ impl Leases {
     pub async fn grant(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), ClientError> {
         let missing = ids.into_iter().filter(|id| !self.renewals.lock().contains_key(id)).collect();
         let grant = async |(id, ttl_secs)| {
+            let ttl_secs = if ttl_secs > 0 { ttl_secs } else { source::ENDED_LEASE_TTL_SECS };
             match self.new.lease().grant(ttl_secs, id).await {
                 // The answer to an earlier attempt was lost.
                 Err(error) if !source::says(&error, "already exists") => return Err(error),

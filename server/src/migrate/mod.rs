@@ -37,6 +37,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const LAG_MAX: Duration = Duration::from_millis(500);
 /// If the new cluster has not caught up after this time, the old one takes writes again.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long the end of the alarm is attempted, for example during an election.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two looks for the new cluster. Its shortest leases expire two seconds after its start.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -94,6 +96,11 @@ impl MigrateArgs {
         let begun = source::header(&clusters.old).await.map_err(|error| self.source.explain(error, NEEDS_ROOT))?;
         let (mut users, mut saved) = (Users::default(), None);
         if let Some(path) = &self.snapshot {
+            let alarms = clusters.old.maintenance().alarm_list().await?.alarms;
+            ensure!(
+                alarms.is_empty(),
+                "the old cluster has an alarm, which a snapshot would copy: see daymark alarm list"
+            );
             // The watch begins first, so a compaction during the restore does no harm.
             let backlog = Backlog::after(&clusters.old, begun.revision).await?;
             let file = clusters.save(path).await?;
@@ -104,6 +111,11 @@ impl MigrateArgs {
         let found = clusters.wait_for_new(saved.is_some()).await?;
         ensure!(found.cluster_id != begun.cluster_id, "--to and --endpoints lead to the same cluster");
         let leases = leases::Leases::keep(&clusters.old, &clusters.new).await?;
+        let alarms = clusters.new.maintenance().alarm_list().await?.alarms;
+        ensure!(alarms.is_empty(), "the new cluster has an alarm: see daymark alarm list");
+        if clusters.is_stopped().await? {
+            eprintln!("the old cluster refuses writes already; that ends only with daymark alarm disarm");
+        }
         // Nothing is written before it is sure that this cluster is a copy.
         let (backlog, is_compared) = match saved {
             Some((backlog, revision)) => {
@@ -114,8 +126,7 @@ impl MigrateArgs {
             }
             None => {
                 let backlog = Backlog::after(&clusters.old, found.revision).await?;
-                compare::all_keys(&clusters.old, &clusters.new, found.revision).await.context(replay::START_AGAIN)?;
-                (backlog, true)
+                (backlog, clusters.compare_unwritten(found.revision).await?)
             }
         };
         let (position, applied) = watch::channel(found.revision);
@@ -134,7 +145,7 @@ impl MigrateArgs {
             Ok(paused_at) => paused_at,
             Err(error) => {
                 clusters.release().await.with_context(|| format!("{error:#}"))?;
-                return Err(error.context("not switched, the old cluster still serves"));
+                return Err(error.context("not switched"));
             }
         };
         let (revision, pause) = (*applied.borrow(), paused_at.elapsed().as_secs_f64());
@@ -162,7 +173,8 @@ impl MigrateArgs {
                     compare::all_keys(&clusters.old, &clusters.new, revision).await?;
                     is_compared = true;
                 }
-                if let Some(orders) = &mut orders {
+                // One order is enough, also if the switch is postponed.
+                if let Some(mut orders) = orders.take() {
                     eprintln!("ready: type switch to stop the writes of the old cluster and end the migration");
                     if orders.recv().await.is_none() {
                         eprintln!("standard input has ended; to switch, start again with --switch and no --snapshot");
@@ -231,6 +243,26 @@ impl Clusters {
         }
     }
 
+    /// Compares the clusters before anything is written. Returns false if a compaction has ended the comparison.
+    async fn compare_unwritten(&self, revision: i64) -> anyhow::Result<bool> {
+        loop {
+            let Err(error) = compare::all_keys(&self.old, &self.new, revision).await else { return Ok(true) };
+            match error.downcast_ref::<ClientError>() {
+                Some(cause) if source::is_compacted(cause) => return Ok(false),
+                Some(_) if may_pass(&error) => eprintln!("comparing again: {error:#}"),
+                Some(cause) if !source::says(cause, "future revision") => return Err(error),
+                _ => return Err(error.context(replay::START_AGAIN)),
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Whether the old cluster has the alarm CORRUPT.
+    async fn is_stopped(&self) -> Result<bool, ClientError> {
+        let alarms = self.old.maintenance().alarm_list().await?.alarms;
+        Ok(alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt))
+    }
+
     /// Whether the new cluster gets the current revision of the old one within `limit`.
     async fn catches_up(&self, applied: &mut watch::Receiver<i64>, limit: Duration) -> anyhow::Result<bool> {
         let revision = source::header(&self.old).await?.revision;
@@ -242,10 +274,14 @@ impl Clusters {
         while !self.catches_up(applied, LAG_MAX).await? {}
         let fence =
             AlarmMember { member_id: source::header(&self.old).await?.member_id, alarm: AlarmType::Corrupt.into() };
-        eprintln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
+        // An alarm that was raised before is never ended here: it may be that of a complete migration.
+        let is_stopped = self.is_stopped().await?;
         let paused_at = Instant::now();
-        self.fence.set(Some(fence));
-        self.old.maintenance().alarm_activate(fence).await?;
+        if !is_stopped {
+            eprintln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
+            self.fence.set(Some(fence));
+            self.old.maintenance().alarm_activate(fence).await?;
+        }
         ensure!(self.catches_up(applied, PAUSE_MAX).await?, Postponed("the new cluster has not caught up in time"));
         ensure!(users.are_current(&self.old).await?, Postponed("users or roles have just changed"));
         Ok(paused_at)
@@ -254,8 +290,14 @@ impl Clusters {
     /// Lets the old cluster take writes again, if it was stopped.
     async fn release(&self) -> anyhow::Result<()> {
         let Some(fence) = self.fence.get() else { return Ok(()) };
-        let released = self.old.maintenance().alarm_disarm(fence).await;
-        released.context("the old cluster may still refuse writes: run daymark alarm disarm there")?;
+        let begun = Instant::now();
+        while let Err(error) = self.old.maintenance().alarm_disarm(fence).await.map_err(anyhow::Error::from) {
+            if !may_pass(&error) || begun.elapsed() > RELEASE_TIMEOUT {
+                return Err(error.context("the old cluster may still refuse writes: run daymark alarm disarm there"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        eprintln!("the old cluster takes writes again");
         self.fence.set(None);
         Ok(())
     }

@@ -133,6 +133,16 @@ impl Replay {
 
     /// Copies what takes no revision, after the last revision of the stopped old cluster.
     pub async fn finish(&mut self) -> anyhow::Result<()> {
+        loop {
+            match self.try_to_finish().await {
+                Err(error) if may_pass(&error) => self.members.rotate_left(1),
+                outcome => return outcome,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn try_to_finish(&mut self) -> anyhow::Result<()> {
         self.align().await?;
         let (old, new) =
             (source::header(&self.old).await?.revision, source::header(self.new_cluster()).await?.revision);

@@ -18,25 +18,25 @@ use crate::source;
 #[derive(Default)]
 pub struct Users {
     copied: Option<PinnedAuth>,
-    /// The revision of users and roles in the old cluster when they were last found equal.
-    revision: Option<u64>,
+    /// The version of users and roles in the old cluster when they were last found equal.
+    version: Option<u64>,
 }
 
 impl Users {
     /// Those of the snapshot that the new cluster is restored from.
     pub fn copied(auth: PinnedAuth) -> Self {
-        Self { revision: Some(auth.revision), copied: Some(auth) }
+        Self { version: Some(source::auth_version_of(auth.revision, auth.is_enabled)), copied: Some(auth) }
     }
 
     /// Whether nothing has changed since [`Users::copy`], as far as the old cluster tells.
     pub async fn are_current(&self, old: &Client) -> anyhow::Result<bool> {
-        Ok(source::auth_revision(old).await?.is_none_or(|revision| Some(revision) == self.revision))
+        Ok(source::auth_version(old).await?.is_none_or(|version| Some(version) == self.version))
     }
 
     /// Makes the users and roles of the new cluster equal to those of the old one.
     pub(super) async fn copy(&mut self, clusters: &Clusters) -> anyhow::Result<()> {
-        let revision = source::auth_revision(&clusters.old).await?;
-        if revision.is_some() && revision == self.revision {
+        let version = source::auth_version(&clusters.old).await?;
+        if version.is_some() && version == self.version {
             return Ok(());
         }
         let (old, new) = (clusters.old.auth(), clusters.new.auth());
@@ -44,7 +44,7 @@ impl Users {
             .concat()
             .is_empty()
         {
-            self.revision = revision;
+            self.version = version;
             return Ok(());
         }
         eprintln!("reading users and roles from another snapshot");
@@ -83,7 +83,7 @@ impl Users {
             }
             if has_password && known.is_none_or(|known| known.password != user.password) {
                 // etcd 3.4 would ignore the hash, and set an empty password.
-                let takes_hashes = source::auth_revision(cluster).await?.is_some();
+                let takes_hashes = source::auth_version(cluster).await?.is_some();
                 ensure!(takes_hashes, "etcd 3.4 cannot take the new password of {name}: start again with --snapshot");
                 new.user_change_password_hash(name, &BASE64_STANDARD.encode(&user.password)).await?;
             }

@@ -284,6 +284,46 @@ fn damaged_and_missing_files_are_named() {
 }
 
 #[test]
+fn changes_outlast_a_failing_place_and_a_compaction() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let (original, away) = (client(&server), backups.dir.path().join("away"));
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=100ms", "--endpoints", &server.endpoint()]));
+        recorder.says("saved the full backup", 1).await;
+        fs::rename(&backups.place, &away).expect("moved");
+        let last = change(&original, 0).await;
+        // Each attempt follows a look at the cluster.
+        let attempts = recorder.said().matches("wait in memory").count();
+        recorder.says("wait in memory", attempts + 2).await;
+        original.kv().compact(last, true).await.expect("compacted");
+        fs::rename(&away, &backups.place).expect("moved");
+        backups.wait_for(last).await;
+        assert_eq!((backups.spans().await.len(), backups.files("db").len()), (1, 1));
+    });
+}
+
+#[test]
+fn a_restore_does_not_guess_what_no_run_has_seen() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let original = client(&server);
+        let lease = original.lease().grant(86_400, 0).await.expect("granted").id;
+        backups.once(&server, &[]).await;
+        original.kv().put_with("leased", "", PutOptions { lease, ..PutOptions::default() }).await.expect("put");
+        sleep(Duration::from_millis(5_100)).await;
+        let unseen = now_as_text();
+        original.lease().revoke(lease).await.expect("revoked");
+        backups.once(&server, &[]).await;
+        let refused = backups.restore(&["--time", &unseen]).await.err().expect("refused");
+        assert!(refused.contains("no backup was running") && refused.contains("from 1 "), "{refused}");
+        let restored = backups.restore(&["--revision", "2"]).await.expect("restored");
+        let lease = client(&restored).lease().time_to_live(lease, true).await.expect("known");
+        assert_eq!((lease.granted_ttl, lease.keys.len()), (86_400, 1), "the TTL is that of the full backup");
+    });
+}
+
+#[test]
 fn a_snapshot_is_restored_from_a_pipe() {
     let (dir, server) = (tempfile::tempdir().expect("a directory"), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {

@@ -233,6 +233,48 @@ fn only_an_untouched_copy_is_switched_to() {
 }
 
 #[test]
+fn a_repeated_migration_leaves_the_old_cluster_stopped() {
+    let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &FLAGS));
+    let to = format!("127.0.0.1:{},{}", daymark_tests::ports::free(), new_server.endpoint());
+    let migrate = || daymark(&["migrate", "--switch", "--endpoints", &old_server.endpoint(), "--to", &to]);
+    runtime().block_on(async {
+        // The first member of the new cluster is down, and no write shows that before the switch.
+        run(&mut migrate()).await.expect("switched");
+        client(&new_server).kv().put("new", "").await.expect("put");
+        assert!(run(&mut migrate()).await.expect_err("it is ahead").contains("refuses writes already"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let refused = run(migrate().arg("--snapshot").arg(dir.path().join("file"))).await.expect_err("refused");
+        assert!(refused.contains("which a snapshot would copy"), "{refused}");
+        client(&old_server).kv().put("old", "").await.expect_err("it stays stopped");
+    });
+}
+
+/// Enabling it changes no user, and no revision of etcd.
+#[test]
+fn authentication_that_is_enabled_meanwhile_is_copied() {
+    let Some(oracle) = etcd::oracle_or_skip("authentication_that_is_enabled_meanwhile_is_copied") else { return };
+    let (dir, old_server) = (tempfile::tempdir().expect("a directory"), Server::start(&oracle, &FLAGS));
+    let (file, program) = (dir.path().join("old.db"), Program::daymark());
+    let new_server = Server::prepare(&program, &dir.path().join("new"), &FLAGS);
+    runtime().block_on(async {
+        let auth = client(&old_server).auth();
+        auth.user_add("root", "secret").await.expect("added");
+        auth.user_grant_role("root", "root").await.expect("granted");
+        let mut command = daymark(&["migrate", "--user=root:secret", "--snapshot", path(&file)]);
+        let mut migration =
+            Running::start(command.args(["--endpoints", &old_server.endpoint(), "--to", &new_server.endpoint()]));
+        migration.says("Waiting for the new cluster", 1).await;
+        restore(&program, &file, &new_server).await;
+        let new_server = start(new_server).await;
+        migration.says("ready", 1).await;
+        auth.enable().await.expect("enabled");
+        migration.type_line("switch");
+        assert!(migration.end().await.success());
+        client(&new_server).kv().get("any").await.expect_err("it needs a user");
+    });
+}
+
+#[test]
 fn a_mirror_deletes_no_keys_unasked() {
     let [source_server, target_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
     let mirror =

@@ -32,8 +32,9 @@ pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> 
                 "peer" => ("peer certificate", "--peer-cert-file", "The other members"),
                 _ => ("peer certificate", "--peer-client-cert-file", "The other members"),
             };
-            let effect = format!("{who} refuse new connections with {name} from then on.");
-            let remedy = format!("Replace the file of {flag} on {name}, and its key. The member needs no restart.");
+            let effect = format!("{who} do not trust {name} after that time. Open connections stay.");
+            let remedy =
+                format!("Put a new certificate and its key into the files of {flag} on {name}. It needs no restart.");
             findings.extend(judge(&format!("The {title} of {name}"), end, &effect, &remedy));
         }
     }

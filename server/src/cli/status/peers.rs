@@ -66,11 +66,13 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         };
         explained.extend(others.iter().map(|(other, _)| other.listed.id));
         let (name, them) = (reporter.name(), listing(others.iter().map(|(other, _)| other.name())));
-        let mut cause = "Members form one cluster only if their first starts have the same --initial flags.".to_owned();
+        let mut cause = "All founders need the same --initial-cluster and --initial-cluster-token.".to_owned();
         let mut remedy =
             format!("Stop the member whose flags differ, remove its data directory, and start it with {SAME_FLAGS}.");
         if !series.label("cause").is_empty() {
-            cause += &format!(" {name} reports (\"here\" is {name}): {}.", series.label("cause"));
+            // The member has written this for its own log.
+            let seen = series.label("cause").replace(" here", &format!(" on {name}"));
+            cause += &format!(" {name} reports: {seen}.");
             remedy = sentence(&series.label("remedy").replace("this member", &name));
         }
         let summary = format!("Wrong --initial-cluster: {name} is in another cluster than {them}.");
@@ -129,7 +131,7 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
     if running >= needed {
         return Problem.of(
             "no-leader",
-            "The cluster has no leader. It serves neither writes nor ordinary reads.".into(),
+            "The cluster has no leader. It serves neither writes nor up-to-date reads.".into(),
             format!("Enough voters run ({here}), but they have not elected one.{}", reasons(&present)),
             format!(
                 "{first}An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: \
@@ -142,7 +144,7 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
         "It needs {needed} of its {voters} voters, and has {running}. Running: {here}. Missing: {away}.{}",
         reasons(&unasked)
     );
-    let mut summary = "The cluster has no quorum. It serves neither writes nor ordinary reads.".to_owned();
+    let mut summary = "The cluster has no quorum. It serves neither writes nor up-to-date reads.".to_owned();
     let mut remedy = format!(
         "{first}Bring back at least {} of {away}: start the process, or repair the network to it.",
         needed - running
@@ -154,8 +156,8 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
         summary = format!("The cluster has no quorum, as seen from {here}.");
         remedy += &format!(" {} were not asked, and may work together: name them in --endpoints.", names(&unasked));
     } else if !after_certificates {
-        remedy += " Only if they are lost for good: restore a backup, or start one surviving member once with \
-                   --force-new-cluster.";
+        remedy += " Only if they are lost for good: restore a backup, or restart one surviving member with \
+                   --force-new-cluster. Both may lose the newest writes.";
     }
     Problem.of("quorum-lost", summary, cause, remedy)
 }

@@ -52,8 +52,8 @@ fn disk(name: &str, report: &Report) -> Option<Finding> {
         return Some(Problem.of(
             "disk-full",
             format!("The disk of {name} is full. {name} refuses writes."),
-            format!("{free}Clients get `database space exceeded`, because the member keeps the rest for compactions."),
-            format!("{remedy} `daymark compact` frees the space of history. Writes resume without a restart."),
+            format!("{free}The member needs that much to merge its files, so it answers writes with `database space exceeded`."),
+            format!("{remedy} If the data is large, `daymark compact` deletes its history. Writes resume without a restart."),
         ));
     }
     let (summary, cause) =
