@@ -206,14 +206,15 @@ groups:
           summary: The member {{ $labels.instance }} drops log lines.
           remedy: Repair the reader of its log or the disk of its log file, or raise --log-level.
 
-      # The last value counts for a week, so the alert also fires if "daymark backup run" has stopped.
+      # The last value counts for a week, so the alert also fires if "daymark backup run" has stopped. The value
+      # is 0 until the first full backup is done.
       - alert: DaymarkBackupStale
         expr: |
           time() - max without (instance, pod) (last_over_time(daymark_backup_last_success_timestamp_seconds[1w]))
             > 3600
-        for: 5m
+        for: 15m
         labels:
           severity: critical
         annotations:
-          summary: The backup {{ $labels.job }} has not succeeded for more than an hour.
+          summary: The backup {{ $labels.job }} holds nothing of the last hour.
           remedy: Start "daymark backup run", or read in its log why it cannot reach the cluster or the backups.

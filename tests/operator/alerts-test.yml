@@ -248,7 +248,7 @@ tests:
         eval_time: 70m
         exp_samples: []
       - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
-        eval_time: 80m
+        eval_time: 90m
         exp_samples: [{ labels: '{job="j"}', value: 1 }]
 
   - name: a backup stops after ten minutes

@@ -4,12 +4,15 @@ import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
+import { after, before, describe } from 'node:test';
 
-import { DEADLINE_MS, TOOLS, eventually } from './members.mjs';
+import { DEADLINE_MS, TOOLS, eventually, killAll } from './members.mjs';
 
 const { chromium } = createRequire(join(TOOLS, 'browser/'))('playwright-core');
 
-export const launch = () =>
+export let browser;
+
+const launch = () =>
   chromium.launch({
     executablePath:
       process.env.CHROMIUM ?? execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim(),
@@ -22,8 +25,25 @@ export const launch = () =>
     ],
   });
 
+/** Tests that share a browser and members. */
+export function group(name, tests) {
+  describe(name, () => {
+    before(async () => (browser = await launch()));
+    after(() => Promise.all([browser.close(), killAll()]));
+    tests();
+  });
+}
+
+/** Calls the listener of the console, as a program does. */
+export const post = (member, path, request = {}, headers = {}) =>
+  fetch(`${member.console}/${path}`, {
+    method: 'POST',
+    headers: { 'content-type': 'application/json', ...headers },
+    body: JSON.stringify(request),
+  });
+
 /** A tab for one test. The test fails if a script fails, breaks the policy, or loads something from elsewhere. */
-export async function open(browser, test, address, options = {}) {
+export async function open(test, address, options = {}) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
   const page = await context.newPage();
   const faults = [];

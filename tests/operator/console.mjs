@@ -1,37 +1,21 @@
-// The console in Chromium, against real members. `tests/tests/console.rs` runs this file. By hand:
+// The console in Chromium, against a real member. `tests/tests/console.rs` runs this file. By hand:
 //   DAYMARK_BIN=~/.cache/daymark-target/release/daymark node tests/operator/console.mjs
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer, get } from 'node:http';
-import { after, before, describe, it } from 'node:test';
+import { before, it } from 'node:test';
 
-import { launch, open, rows, shows, showsRows } from './browser.mjs';
-import { base64, eventually, freePort, killAll, mayMount, prepare, startAll } from './members.mjs';
+import { browser, group, open, post, rows, shows, showsRows } from './browser.mjs';
+import { base64, eventually, freePort, prepare } from './members.mjs';
 
 const MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>';
 const PUT = { success: [{ request_put: { key: base64('intruder'), value: base64('x') } }] };
 
-let browser;
-
-const post = (member, path, request = {}, headers = {}) =>
-  fetch(`${member.console}/${path}`, {
-    method: 'POST',
-    headers: { 'content-type': 'application/json', ...headers },
-    body: JSON.stringify(request),
-  });
 const showsLines = (page, selector, expected) =>
   eventually(async () => assert.deepEqual(await page.locator(`.lines ${selector}`).allTextContents(), expected));
 const button = (page, name) => page.getByRole('button', { name, exact: true });
-
-function group(name, tests) {
-  describe(name, () => {
-    before(async () => (browser = await launch()));
-    after(() => Promise.all([browser.close(), killAll()]));
-    tests();
-  });
-}
 
 group('one member', () => {
   let m;
@@ -51,7 +35,7 @@ group('one member', () => {
       await m.call('kv/txn', { success: Array.from({ length: 5000 }, (_, index) => ({ request_put: put(index) })) });
     }
     await Promise.all([m.put('many/a', ''), m.put('many/small/1', 'x'.repeat(988)), m.put('many0', 'outside')]);
-    const page = await open(browser, t, `${m.console}/#keys?prefix=many/`);
+    const page = await open(t, `${m.console}/#keys?prefix=many/`);
     await showsRows(
       page,
       'Keys',
@@ -94,7 +78,7 @@ group('one member', () => {
     const last = await m.put('doc', '{"id":9007199254740995,"state":"runs","tags":[]}', {
       lease: '9223372036854775807',
     });
-    const page = await open(browser, t, `${m.console}/#key?key=doc`);
+    const page = await open(t, `${m.console}/#key?key=doc`);
     await showsLines(page, 'div', ['{', '  "id": 9007199254740995,', '  "state": "runs",', '  "tags": []', '}']);
     await shows(page, /7fffffffffffffff\s+ends in/);
     await button(page, last).click();
@@ -120,7 +104,7 @@ group('one member', () => {
     await m.put(Buffer.from('odd/\xff\x00\\x41', 'latin1'), Buffer.from([0, 0xfe, 0x41]));
     await m.put(`odd/${MARKUP}`, MARKUP);
     await m.put('odd/größe 1+1&#%', '');
-    const page = await open(browser, t, `${m.console}/#keys?prefix=odd/&flat=1`);
+    const page = await open(t, `${m.console}/#keys?prefix=odd/&flat=1`);
     await showsRows(page, 'Keys', [0], [[MARKUP], ['größe 1+1&#%'], ['\\xff\\x00\\\\x41']]);
     for (const [name, pattern] of [
       ['bold', /<b>bold<\/b>\n*$/],
@@ -144,7 +128,7 @@ group('one member', () => {
     await remove();
     await m.put('gone', 'three');
     await remove();
-    const page = await open(browser, t, `${m.console}/#key?key=gone`);
+    const page = await open(t, `${m.console}/#key?key=gone`);
     await showsRows(page, 'History', [1], [['deleted'], ['created']]);
     await button(page, 'Search for an earlier key of this name').click();
     await showsRows(page, 'History', [1], [['deleted'], ['created'], ['deleted'], ['changed'], ['created']]);
@@ -165,7 +149,7 @@ group('one member', () => {
       const { columns, rows: samples } = await (await post(m, 'api/samples')).json();
       assert.ok(samples.at(-1)[columns.indexOf('keys')] > 60_000);
     });
-    const page = await open(browser, t, `${m.console}/#plots`, { colorScheme: 'dark' });
+    const page = await open(t, `${m.console}/#plots`, { colorScheme: 'dark' });
     await shows(page, /Keys\s+60,0\d\d/);
     await page.getByRole('img', { name: /^Writes a second: at most [1-9]/ }).press('ArrowLeft');
     await shows(page, /Writes a second\s+[\d.,]+ at \d\d:/);
@@ -173,7 +157,7 @@ group('one member', () => {
   });
 
   it('watches over TLS, and misses nothing in a restart', async (t) => {
-    const page = await open(browser, t, `${m.secureConsole}/#watch?prefix=seen/`);
+    const page = await open(t, `${m.secureConsole}/#watch?prefix=seen/`);
     await shows(page, /live/);
     await m.put('seen/1', MARKUP);
     await m.put('unseen', '');
@@ -198,7 +182,7 @@ group('one member', () => {
   });
 
   it('counts slow watchers, and ends its own watch', async (t) => {
-    const page = await open(browser, t, `${m.console}/#watch?prefix=seen/`);
+    const page = await open(t, `${m.console}/#watch?prefix=seen/`);
     await shows(page, /live/);
     const endWatcher = await m.floodWatcher('large', 40);
     await page.getByRole('link', { name: 'Lag' }).click();
@@ -207,7 +191,7 @@ group('one member', () => {
   });
 
   it('is read-only, also for a program', async (t) => {
-    const page = await open(browser, t, `${m.console}/#key?key=doc`);
+    const page = await open(t, `${m.console}/#key?key=doc`);
     await shows(page, /read-only[^]*History/);
     assert.equal(await button(page, 'Edit').count(), 0);
     const key = { key: base64('intruder') };
@@ -240,7 +224,7 @@ group('one member', () => {
   it('edits and deletes with --console-allow-writes', async (t) => {
     m.environment.ETCD_CONSOLE_ALLOW_WRITES = 'true';
     await m.restart();
-    const page = await open(browser, t, `${m.console}/#keys?prefix=new/`);
+    const page = await open(t, `${m.console}/#keys?prefix=new/`);
     const save = async (value) => {
       await page.locator('textarea').fill(value);
       await button(page, 'Save').click();
@@ -308,7 +292,7 @@ group('one member', () => {
       perm: { key: base64('many/small/'), range_end: base64('many/small0') },
     });
     await m.call('auth/user/grant', { user: 'alice', role: 'reader' });
-    const page = await open(browser, t, `${m.console}/#members`);
+    const page = await open(t, `${m.console}/#members`);
     await shows(page, /The cluster is healthy/);
     await m.call('auth/enable');
     await page.getByLabel('Password').waitFor();
@@ -349,93 +333,5 @@ group('one member', () => {
     await button(page, 'Log out alice').click();
     await page.reload();
     await page.getByLabel('Password').waitFor();
-  });
-});
-
-group('a cluster with faults', () => {
-  let a, b, c;
-  before(async () => {
-    [a, b, c] = await prepare('a', 'b', 'c');
-    a.withConsole();
-    b.hasSmallDisk = mayMount();
-    await startAll([a, b, c]);
-  });
-
-  it('shows all members, also those without a console', async (t) => {
-    const page = await open(browser, t, a.console);
-    await shows(page, /The cluster is healthy/);
-    const { members } = await a.call('cluster/member/list');
-    const expected = members.map(({ name, ID }) => [`${name}\n${BigInt(ID).toString(16)}`, 'healthy']).sort();
-    await showsRows(page, 'Members', [0, 1], expected);
-    await assert.rejects(fetch(b.console));
-  });
-
-  it('names consumers that lag or are lost', async (t) => {
-    const range = { key: base64('jobs/'), range_end: base64('jobs0') };
-    await a.call('bookmark/create', { name: 'slow', ...range, max_lag: { revisions: 4 } });
-    await a.call('bookmark/create', { name: 'gone', ...range, max_lag: { revisions: 1 } });
-    await a.call('bookmark/create', { name: 'fine', key: base64('quiet') });
-    for (const job of [1, 2, 3]) await a.put(`jobs/${job}`, 'waits');
-    const page = await open(browser, t, a.console);
-    await shows(page, /The consumer of the bookmark slow lags\s+It is 3 revisions/);
-    await shows(page, /The bookmark gone is lost/);
-    await page.getByRole('link', { name: 'Lag' }).click();
-    await showsRows(
-      page,
-      'Bookmarks',
-      [0, 1, 2, 3],
-      [
-        ['gone', 'lost', 'jobs/*', ''],
-        ['slow', 'lags', 'jobs/*', '3'],
-        ['fine', 'new', 'quiet', '0'],
-      ],
-    );
-    await showsRows(
-      page,
-      'Members',
-      [0, 2],
-      [
-        ['a', '0'],
-        ['b', '0'],
-        ['c', '0'],
-      ],
-    );
-  });
-
-  it('names certificates that end', async (t) => {
-    const page = await open(browser, t, a.console);
-    await c.withConsole(10).restart();
-    await shows(page, /The server certificate of c expires in (9|10) days/);
-    await c.withConsole(0).restart();
-    await shows(page, /The server certificate of c expired \d+ seconds? ago/);
-  });
-
-  it('names a full disk', { skip: !mayMount() && 'a full disk needs the right to mount' }, async (t) => {
-    b.fillDisk();
-    await shows(await open(browser, t, a.console), /The disk of b is nearly full: it refuses writes/);
-  });
-
-  it('explains an alarm, a lost member and a lost quorum', async (t) => {
-    const page = await open(browser, t, a.console);
-    await eventually(() => a.call('maintenance/alarm', { action: 'ACTIVATE', memberID: '1', alarm: 'NOSPACE' }));
-    await shows(page, /The quota is reached/);
-    await b.kill();
-    await shows(page, /b does not answer/);
-    await c.kill();
-    await shows(page, /The quorum is lost.*\s+This member reaches 1 of 3 voters, and 2 are needed/);
-    await page.goto(`${a.console}/#keys`);
-    await showsRows(page, 'Keys', [0, 1], [['jobs/', '3']]);
-  });
-
-  it('explains a wrong --initial-cluster on a member that waits', async (t) => {
-    const [x, y, z] = await prepare('x', 'y', 'z');
-    z.withConsole().flags.push('--initial-cluster', `x=${x.peer},y=http://127.0.0.1:${await freePort()},z=${z.peer}`);
-    // After the others, it would refuse to start.
-    z.start();
-    await eventually(() => fetch(z.console));
-    await startAll([x.withConsole(), y]);
-    await shows(await open(browser, t, z.console), /Another cluster answers at the address of x\s.*--initial-cluster/s);
-    await shows(await open(browser, t, x.console), /Another cluster answers at the address of z/);
-    assert.equal((await post(z, 'v3/kv/range', { key: base64('a'), serializable: true })).status, 503);
   });
 });

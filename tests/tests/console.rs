@@ -10,6 +10,7 @@ use daymark_tests::{
 };
 
 const REMEDY: &str = "run ./test.sh, which installs it";
+const PLAYWRIGHT: &str = "browser/node_modules/playwright-core";
 
 /// Runs one file of checks with Node's test runner. `tool` is what it needs below the directory of tools.
 fn passes(test: &str, script: &str, tool: &str) {
@@ -28,8 +29,13 @@ fn passes(test: &str, script: &str, tool: &str) {
 }
 
 #[test]
-fn the_console_works_in_chromium() {
-    passes("the_console_works_in_chromium", "operator/console.mjs", "browser/node_modules/playwright-core");
+fn all_pages_work_in_chromium() {
+    passes("all_pages_work_in_chromium", "operator/console.mjs", PLAYWRIGHT);
+}
+
+#[test]
+fn the_console_names_the_cause_of_faults() {
+    passes("the_console_names_the_cause_of_faults", "operator/console-faults.mjs", PLAYWRIGHT);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 // Compares two lists of lines. Knows no page.
 
 /** With more edits, the search would block the page. All lines between the outer changes count as replaced then. */
-const EDITS_MAX = 2000;
+const EDITS_MAX = 1000;
 /** Unchanged lines that are kept around a change. */
 const CONTEXT = 4;
 
