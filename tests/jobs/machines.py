@@ -9,6 +9,7 @@ import select
 import shlex
 import subprocess
 import sys
+import termios
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -133,4 +134,6 @@ def converse(terminal: int) -> str:
             # Linux reports the end as an error.
             return output.decode(errors="replace").replace("\r\n", "\n")
         if re.search(rb"(?i)password[^\n]*: ?\Z", output[-200:]):
+            # A program may discard what was typed before it has switched the echo off.
+            eventually("the echo is off", lambda: not termios.tcgetattr(terminal)[3] & termios.ECHO)
             os.write(terminal, f"{PASSWORD}\n".encode())
