@@ -51,11 +51,12 @@ export async function eventually(check) {
 }
 
 // The range of `tests/src/ports.rs`, below the ports of outgoing connections.
-let offset = Math.floor(Math.random() * 10_000);
+const FIRST_PORT = 22_100 + 3_333 * Number(process.env.DAYMARK_PORTS_THIRD ?? 0);
+let offset = Math.floor(Math.random() * 3_333);
 
 export async function freePort() {
   for (;;) {
-    const port = 22_100 + (offset++ % 10_000);
+    const port = FIRST_PORT + (offset++ % 3_333);
     const socket = connect(port, '127.0.0.1');
     const isTaken = await once(socket, 'connect').then(
       () => true,

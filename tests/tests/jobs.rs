@@ -19,10 +19,12 @@ fn each_job_of_the_manual_works_as_written() {
     clear_settings(&mut script);
     // -B: no compiled copies in the source tree.
     script.arg("-B").arg(package().join("jobs/run_jobs.py")).arg("--daymark").arg(Program::daymark().binary);
-    // Without the released program, the job "Upgrade" replaces today's by itself. `upgrade.rs` says that it is missing.
+    // Without the released program, the job "Upgrade" replaces today's by itself.
     let released = etcd::tools_directory().join("daymark-8353608/daymark");
     if released.is_file() {
         script.arg("--released").arg(released);
+    } else {
+        skip::unable(&format!("{test} (the job Upgrade)"), "the released program is missing");
     }
     let ended = script.stdin(Stdio::null()).output().expect("python3 runs");
     let (printed, errors) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));

@@ -60,6 +60,7 @@ impl Jwt {
     /// etcd, an unknown option causes a warning and is ignored.
     pub fn parse(options: &str) -> Result<Self, TokenSpecError> {
         let (mut method, mut public, mut private, mut ttl) = (None, None, None, None);
+        let mut known = Vec::new();
         for option in options.split(',').filter(|option| !option.is_empty()) {
             let Some((name, value)) = option.split_once('=').filter(|(_, value)| !value.contains('=')) else {
                 return Err(TokenSpecError(format!("jwt option {option:?} is not of the form name=value")));
@@ -74,6 +75,7 @@ impl Jwt {
                     continue;
                 }
             };
+            known.push(option);
             if place.replace(value).is_some() {
                 return Err(TokenSpecError(format!("jwt option {name} is given twice; leave one")));
             }
@@ -81,7 +83,7 @@ impl Jwt {
         let method = Method::by_name(method.unwrap_or_default())?;
         let ttl = ttl.filter(|text| !text.is_empty()).map_or(Ok(TTL_DEFAULT), parse_ttl)?;
         let keys = Keys::read(method, public.filter(|f| !f.is_empty()), private.filter(|f| !f.is_empty()))?;
-        Ok(Self { options: options.to_owned(), method, keys, ttl })
+        Ok(Self { options: known.join(","), method, keys, ttl })
     }
 
     /// HS256 with this secret, for tests.
@@ -91,7 +93,7 @@ impl Jwt {
         Self { options: "test".to_owned(), method, keys: Keys::from_secret(method, secret), ttl }
     }
 
-    /// The options of `--auth-token`. They name the key files, but hold no secret.
+    /// The known options of `--auth-token`. They name the key files, but hold no secret.
     pub fn options(&self) -> &str {
         &self.options
     }
@@ -200,6 +202,12 @@ mod tests {
         let other = Jwt::with_secret(b"another secret", Duration::from_secs(300));
         assert_eq!(other.verify(token.as_bytes(), at(1000)), None, "signed by somebody else");
         assert!(!format!("{jwt:?}").contains("secret"));
+    }
+
+    #[test]
+    fn unknown_options_are_not_shown() {
+        let known = "sign-method=ES256,priv-key=tests/keys/p256.pem";
+        assert_eq!(Jwt::parse(&format!("secret=mistaken,{known}")).expect("accepted").options(), known);
     }
 
     #[test]

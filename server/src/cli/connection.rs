@@ -8,7 +8,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_client::config::{Config, Tls};
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
-use futures_util::future::select_ok;
+use futures_util::future::{join_all, select_ok};
 
 use super::output::Form;
 use crate::client_flags::ClientFlags;
@@ -92,16 +92,25 @@ impl Connection {
         tokio::time::timeout(self.timeout, question).await.unwrap_or(Err(ClientError::TimedOut(self.timeout)))
     }
 
-    /// Asks all endpoints for the members, and returns the first answer. With `linearizable`, the member that
-    /// answers has a quorum.
-    pub async fn members(&self, linearizable: bool) -> Result<Contact, ClientError> {
+    /// Asks all endpoints for the members, and returns the first answer. Before a change, the member that answers has a
+    /// quorum, and all others that answer are of the same cluster.
+    pub async fn members(&self, before_change: bool) -> Result<Contact, ClientError> {
         let ask = async |endpoint: &String| {
             let client = self.client(endpoint)?;
-            let mut members = self.in_time(client.cluster().member_list(linearizable)).await?.members;
+            let answer = self.in_time(client.cluster().member_list(before_change)).await?;
+            let (cluster_id, mut members) = (answer.header.map(|header| header.cluster_id), answer.members);
             members.sort_by_key(name);
-            Ok::<_, ClientError>(Contact { endpoint: endpoint.clone(), client, members })
+            Ok::<_, ClientError>((cluster_id, Contact { endpoint: endpoint.clone(), client, members }))
         };
-        Ok(select_ok(self.endpoints().iter().map(|endpoint| Box::pin(ask(endpoint)))).await?.0)
+        let questions = self.endpoints().iter().map(|endpoint| Box::pin(ask(endpoint)));
+        let ((cluster_id, first), others) = select_ok(questions).await?;
+        if before_change
+            && let Some((_, other)) = join_all(others).await.into_iter().flatten().find(|(id, _)| *id != cluster_id)
+        {
+            let (one, other) = (first.endpoint, other.endpoint);
+            return Err(ClientError::Config(format!("{one} and {other} are of different clusters: name only one")));
+        }
+        Ok(first)
     }
 }
 

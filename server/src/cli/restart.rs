@@ -1,5 +1,6 @@
 //! `daymark restart`: restarts one member after the other by a command of the operator, and keeps the quorum.
 
+use std::collections::BTreeSet;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
@@ -114,7 +115,8 @@ impl Rollout<'_> {
     /// Checks all that can be known before the first restart. Returns the members in their order, and the names of
     /// those that do not serve.
     async fn plan<'s>(&self, survey: &'s Survey) -> anyhow::Result<(Vec<&'s Member>, String)> {
-        for (_, report) in survey.answers() {
+        // A learner takes no login.
+        for (_, report) in survey.answers().filter(|(member, _)| !member.listed.is_learner) {
             if let Some(Failure::Login(why)) = report.failure.as_ref().filter(|_| report.has_leader()) {
                 bail!("the cluster has users: give --user with a user who has the role root ({why})");
             }
@@ -122,9 +124,14 @@ impl Rollout<'_> {
         let (leader, report) = survey.leader().context("no leader answers; see `daymark status`")?;
         let (mut members, absent): (Vec<_>, Vec<_>) = survey.members.iter().partition(|member| serves(member));
         members.sort_by_key(|member| is_leader(member));
+        let mut commands = BTreeSet::new();
         for member in &members {
             keeps_quorum(survey, member)?;
-            self.arguments.command_for(member)?;
+            let command = self.arguments.command_for(member)?;
+            ensure!(
+                commands.insert(command.clone()),
+                "several members have the command {command:?}: add {{name}} or {{id}}"
+            );
             ensure!(
                 member.answer().and_then(start_time).is_some(),
                 "{} serves no metrics on its client port, so its restart cannot be verified",
@@ -245,8 +252,10 @@ fn is_leader(member: &Member) -> bool {
     member.answer().is_some_and(Report::is_leader)
 }
 
+/// `None` if a load balancer has led the two questions of the report to different members.
 fn start_time(report: &Report) -> Option<f64> {
-    report.metrics.value("process_start_time_seconds")
+    let of_metrics = report.metrics.series("etcd_server_id").next()?.id("server_id");
+    report.metrics.value("process_start_time_seconds").filter(|_| of_metrics == report.id())
 }
 
 /// Fails if the other voters that serve are no quorum.

@@ -206,7 +206,7 @@ impl Config {
         if client_tls.is_none() && listen_console.iter().any(|url| url.scheme.is_secure()) {
             return Err("--listen-console-urls with https needs a certificate; add --cert-file and --key-file".into());
         }
-        let needs_certificates = client_tls.as_ref().is_some_and(|tls| tls.client_cert_auth);
+        let needs_certificates = client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
         warn_of_open_console(&listen_console, needs_certificates, &mut warnings);
         let console_allows_writes = truth(given, "console-allow-writes");
         if console_allows_writes && listen_console.is_empty() {

@@ -51,8 +51,8 @@ fn log(role: Role, address: &str, is_plain: bool, is_secure: bool) {
         Role::Client => "grpc+http",
         Role::ClientGrpc => "grpc",
         Role::ClientHttp => "http",
-        // `PeerAcceptor` opens these.
-        Role::Peer => return,
+        // `PeerAcceptor` opens the first, and only connections have the second.
+        Role::Peer | Role::Starting => return,
         Role::Console => return tracing::info!(address, "serving the console"),
         Role::Metrics => return tracing::info!(address, "serving metrics"),
     };

@@ -75,6 +75,7 @@ fn a_restart_stops_before_it_does_harm() {
     let plan = restart(&fleet, &command, &["--dry-run", "-w", "json"]).expect(0, &[]).json();
     assert_eq!(plan["members"][2]["name"], *fleet.nodes[fleet.leader()].name, "the leader is the last");
     restart(&fleet, "true", &[]).expect(1, &["must name the member"]);
+    restart(&fleet, &command.replace("{name}", "{host}"), &[]).expect(1, &["several members have the command"]);
     assert_eq!(runs(), 0);
 
     restart(&fleet, &command, &["--member-timeout=2s"]).expect(1, &["stopped after 0 of 3", "has not restarted it"]);
@@ -91,4 +92,13 @@ fn a_restart_stops_before_it_does_harm() {
     fleet.until(0, "member list", |list| list.says("c;d"));
     restart(&fleet, &command, &[]).expect(1, &["not safe in a shell command"]);
     assert_eq!(runs(), 2);
+}
+
+#[test]
+fn no_change_is_made_if_the_endpoints_are_of_two_clusters() {
+    let fleets = [Fleet::running(1), Fleet::running(1)];
+    let endpoints = format!("--endpoints={},{}", fleets[0].nodes[0].client, fleets[1].nodes[0].client);
+    for change in [&["member", "remove", "a"][..], &["compact"]] {
+        crate::fleet::daymark(&[change, &[&endpoints]].concat(), &[]).expect(1, &["are of different clusters"]);
+    }
 }

@@ -279,3 +279,31 @@ fn status_reads_etcd_with_tls_and_users() {
     fleet.stop(2, Signal::KILL);
     fleet.status_until(0, "has no quorum").expect(1, &["It needs 2 of its 3 voters, and has 1"]);
 }
+
+#[test]
+fn a_waiting_member_keeps_the_rules_of_its_port() {
+    let mut fleet = Fleet::plan(&Program::daymark(), 2, "http");
+    fleet.give_all("--host-whitelist=allowed.example");
+    fleet.start(0);
+    fleet.until(0, "status", |status| !status.says("refused"));
+    let address = fleet.nodes[0].client.trim_start_matches("http://").to_owned();
+    let send = |path: &str, host: &str| {
+        let mut stream = TcpStream::connect(&address).expect("it listens");
+        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).expect("sent");
+        stream
+    };
+    let status_line = |mut stream: TcpStream| {
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).expect("an answer");
+        String::from_utf8_lossy(&line).into_owned()
+    };
+    let half_closed = send("/version", "allowed.example");
+    half_closed.shutdown(std::net::Shutdown::Write).expect("closed");
+    assert_eq!(status_line(send("/metrics?daymark-status", "other.example")), "HTTP/1.1 421");
+    let mut page = String::new();
+    send("/metrics?daymark-status", "allowed.example").read_to_string(&mut page).expect("it closes the connection");
+    assert!(page.contains("daymark_member_serving 0"), "{page}");
+    fleet.start(1);
+    assert_eq!(status_line(half_closed), "HTTP/1.1 200");
+}

@@ -123,7 +123,12 @@ async fn any_moment_is_restored(backups: &Backups, program: &Program) {
         backups.wait_for(last).await;
         // The first mark of the last revision may be in the next file.
         let seen = backups.spans().await[0]["to"]["time"].clone();
-        while backups.spans().await[0]["to"]["time"] == seen {}
+        let next_file = async {
+            while backups.spans().await[0]["to"]["time"] == seen {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), next_file).await.expect("another file is written");
         moments.push((now_as_text(), last));
         match round {
             0 => {

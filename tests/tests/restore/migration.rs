@@ -86,9 +86,12 @@ async fn unusual_revisions(client: &Client) {
         )
     };
     client.kv().txn(Txn::new().then((0..100).map(delete).chain([put("done".into(), 0)]))).await.expect("deleted");
-    while client.get("short").await.expect("read").is_some() {
-        sleep(Duration::from_millis(100)).await;
-    }
+    let expiry = async {
+        while client.get("short").await.expect("read").is_some() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), expiry).await.expect("the lease expires");
 }
 
 async fn leases(client: &Client) -> Vec<(i64, i64, usize)> {
@@ -119,7 +122,7 @@ async fn migrates(from: &Program, to: &Program) {
     let key_count = setting("DAYMARK_MIGRATION_KEYS", 2_000);
     put_many(&old, key_count, |n| Op::put(format!("pod/{n:07}"), vec![n as u8; 256], PutOptions::default())).await;
     // Its owner renews it only in the old cluster.
-    let kept = old.lease().grant(5, 0).await.expect("granted").id;
+    let kept = old.lease().grant(8, 0).await.expect("granted").id;
     let _keeper = old.lease().keep_alive(kept).await.expect("kept");
     old.kv().put_with("kept", "", PutOptions { lease: kept, ..PutOptions::default() }).await.expect("put");
     let (loaded_at, loaded) = (Instant::now(), revision(&old).await);
@@ -168,7 +171,7 @@ async fn migrates(from: &Program, to: &Program) {
     assert_eq!(events(&new, compacted + 1, last).await, events(&old, compacted + 1, last).await);
     let gone = new.kv().compact(compacted, false).await.expect_err("it is compacted there, too");
     assert!(gone.to_string().contains("has been compacted"), "{gone}");
-    assert_eq!(leases(&new).await, [(77, 900, 0), (kept, 5, 1)]);
+    assert_eq!(leases(&new).await, [(77, 900, 0), (kept, 8, 1)]);
     assert_eq!(new.auth().user_list().await.expect("listed"), ["added", "changed", "root"]);
     for user in ["added", "changed"] {
         let reader = log_in(new_server.endpoint(), user, "new").kv();

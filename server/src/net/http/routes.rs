@@ -65,7 +65,7 @@ pub(crate) async fn respond<D: Handler>(
     }
     // By DNS rebinding, a web page can make a browser send requests to this member under another host name. Over TLS
     // this fails, because the certificate does not have that name.
-    let is_checked = role.serves_http() && !caller.is_secure;
+    let is_checked = (role.serves_http() || role == Role::Starting) && !caller.is_secure;
     if is_checked && !host_allowed(&thread.options.host_whitelist, &request) {
         tracing::warn!(host = host(&request), "rejecting HTTP request to prevent DNS rebinding attacks");
         return answer(StatusCode::MISDIRECTED_REQUEST, TEXT, "host is not allowed\n");
@@ -77,6 +77,10 @@ pub(crate) async fn respond<D: Handler>(
         }
         _ => route(thread, caller, http1, request).await,
     };
+    if role == Role::Starting && http1.is_some() {
+        // A proxy would use the connection for other requests later.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     if let (Some(origin), true) = (origin, role.serves_http()) {
         let headers = response.headers_mut();
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");

@@ -28,7 +28,7 @@ impl Caller {
         match self.role {
             Role::ClientGrpc => true,
             Role::Client => !self.is_secure || content_type.windows(GRPC.len()).any(|window| window == GRPC),
-            Role::ClientHttp | Role::Metrics | Role::Console | Role::Peer => false,
+            Role::ClientHttp | Role::Metrics | Role::Starting | Role::Console | Role::Peer => false,
         }
     }
 

@@ -22,6 +22,8 @@ pub const STATUS_MARK: &str = "daymark-status";
 pub(super) const HELD_MAX: usize = 4096;
 /// Time between two looks at a held connection.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a connection is held after its client has closed it, or its sending side.
+const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Holds a connection until it may be served. Returns `None` if its client gives up, or the start fails.
 pub(super) async fn hold(accepted: Accepted, serving: watch::Receiver<bool>) -> Option<Accepted> {
@@ -50,10 +52,12 @@ async fn wait<F: Future<Output = io::Result<Ready>>>(
     let marked = async {
         while !readable().await.ok()?.is_read_closed() {
             if role.serves_http() && has_mark(socket) {
-                return Some(Role::Metrics);
+                return Some(Role::Starting);
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
+        // A client that has closed only its sending side still waits for the answer.
+        tokio::time::sleep(HALF_CLOSED_TIMEOUT).await;
         None
     };
     tokio::select! {

@@ -32,6 +32,8 @@ pub enum Role {
     ClientHttp,
     /// Metrics and health.
     Metrics,
+    /// Metrics and health for one request, on a port for clients of a member that does not serve yet.
+    Starting,
     /// The console.
     Console,
     /// Other members, and `/version` over HTTP.
