@@ -218,6 +218,49 @@ install_browser() {
     stamp "$source"/package*.json >"$dir/built-from"
 }
 
+# compiled_with CRATE: what that is compiled with, as name@version, in the workspace that this runs in.
+compiled_with() {
+    cargo tree --locked -p "$1" -e normal,build --prefix none -f '{p}' </dev/null |
+        awk '{ sub("^v", "", $2); print $1 "@" $2 }' | sort -u
+}
+
+# The released program, from the history of this clone. It is compiled in the same target directory, where RocksDB is ready. Its
+# packages move a directory down and its program has another name: else Cargo would take them for today's, and today's for them.
+install_released() {
+    local program="daymark-${released::7}" work name old new package quickly=()
+    local dir="$tools_dir/$program"
+    [ -x "$dir/daymark" ] && return 0
+    # A shallow clone gets that one commit. The tests of upgrades say what is missing if that fails, too, or the build.
+    git -C "$here" cat-file -e "$released^{commit}" 2>/dev/null ||
+        GIT_TERMINAL_PROMPT=0 git -C "$here" fetch -q --depth=1 origin "$released" </dev/null || return 0
+    say "building the released state into $dir"
+    work=$(mktemp -d)
+    mkdir "$work/released"
+    git -C "$here" archive "$released" | tar -x -C "$work/released"
+    mv "$work"/released/Cargo.* "$work/"
+    cp "$here/rust-toolchain.toml" "$work/"
+    sed -i -E '/^(default-)?members|path = /s#"([a-z]+)"#"released/\1"#g' "$work/Cargo.toml"
+    sed -i "s/^name = \"daymark\"$/name = \"$program\"/" "$work/released/server/Cargo.toml"
+    # Nobody measures it.
+    for package in storage raft api client benches server; do
+        quickly+=(--config "profile.release.package.daymark-$package.opt-level=1"
+            --config "profile.release.package.daymark-$package.codegen-units=64")
+    done
+    (
+        cd "$work"
+        # Another version of anything that RocksDB is compiled with would compile it again.
+        compiled_with librocksdb-sys >old
+        (cd "$here" && compiled_with librocksdb-sys) >new
+        join -t @ <(comm -23 old new | sort -t @ -k 1,1) <(comm -13 old new | sort -t @ -k 1,1) | while IFS=@ read -r name old new; do
+            cargo update -q "$name@$old" --precise "$new" </dev/null
+        done
+        cargo "${quickly[@]}" build --release --locked --workspace --bin "$program" </dev/null
+    ) >&2 || return 0
+    mkdir -p "$dir"
+    cp "$CARGO_TARGET_DIR/release/$program" "$dir/daymark.new" && mv "$dir/daymark.new" "$dir/daymark"
+    rm -rf "$work" "$CARGO_TARGET_DIR/release/$program"*
+}
+
 # For tests/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
 install_packaging_tools() {
     local root="$tools_dir/debian-12" helm="$tools_dir/helm-4.2.0"

@@ -41,7 +41,7 @@ def prepare(options: argparse.Namespace, root: str, place: str) -> dict[str, str
         endpoints = f"--endpoints={server.address()}"
         put = [options.daymark, "bench", "put", endpoints, "--clients=100", f"--val-size={VALUE_BYTES}"]
         run([*put, f"--total={keys}"])
-        recorder = subprocess.Popen([options.daymark, "backup", "run", endpoints, "--to", place, "--every=10ms"])
+        recorder = subprocess.Popen([options.daymark, "backup", "run", endpoints, "--to", place, "--every=30ms"])
         while not glob.glob(f"{place}/*.db") and recorder.poll() is None:
             time.sleep(1)
         run([*put, f"--total={int(keys * CHANGED_SHARE)}", f"--key-space-size={keys}", "--rate=5000"])

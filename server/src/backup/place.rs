@@ -84,7 +84,7 @@ impl Place {
     /// download, the inner one that of the file.
     pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
         if let Self::Directory(dir) = self {
-            return Ok(EtcdFile::open(&dir.join(name), Checksum::Required).map(|(file, _)| file));
+            return Ok(EtcdFile::open(&dir.join(name), Checksum::Meanwhile).map(|(file, _)| file));
         }
         let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin("downloading", bytes));
         self.read(name, &mut |piece| {
@@ -92,7 +92,7 @@ impl Place {
             copy.write(piece)
         })?;
         drop(progress);
-        Ok(copy.open(Checksum::Required).map(|(file, _)| file))
+        Ok(copy.open(Checksum::Meanwhile).map(|(file, _)| file))
     }
 
     /// Deletes a file, if it exists.

@@ -158,11 +158,13 @@ fn fill(
             ensure!(revision >= full.revision(), "it ends at revision {revision}");
             Ok(file)
         });
-        match usable {
-            Ok(file) => {
-                let later = Later { place, files: catalog.changes_after(full), last: wanted.revision };
-                return directory.fill(&file, Some(&later), numbering);
-            }
+        let later = Later { place, files: catalog.changes_after(full), last: wanted.revision };
+        let filled = usable.and_then(|file| {
+            let filled = directory.fill(&file, Some(&later), numbering);
+            file.check().map(|()| filled)
+        });
+        match filled {
+            Ok(filled) => return filled,
             Err(error) => failure = error.context(format!("{name} cannot be used")),
         }
         eprintln!("{failure:#}; looking for an older full backup");
@@ -190,7 +192,7 @@ impl LaterChanges for Later<'_> {
             is_needed
         };
         let files: Vec<_> = self.files.iter().filter(adds).collect();
-        let progress = Progress::begin("adding changes", files.iter().map(|file| file.bytes).sum());
+        let mut progress = Some(Progress::begin("adding changes", files.iter().map(|file| file.bytes).sum()));
         let (mut leases, mut reached) = (Vec::new(), revision);
         std::thread::scope(|scope| {
             // The next file is fetched and unpacked meanwhile.
@@ -200,6 +202,9 @@ impl LaterChanges for Later<'_> {
             });
             for (file, changes) in read {
                 let (changes, after) = (changes?, reached);
+                // The last revision starts the next step, which shows its own progress.
+                progress = progress.take().filter(|_| file.revision() < self.last);
+                progress.iter().for_each(|progress| progress.add(file.bytes));
                 let mut at = Revision { main: reached, sub: 0 };
                 for event in changes.events {
                     let is_delete = event.r#type() == EventType::Delete;
@@ -217,7 +222,6 @@ impl LaterChanges for Later<'_> {
                 }
                 reached = at.main;
                 leases.extend(changes.leases);
-                progress.add(file.bytes);
             }
             ensure!(reached >= self.last, "the changes end at revision {reached}, not {}", self.last);
             Ok(leases)

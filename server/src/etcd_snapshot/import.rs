@@ -107,6 +107,7 @@ pub fn import(
         Numbering::RaiseBy(bump) => bump,
         Numbering::RaiseTo(raised) => (raised - revision).max(1),
     };
+    file.check()?;
     import.finish(applied, bump)?;
     Ok((revision + bump, digest(&*backend)?))
 }

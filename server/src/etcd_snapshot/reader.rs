@@ -1,6 +1,7 @@
 //! Reads a snapshot file: changes, leases, users and alarms. `storage::bbolt` reads and checks the pages.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, bail, ensure};
 use aws_lc_rs::digest;
@@ -37,6 +38,8 @@ pub struct EtcdFile {
     pub reader: BboltReader,
     pub buckets: Vec<Bucket>,
     path: PathBuf,
+    /// The result of [`Checksum::Meanwhile`].
+    damage: Option<Arc<OnceLock<Option<String>>>>,
 }
 
 /// One change of a key.
@@ -51,6 +54,8 @@ pub struct Change {
 pub enum Checksum {
     /// It must exist and match.
     Required,
+    /// It must exist. Another thread compares it, and [`EtcdFile::check`] has the result.
+    Meanwhile,
     /// If it exists, it must match.
     IfThere,
     /// It is not checked.
@@ -79,7 +84,7 @@ impl EtcdFile {
         let has_checksum = length % SECTOR_BYTES == CHECKSUM_BYTES;
         let database = if has_checksum { length - CHECKSUM_BYTES } else { length };
         ensure!(
-            has_checksum || checksum != Checksum::Required,
+            has_checksum || matches!(checksum, Checksum::IfThere | Checksum::Ignored),
             "snapshot missing hash but --skip-hash-check=false; a file that was copied out of a data directory has none, \
              give --skip-hash-check for one"
         );
@@ -87,18 +92,25 @@ impl EtcdFile {
             true => Integrity::Checked,
             false => Integrity::Unknown,
         };
-        if integrity == Integrity::Checked {
-            let (found, expected) = checksums(&*file, database)?;
-            ensure!(
-                found == expected,
-                "expected sha256 {}, got {}; the file is not what was sent: save it again",
-                hex(&expected),
-                hex(&found)
-            );
+        let damage = (checksum == Checksum::Meanwhile).then(Arc::<OnceLock<_>>::default);
+        if let Some(damage) = damage.clone() {
+            std::thread::spawn(move || {
+                damage.set(compare(&*file, database, None).err().map(|error| error.to_string()))
+            });
+        } else if integrity == Integrity::Checked {
+            compare(&*file, database, Some(&Progress::begin("checking", database)))?;
         }
         let reader = BboltReader::open(&disk, path, database)?;
         let buckets = reader.buckets()?;
-        Ok((Self { reader, buckets, path: path.into() }, integrity))
+        Ok((Self { reader, buckets, path: path.into(), damage }, integrity))
+    }
+
+    /// Waits for the comparison of the checksum, if that still runs. Nothing that was read may be kept before.
+    pub fn check(&self) -> anyhow::Result<()> {
+        match self.damage.as_ref().and_then(|damage| damage.wait().as_ref()) {
+            Some(damage) => bail!("{damage}"),
+            None => Ok(()),
+        }
     }
 
     fn bucket(&self, name: &str) -> Option<&Bucket> {
@@ -232,9 +244,8 @@ fn refuse_packed(file: &dyn DiskFile, path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The SHA-256 of the database, and the one stored after it.
-fn checksums(file: &dyn DiskFile, length: u64) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
-    let progress = Progress::begin("checking", length);
+/// Compares the SHA-256 of the database with the one stored after it.
+fn compare(file: &dyn DiskFile, length: u64, progress: Option<&Progress>) -> anyhow::Result<()> {
     let (mut hasher, mut at) = (digest::Context::new(&digest::SHA256), 0);
     let mut buffer = vec![0; READ_BYTES];
     while at < length {
@@ -245,11 +256,15 @@ fn checksums(file: &dyn DiskFile, length: u64) -> anyhow::Result<(Vec<u8>, Vec<u
         }
         hasher.update(&buffer[..count]);
         at += count as u64;
-        progress.add(count as u64);
+        if let Some(progress) = progress {
+            progress.add(count as u64);
+        }
     }
     let mut expected = vec![0; CHECKSUM_BYTES as usize];
     file.read_at(&mut expected, length)?;
-    Ok((hasher.finish().as_ref().to_vec(), expected))
+    let (expected, found) = (hex(&expected), hex(hasher.finish().as_ref()));
+    ensure!(found == expected, "expected sha256 {expected}, got {found}; the file is not what was sent: save it again");
+    Ok(())
 }
 
 /// Two hexadecimal digits for each byte.

@@ -12,6 +12,8 @@ use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, META, P
 const ELEMENTS_MAX: usize = 0xfffe;
 /// Minimum number of elements in a branch. With one element per branch, the levels would never end.
 const BRANCH_ELEMENTS_MIN: usize = 2;
+/// A page ends only if at most its size divided by this stays free.
+const FREE_SPACE_DIVISOR: usize = 8;
 
 const FREE_LIST: u16 = 0x10;
 const FREE_LIST_PAGE: u64 = 2;
@@ -206,10 +208,12 @@ struct Page {
 }
 
 impl Page {
-    /// Whether another element does not fit. The first `least` elements always fit.
+    /// Whether another element begins a new page. The first `least` elements always fit. A page with much free space
+    /// overflows instead, because values of 2 KiB would leave half of the file empty.
     fn is_full_for(&self, bytes: usize, least: usize) -> bool {
-        let filled = self.filled_bytes() + ELEMENT_BYTES + bytes;
-        self.elements.len() >= least && (filled > PAGE_BYTES || self.elements.len() == ELEMENTS_MAX)
+        let (filled, size) = (self.filled_bytes(), self.pages() * PAGE_BYTES);
+        let is_full = filled + ELEMENT_BYTES + bytes > size && size - filled <= size / FREE_SPACE_DIVISOR;
+        self.elements.len() >= least && (is_full || self.elements.len() == ELEMENTS_MAX)
     }
 
     fn filled_bytes(&self) -> usize {
@@ -377,6 +381,18 @@ mod tests {
         let buckets = [("small", small), ("large", large), ("full", full), ("empty", Pairs::new())];
         let buckets = buckets.map(|(name, pairs)| (name.as_bytes().to_vec(), pairs)).into();
         assert!(read_file(&written(&buckets)) == buckets);
+    }
+
+    #[test]
+    fn values_of_any_size_fill_their_pages() {
+        for value_bytes in [100, 1_400, 2_050, 4_100, 9_000] {
+            let pairs: Pairs = (1..=500_u16).map(|key| (key.to_be_bytes().to_vec(), vec![7; value_bytes])).collect();
+            let buckets = BTreeMap::from([(b"key".to_vec(), pairs)]);
+            let file = written(&buckets);
+            assert_eq!(read_file(&file), buckets);
+            let needed = 500 * (ELEMENT_BYTES + 2 + value_bytes);
+            assert!(file.len() < needed * 6 / 5 + 8 * PAGE_BYTES, "{value_bytes}: {} bytes", file.len());
+        }
     }
 
     proptest! {
