@@ -40,7 +40,7 @@ pub fn auth_version_of(revision: u64, is_enabled: bool) -> u64 {
     2 * revision + u64::from(is_enabled)
 }
 
-/// The cluster's [`auth_version_of`]; `None` for etcd 3.4, which does not tell it.
+/// The cluster's [`auth_version_of`]; `None` for etcd 3.4, which has no `AuthStatus`.
 pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
     match client.auth().status().await {
         Ok(status) => Ok(Some(auth_version_of(status.auth_revision, status.enabled))),

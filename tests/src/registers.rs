@@ -412,7 +412,7 @@ async fn count(shared: Arc<Shared>, clients: Vec<Client>, n: usize) {
     }
 }
 
-/// From the revision `first` on, for as long as it is let; the client goes on by itself where it was after a break.
+/// Watches from the revision `first` until it is stopped. The client resumes by itself after a break.
 async fn watch(client: Client, first: i64, events: Arc<Events>) {
     loop {
         let start_revision =

@@ -237,7 +237,7 @@ impl Rollout<'_> {
     /// Reports progress.
     fn say(&self, line: &str) {
         match self.arguments.connection.write_out {
-            // The restart goes on, even if nobody reads about it.
+            // A closed stdout does not stop the restart.
             Form::Simple => drop(output::print(&format!("{line}\n"))),
             Form::Json => eprintln!("{line}"),
         }

@@ -88,7 +88,7 @@ fn cluster(shared: &Shared, out: &mut Exposition) {
     }
 }
 
-/// What `daymark status` needs when gRPC cannot tell it: before the member serves, or without a quorum for a login.
+/// `daymark status` reads these metrics when gRPC fails: before the member serves, or if a login finds no quorum.
 fn diagnosis(shared: &Shared, name: &str, out: &mut Exposition) {
     let published = &shared.published;
     let cluster_id = format!("{:x}", published.cluster_id);

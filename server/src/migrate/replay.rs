@@ -82,7 +82,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// `position` has the revision of the new cluster, and is told of each later one.
+    /// `position` holds the revision of the new cluster. The replay advances it.
     pub fn new(
         old: &Client,
         members: VecDeque<Client>,

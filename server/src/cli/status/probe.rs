@@ -242,7 +242,7 @@ fn down(cause: &str) -> Failure {
     Failure::Down(cause.split(" (os error").next().unwrap_or_default().to_lowercase())
 }
 
-/// The end of the certificate at a peer URL, for members whose metrics do not tell it.
+/// The expiry of the certificate at a peer URL, for members that have no metric for it.
 pub async fn peer_certificate_end(connection: &Connection, url: &str) -> Option<Time> {
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
