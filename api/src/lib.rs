@@ -1,5 +1,5 @@
 //! The messages and clients of all gRPC services that Daymark serves, with one module for each protobuf package. The
-//! code is generated from `proto/` and has no transport.
+//! code has no transport. `tests/generated.rs` generates it from `proto/`.
 //!
 //! Field names are those of the `.proto` files, converted to snake case: `peerURLs` becomes `peer_ur_ls`, `dbSize`
 //! becomes `db_size`, `grantedTTL` becomes `granted_ttl`, and `ID` becomes `id`.
@@ -10,39 +10,39 @@ mod secret;
 
 /// etcd's services and their messages.
 pub mod etcdserverpb {
-    tonic::include_proto!("etcdserverpb");
+    include!("generated/etcdserverpb.rs");
 }
 
 /// Keys, values and events.
 pub mod mvccpb {
-    tonic::include_proto!("mvccpb");
+    include!("generated/mvccpb.rs");
 }
 
 /// Users, roles and permissions.
 pub mod authpb {
-    tonic::include_proto!("authpb");
+    include!("generated/authpb.rs");
 }
 
 /// etcd's lock service.
 pub mod v3lockpb {
-    tonic::include_proto!("v3lockpb");
+    include!("generated/v3lockpb.rs");
 }
 
 /// etcd's election service.
 pub mod v3electionpb {
-    tonic::include_proto!("v3electionpb");
+    include!("generated/v3electionpb.rs");
 }
 
 /// Daymark's own services.
 pub mod daymark {
     /// Named bookmarks.
     pub mod v1 {
-        tonic::include_proto!("daymark.v1");
+        include!("generated/daymark.v1.rs");
     }
 }
 
 /// All of `proto/` as an encoded `FileDescriptorSet`, without comments.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// gRPC's own services.
 pub mod grpc {
@@ -50,7 +50,7 @@ pub mod grpc {
     pub mod reflection {
         /// Version 1 of it; `v1alpha` has the same messages.
         pub mod v1 {
-            tonic::include_proto!("grpc.reflection.v1");
+            include!("generated/grpc.reflection.v1.rs");
         }
     }
 
@@ -58,7 +58,7 @@ pub mod grpc {
     pub mod health {
         /// Version 1 of it.
         pub mod v1 {
-            tonic::include_proto!("grpc.health.v1");
+            include!("generated/grpc.health.v1.rs");
         }
     }
 }

@@ -12,6 +12,9 @@ const FILE_LINES_MAX: usize = 900;
 /// Files that are longer, each with the reason.
 const LONG_FILES: &[(&str, &str)] = &[];
 
+/// Code that `api/tests/generated.rs` writes. The rules do not apply to it.
+const GENERATED: &str = "api/src/generated";
+
 /// Most methods of a type, in all of its files together. A type with more has several tasks.
 const METHODS_MAX: usize = 40;
 
@@ -57,7 +60,7 @@ fn files(ending: &str) -> Vec<(String, String)> {
         for entry in fs::read_dir(&folder).expect("a readable folder") {
             let path = entry.expect("a readable entry").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            if path.is_dir() && !name.starts_with('.') && name != "target" {
+            if path.is_dir() && !name.starts_with('.') && name != "target" && !path.ends_with(GENERATED) {
                 folders.push(path);
             } else if name.ends_with(ending) {
                 let relative = path.strip_prefix(root()).expect("below the root").to_string_lossy().into_owned();
