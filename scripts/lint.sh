@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks all code that is not Rust: shell, Python and its types, JavaScript, Go. Fails on any finding. Installs the tools,
-# pinned, and compiles nothing of Daymark.
+# Checks all code that is not Rust: shell, Python and its types, JavaScript, Go, and the manifests of the crates. Fails
+# on any finding. Installs the tools, pinned, and compiles nothing of Daymark.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/common.sh
@@ -65,7 +65,21 @@ check_go() {
     done
 }
 
-for language in shell python javascript go; do
+# Each crate that may be published can be packaged, with its metadata, its README and its licence.
+check_manifests() {
+    local log crate file
+    rm -rf "$lint_dir/crates"
+    log=$(cargo package --locked --workspace --exclude daymark-tests --exclude base2histogram --no-verify \
+        --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
+    ! grep 'manifest has no' <<<"$log" || fail "a manifest lacks metadata: see the output of cargo package"
+    for crate in "$lint_dir"/crates/package/*.crate; do
+        for file in README.md LICENSE; do
+            tar -tf "$crate" "$(basename "$crate" .crate)/$file" >/dev/null || fail "${crate##*/} has no $file"
+        done
+    done
+}
+
+for language in shell python javascript go manifests; do
     say "lints: $language"
     "check_$language"
 done
