@@ -16,7 +16,7 @@ use tonic::{
 };
 
 use crate::{
-    config::Config,
+    config::{Config, Pem},
     dial::Dialer,
     error::{ClientError, Result},
     login::Login,
@@ -59,16 +59,11 @@ struct Shared {
 }
 
 impl Pool {
-    pub(crate) fn new(config: Config) -> Result<Self> {
-        let login = config.credentials.clone().map(Login::new);
-        Self::with_login(config, login)
-    }
-
-    pub(crate) fn with_login(config: Config, login: Option<Login>) -> Result<Self> {
+    pub(crate) fn new(config: Config, pem: &Pem, login: Option<Login>) -> Result<Self> {
         if config.endpoints.is_empty() {
             return Err(ClientError::Config("no endpoint given".to_owned()));
         }
-        let endpoints = config.endpoints.iter().map(|e| endpoint(e, &config)).collect::<Result<Vec<_>>>()?;
+        let endpoints = config.endpoints.iter().map(|e| endpoint(e, &config, pem)).collect::<Result<Vec<_>>>()?;
         let rounds = config.connections_per_endpoint.max(1);
         let connect = |(endpoint, member): &(Endpoint, Arc<Member>)| {
             endpoint.connect_with_connector_lazy(Connector(member.clone()))
@@ -152,8 +147,8 @@ impl Pool {
     }
 }
 
-fn endpoint(address: &str, config: &Config) -> Result<(Endpoint, Arc<Member>)> {
-    let dialer = Dialer::new(address, config.tls.as_ref())?;
+fn endpoint(address: &str, config: &Config, pem: &Pem) -> Result<(Endpoint, Arc<Member>)> {
+    let dialer = Dialer::with_pem(address, config.tls.as_ref(), pem)?;
     let refused = |error: &dyn std::fmt::Display| ClientError::Config(format!("endpoint {address:?}: {error}"));
     // Tonic does not connect by itself, so it does not use this address. Requests name the origin.
     let endpoint = Endpoint::from_shared(format!("http://{}", dialer.authority())).map_err(|error| refused(&error))?;
@@ -171,20 +166,24 @@ fn endpoint(address: &str, config: &Config) -> Result<(Endpoint, Arc<Member>)> {
 mod tests {
     use super::*;
 
+    fn pool_of(config: Config) -> Result<Pool> {
+        Pool::new(config, &Pem::default(), None)
+    }
+
     #[tokio::test]
     async fn endpoints_are_checked_before_anything_connects() {
         for bad in [vec![], vec!["http://"], vec!["https://127.0.0.1:1"], vec!["127.0.0.1:1", "a b:1"]] {
-            let pool = Pool::new(Config::new(bad.clone()));
+            let pool = pool_of(Config::new(bad.clone()));
             assert!(matches!(pool, Err(ClientError::Config(_))), "{bad:?} was accepted");
         }
-        let pool = Pool::new(Config::new(["127.0.0.1:1", "http://127.0.0.1:2"])).expect("both forms are accepted");
+        let pool = pool_of(Config::new(["127.0.0.1:1", "http://127.0.0.1:2"])).expect("both forms are accepted");
         assert!(pool.to("127.0.0.1:1").is_ok());
         assert!(pool.to("127.0.0.1:3").is_err());
     }
 
     #[tokio::test]
     async fn backoff_doubles_up_to_its_bound() {
-        let pool = Pool::new(Config::new(["127.0.0.1:1"])).expect("valid");
+        let pool = pool_of(Config::new(["127.0.0.1:1"])).expect("valid");
         let millis: Vec<_> = [1, 2, 3, 6, 7, 40].iter().map(|&n| pool.backoff(n).as_millis()).collect();
         assert_eq!(millis, [25, 50, 100, 800, 1000, 1000]);
     }

@@ -1,6 +1,6 @@
 //! How a client reaches its cluster. Plain values; nothing here connects.
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 /// The default of [`Config::request_timeout`].
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,6 +43,7 @@ pub struct Config {
 }
 
 /// PEM files for TLS. They are read for each connection, so replaced files take effect.
+/// [`ClientBuilder`](crate::ClientBuilder) takes certificates from memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
     /// CA certificates that verify the servers; needed unless `insecure_skip_verify` is set.
@@ -77,6 +78,23 @@ impl Tls {
         let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
         let bundle = named.into_iter().chain(BUNDLES.map(PathBuf::from)).find(|bundle| bundle.exists())?;
         Some(Self { cacert: Some(bundle), ..Self::default() })
+    }
+}
+
+/// PEM texts that take the place of the files of [`Tls`]. They are no fields of it, because programs that name all of
+/// its fields would stop compiling.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Pem {
+    pub(crate) cacert: Option<PemText>,
+    /// A certificate and its key.
+    pub(crate) identity: Option<(PemText, PemText)>,
+}
+
+type PemText = Arc<[u8]>;
+
+impl fmt::Debug for Pem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pem").finish_non_exhaustive()
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::{
 use tonic::codegen::http::Uri;
 
 use crate::{
-    config::Tls,
+    config::{Pem, Tls},
     error::{ClientError, Result},
 };
 
@@ -24,15 +24,15 @@ mod tls;
 /// Refuses encrypted endpoints in a build without TLS.
 #[cfg(not(feature = "tls"))]
 mod tls {
-    use super::{ClientError, Result, Socket, Stream, Tls, io};
+    use super::{ClientError, Pem, Result, Socket, Stream, Tls, io};
 
     const MISSING: &str = "an encrypted endpoint needs the feature `tls` of daymark-client";
 
-    pub(super) fn check(_: &Tls, endpoint: &str, _: &str) -> Result<()> {
+    pub(super) fn check(_: &Tls, _: &Pem, endpoint: &str, _: &str) -> Result<()> {
         Err(ClientError::Config(format!("endpoint {endpoint:?}: {MISSING}")))
     }
 
-    pub(super) async fn handshake(_: Tls, _: &str, _: impl Socket) -> io::Result<Stream> {
+    pub(super) async fn handshake(_: Tls, _: Pem, _: &str, _: impl Socket) -> io::Result<Stream> {
         Err(io::Error::other(MISSING))
     }
 }
@@ -51,6 +51,7 @@ pub struct Dialer {
     place: Address,
     /// `None` for connections without TLS.
     tls: Option<Tls>,
+    pem: Pem,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +68,10 @@ impl Dialer {
     /// # Errors
     /// An address of another form, or an encrypted one without `tls`.
     pub fn new(endpoint: &str, tls: Option<&Tls>) -> Result<Self> {
+        Self::with_pem(endpoint, tls, &Pem::default())
+    }
+
+    pub(crate) fn with_pem(endpoint: &str, tls: Option<&Tls>, pem: &Pem) -> Result<Self> {
         let refused = |why: &str| ClientError::Config(format!("endpoint {endpoint:?}: {why}"));
         let (scheme, rest) = match endpoint.split_once(':') {
             Some((scheme @ ("http" | "https"), rest)) => {
@@ -95,10 +100,10 @@ impl Dialer {
             }
             Address::Tcp(address.to_owned())
         };
-        let dialer = Self { place, tls };
+        let dialer = Self { place, tls, pem: pem.clone() };
         dialer.uri().parse::<Uri>().map_err(|error| refused(&error.to_string()))?;
         if let Some(settings) = &dialer.tls {
-            tls::check(settings, endpoint, dialer.host())?;
+            tls::check(settings, pem, endpoint, dialer.host())?;
         }
         Ok(dialer)
     }
@@ -148,7 +153,7 @@ impl Dialer {
 
     async fn encrypt(&self, stream: impl Socket + 'static) -> io::Result<Stream> {
         match &self.tls {
-            Some(settings) => tls::handshake(settings.clone(), self.host(), stream).await,
+            Some(settings) => tls::handshake(settings.clone(), self.pem.clone(), self.host(), stream).await,
             None => Ok(Box::new(Plain { stream, has_begun: false })),
         }
     }

@@ -40,6 +40,7 @@
 mod attempt;
 pub mod auth;
 pub mod bookmark;
+mod builder;
 #[doc(hidden)]
 pub mod channel;
 pub mod cluster;
@@ -75,6 +76,7 @@ pub mod watch;
 mod write;
 
 pub use attempt::CallReport;
+pub use builder::ClientBuilder;
 pub use config::Config;
 pub use controller::{Controller, Next, Reconciled};
 pub use daymark_api as api;
@@ -94,7 +96,7 @@ pub use store::{Change, Changes, OpenStore, Store};
 pub use term::Term;
 pub use write::{Observed, Write, Written};
 
-use crate::{channel::Pool, login::Login};
+use crate::channel::Pool;
 
 /// A client of one cluster. It dereferences to the [`Namespace`] of all keys. Cloning is cheap; clones share the
 /// connections.
@@ -130,7 +132,7 @@ impl Client {
     /// # Panics
     /// Outside a tokio runtime. The client works only as long as that runtime does.
     pub fn new(config: Config) -> Result<Self> {
-        Pool::new(config).map(Self::of)
+        Self::builder(config).build()
     }
 
     /// As [`Client::new`], but with an existing token, such as a JWT, instead of the configuration's user. The client
@@ -139,7 +141,12 @@ impl Client {
     /// # Errors
     /// As [`Client::new`], or for a token that cannot be sent.
     pub fn with_token(config: Config, token: &str) -> Result<Self> {
-        Pool::with_login(config, Some(Login::with_token(token)?)).map(Self::of)
+        Self::builder(config).token(token).build()
+    }
+
+    /// Begins a client whose certificates are in memory. See [`ClientBuilder`] for an example.
+    pub fn builder(config: Config) -> ClientBuilder {
+        ClientBuilder::new(config)
     }
 
     fn of(pool: Pool) -> Self {

@@ -9,7 +9,7 @@ use rustls::DistinguishedName;
 use rustls::pki_types::CertificateDer;
 
 use crate::certificate::Certificate;
-use crate::files::{FileError, certificates};
+use crate::files::{FileError, certificates, certificates_of};
 use crate::key::{KeyKind, PublicKey, RSA_BITS_MAX};
 use crate::time::Time;
 use crate::{Error, constraints, policy};
@@ -53,6 +53,14 @@ impl Authorities {
     /// If the file cannot be read, or one of its certificates cannot be decoded.
     pub fn read(path: &Path) -> Result<Self, FileError> {
         Self::new(certificates(path)?).map_err(|error| FileError::new(path, error))
+    }
+
+    /// Trusts all certificates in a PEM text.
+    ///
+    /// # Errors
+    /// If it has none, or one of them cannot be decoded.
+    pub fn from_pem(pem: &[u8]) -> Result<Self, String> {
+        Self::new(certificates_of(pem)?).map_err(|error| error.to_string())
     }
 
     /// When the last of them expires.

@@ -38,13 +38,17 @@ impl std::error::Error for FileError {}
 /// The file or one of its certificates cannot be read.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let bytes = fs::read(path).map_err(|error| FileError::new(path, error))?;
-    let all = CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
-    let all = all.map_err(|error| FileError::new(path, error))?;
+    certificates_of(&bytes).map_err(|cause| FileError::new(path, cause))
+}
+
+/// All certificates in a PEM text. There must be at least one, and none may be malformed.
+pub(crate) fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
     if all.is_empty() {
-        return Err(FileError::new(path, "there is no certificate in PEM in it"));
+        return Err("there is no certificate in PEM in it".to_owned());
     }
     for (number, certificate) in all.iter().enumerate() {
-        let refused = |error| FileError::new(path, format!("certificate {} in it is malformed: {error}", number + 1));
+        let refused = |error| format!("certificate {} in it is malformed: {error}", number + 1);
         Certificate::read(certificate).map_err(refused)?;
     }
     Ok(all)

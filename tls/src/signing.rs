@@ -4,10 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::SignatureScheme;
+use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey};
 
 use crate::certificate::Certificate;
-use crate::files::{FileError, certificates, private_key};
+use crate::files::{FileError, certificates, certificates_of, private_key, private_key_of};
 use crate::key::{KeyKind, PrivateKey, PublicKey, SignatureAlgorithm};
 use crate::verifier::SCHEMES;
 
@@ -21,18 +22,30 @@ impl Identity {
     /// # Errors
     /// One of the files cannot be used, or the key does not match the certificate.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, FileError> {
-        let (chain, private) = (certificates(certificate)?, private_key(key)?);
-        let public = Certificate::read(&chain[0]).ok().and_then(|first| PublicKey::read(first.key));
-        if !public.is_some_and(|public| private.matches(&public)) {
-            let certificate = certificate.display();
-            return Err(FileError::new(key, format!("the key does not match the first certificate in {certificate}")));
-        }
-        Ok(Self(Arc::new(CertifiedKey::new(chain, Arc::new(Signing(Arc::new(private)))))))
+        Self::matching(certificates(certificate)?, private_key(key)?).ok_or_else(|| {
+            FileError::new(key, format!("the key does not match the first certificate in {}", certificate.display()))
+        })
+    }
+
+    /// Reads an identity from two PEM texts.
+    ///
+    /// # Errors
+    /// One of the texts cannot be used, or the key does not match the certificate.
+    pub fn from_pem(certificate: &[u8], key: &[u8]) -> Result<Self, String> {
+        let chain = certificates_of(certificate).map_err(|cause| format!("the text of the certificate: {cause}"))?;
+        let private = private_key_of(key).map_err(|cause| format!("the text of the key: {cause}"))?;
+        Self::matching(chain, private).ok_or_else(|| "the key does not match the first certificate".to_owned())
+    }
+
+    /// `None` unless the key belongs to the first certificate.
+    fn matching(chain: Vec<CertificateDer<'static>>, private: PrivateKey) -> Option<Self> {
+        let public = PublicKey::read(Certificate::read(chain.first()?).ok()?.key)?;
+        private.matches(&public).then(|| Self(Arc::new(CertifiedKey::new(chain, Arc::new(Signing(Arc::new(private)))))))
     }
 
     /// The certificate, followed by its intermediate certificates.
     pub fn chain(&self) -> Vec<Certificate<'_>> {
-        // `read` has already checked all of them.
+        // All of them were checked when they were read.
         self.0.cert.iter().filter_map(|certificate| Certificate::read(certificate).ok()).collect()
     }
 

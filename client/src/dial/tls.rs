@@ -8,38 +8,46 @@ use tokio_rustls::TlsConnector;
 
 use super::{Socket, Stream};
 use crate::{
-    config::Tls,
+    config::{Pem, Tls},
     error::{ClientError, Result},
 };
 
-/// Checks the files and the name of the server before anything connects.
-pub(super) fn check(tls: &Tls, endpoint: &str, host: &str) -> Result<()> {
-    client_config(tls)?;
+/// Checks the certificates and the name of the server before anything connects.
+pub(super) fn check(tls: &Tls, pem: &Pem, endpoint: &str, host: &str) -> Result<()> {
+    client_config(tls, pem)?;
     ServerName::try_from(host).map_err(|error| ClientError::Config(format!("endpoint {endpoint:?}: {error}")))?;
     Ok(())
 }
 
-pub(super) async fn handshake(tls: Tls, host: &str, stream: impl Socket + 'static) -> io::Result<Stream> {
-    let read = tokio::task::spawn_blocking(move || client_config(&tls)).await;
+pub(super) async fn handshake(tls: Tls, pem: Pem, host: &str, stream: impl Socket + 'static) -> io::Result<Stream> {
+    let read = tokio::task::spawn_blocking(move || client_config(&tls, &pem)).await;
     let config = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let stream = TlsConnector::from(config).connect(name, stream).await.map_err(explain)?;
     Ok(Box::new(Secure::new(stream, explain)))
 }
 
-fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
+fn client_config(tls: &Tls, pem: &Pem) -> Result<Arc<ClientConfig>> {
     let refused = |error: &dyn fmt::Display| ClientError::Config(error.to_string());
-    let verifier = match &tls.cacert {
+    let verifier = match (&pem.cacert, &tls.cacert) {
         _ if tls.insecure_skip_verify => Verifier::accepting_any(),
-        Some(path) => Verifier::new(Authorities::read(path).map_err(|error| refused(&error))?),
-        None => return Err(refused(&"TLS needs a CA certificate, or to skip verification")),
+        (Some(text), _) => {
+            let authorities = Authorities::from_pem(text);
+            Verifier::new(authorities.map_err(|cause| refused(&format!("the text of the CA certificate: {cause}")))?)
+        }
+        (None, Some(path)) => Verifier::new(Authorities::read(path).map_err(|error| refused(&error))?),
+        (None, None) => return Err(refused(&"TLS needs a CA certificate, or to skip verification")),
     };
     let builder = ClientConfig::builder_with_provider(Arc::new(daymark_tls::provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| refused(&error))?;
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-    let mut config = match (&tls.cert, &tls.key) {
-        (None, None) => builder.with_no_client_auth(),
-        (Some(cert), Some(key)) => {
+    let mut config = match (&pem.identity, &tls.cert, &tls.key) {
+        (Some((cert, key)), ..) => {
+            let identity = Identity::from_pem(cert, key).map_err(|cause| refused(&cause))?;
+            builder.with_client_cert_resolver(identity.resolver())
+        }
+        (None, None, None) => builder.with_no_client_auth(),
+        (None, Some(cert), Some(key)) => {
             let identity = Identity::read(cert, key).map_err(|error| refused(&error))?;
             builder.with_client_cert_resolver(identity.resolver())
         }

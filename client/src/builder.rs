@@ -1,0 +1,91 @@
+//! Builds a client from a configuration and from secrets that the program holds in memory. It reads no certificate:
+//! `dial` does.
+
+use std::fmt;
+
+use crate::{
+    Client,
+    channel::Pool,
+    config::{Config, Pem},
+    error::Result,
+    login::Login,
+};
+
+/// The settings of a [`Client`] whose certificates or token are in memory. Debug output shows neither.
+///
+/// A certificate turns on TLS, and takes the place of the same file in [`Config::tls`]. The other settings there still
+/// apply, such as [`Tls::system_roots`](crate::config::Tls::system_roots).
+///
+/// ```no_run
+/// # use std::env;
+/// # use daymark_client::{Client, Config};
+/// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = Client::builder(Config::new(["store.example.com:2379"]))
+///     .cacert_pem(env::var("STORE_CA")?)
+///     .identity_pem(env::var("STORE_CERT")?, env::var("STORE_KEY")?)
+///     .build()?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use = "only `build` makes the client"]
+pub struct ClientBuilder {
+    config: Config,
+    pem: Pem,
+    token: Option<String>,
+}
+
+impl ClientBuilder {
+    pub(crate) fn new(config: Config) -> Self {
+        Self { config, pem: Pem::default(), token: None }
+    }
+
+    /// Verifies the servers with these CA certificates.
+    pub fn cacert_pem(mut self, certificates: impl AsRef<[u8]>) -> Self {
+        self.config.tls.get_or_insert_default();
+        self.pem.cacert = Some(certificates.as_ref().into());
+        self
+    }
+
+    /// Shows the servers this client certificate, which intermediate certificates may follow. `key` is its private key,
+    /// without a passphrase.
+    pub fn identity_pem(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
+        self.config.tls.get_or_insert_default();
+        self.pem.identity = Some((certificate.as_ref().into(), key.as_ref().into()));
+        self
+    }
+
+    /// Sends an existing token, such as a JWT, instead of logging in as the configuration's user. The client does not
+    /// renew it.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Config, Result};
+    /// # fn example(config: Config, ca: Vec<u8>, jwt: &str) -> Result<()> {
+    /// let client = Client::builder(config).cacert_pem(ca).token(jwt).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(token.into());
+        self
+    }
+
+    /// A client that connects when it is first used.
+    ///
+    /// # Errors
+    /// As [`Client::new`], or for a certificate, a key or a token that cannot be used.
+    ///
+    /// # Panics
+    /// As [`Client::new`].
+    pub fn build(self) -> Result<Client> {
+        let login = match &self.token {
+            Some(token) => Some(Login::with_token(token)?),
+            None => self.config.credentials.clone().map(Login::new),
+        };
+        Pool::new(self.config, &self.pem, login).map(Client::of)
+    }
+}
+
+impl fmt::Debug for ClientBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientBuilder").field("config", &self.config).finish_non_exhaustive()
+    }
+}
