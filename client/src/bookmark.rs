@@ -44,6 +44,15 @@ pub struct Bookmarks {
 }
 
 /// What a bookmark keeps, and for how long.
+///
+/// ```no_run
+/// # use daymark_client::{KeyRange, Result, bookmark::{BookmarkOptions, Bookmarks, Lag}};
+/// # async fn example(bookmarks: Bookmarks) -> Result<()> {
+/// let max_lag = Lag { seconds: 7 * 24 * 3600, ..Default::default() };
+/// let options = BookmarkOptions { prev_kv: true, max_lag, ..Default::default() };
+/// bookmarks.create("audit", KeyRange::All, options).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct BookmarkOptions {
     /// Each event also has the previous key-value pair.
@@ -73,6 +82,15 @@ impl Bookmarks {
     }
 
     /// Acknowledges the events up to `revision`. The cluster has stored that when this returns.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, KeyRange, Result, bookmark::Bookmark};
+    /// # async fn example(client: Client, bookmark: Bookmark) -> Result<()> {
+    /// let jobs = client.kv().get(KeyRange::prefix("jobs/")).await?;
+    /// println!("{:?}", jobs.kvs);
+    /// client.bookmarks().advance(&bookmark, jobs.header.unwrap_or_default().revision).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn advance(&self, bookmark: &Bookmark, revision: i64) -> Result<Bookmark> {
         let message = AdvanceRequest { name: bookmark.name.clone(), id: bookmark.id, revision };
         // A repetition has no further effect.
@@ -84,12 +102,28 @@ impl Bookmarks {
     }
 
     /// The bookmark with this name. It is an error if there is none.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, bookmark::{Bookmarks, State}};
+    /// # async fn example(bookmarks: Bookmarks) -> Result<()> {
+    /// let is_lost = bookmarks.get("scheduler").await?.state() == State::Lost;
+    /// # Ok(()) }
+    /// ```
     pub async fn get(&self, name: &str) -> Result<Bookmark> {
         let found = self.find(name).await?.into_iter().find(|bookmark| bookmark.name == name);
         found.ok_or_else(|| ClientError::Config("a bookmark needs a name".to_owned()))
     }
 
     /// All bookmarks that the user may use, ordered by name.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, bookmark::Bookmarks};
+    /// # async fn example(bookmarks: Bookmarks) -> Result<()> {
+    /// for bookmark in bookmarks.list().await? {
+    ///     println!("{} is at revision {}", bookmark.name, bookmark.revision);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn list(&self) -> Result<Vec<Bookmark>> {
         self.find("").await
     }
@@ -103,6 +137,13 @@ impl Bookmarks {
     }
 
     /// Deletes a bookmark.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, bookmark::Bookmarks};
+    /// # async fn example(bookmarks: Bookmarks) -> Result<()> {
+    /// bookmarks.delete("scheduler").await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn delete(&self, name: &str) -> Result<()> {
         let answer = retry::write(&self.pool, |channel| {
             let request = self.pool.request(DeleteRequest { name: name.to_owned() });
@@ -118,6 +159,14 @@ impl Bookmarks {
 
     /// As [`Bookmarks::watch`], for a consumer that stores its own position. `start_revision` must be above the
     /// revision of the bookmark.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, bookmark::Bookmarks};
+    /// # async fn example(bookmarks: Bookmarks, stored_revision: i64) -> Result<()> {
+    /// let bookmark = bookmarks.get("scheduler").await?;
+    /// let watcher = bookmarks.watch_from(&bookmark, stored_revision + 1);
+    /// # Ok(()) }
+    /// ```
     pub fn watch_from(&self, bookmark: &Bookmark, start_revision: i64) -> BookmarkWatcher {
         let start = WatchStart { name: bookmark.name.clone(), id: bookmark.id, start_revision };
         BookmarkWatcher { pool: self.pool.clone(), start, acknowledged: watch::Sender::new(0), open: None, attempts: 0 }
@@ -126,11 +175,32 @@ impl Bookmarks {
 
 /// Whether an error says that the events which the consumer needs are gone: the bookmark is lost, deleted, or ahead of
 /// the consumer. The consumer then creates the bookmark again and lists the range.
+///
+/// ```no_run
+/// # use daymark_client::{Result, bookmark::{BookmarkWatcher, must_list_again}};
+/// # async fn example(mut watcher: BookmarkWatcher) -> Result<()> {
+/// match watcher.next().await {
+///     Err(error) if must_list_again(&error) => println!("events are missing: {error}"),
+///     update => println!("{:?}", update?),
+/// }
+/// # Ok(()) }
+/// ```
 pub fn must_list_again(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { code: Code::NotFound | Code::OutOfRange, .. })
 }
 
 /// The events of one bookmark. If its stream breaks, it continues at any member, without a gap or a repetition.
+///
+/// ```no_run
+/// # use daymark_client::{Result, bookmark::BookmarkWatcher, watch::Update};
+/// # async fn example(mut watcher: BookmarkWatcher) -> Result<()> {
+/// while let Update::Events(events) = watcher.next().await? {
+///     println!("{events:?}");
+///     watcher.acknowledge();
+/// }
+/// println!("caught up at revision {}", watcher.revision());
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct BookmarkWatcher {
     pool: Pool,

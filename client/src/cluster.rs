@@ -14,6 +14,15 @@ use crate::{
 };
 
 /// The members of the cluster.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result};
+/// # async fn example(client: Client) -> Result<()> {
+/// for member in client.cluster().member_list(true).await?.members {
+///     println!("{:x} is {}", member.id, member.name);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pool: Pool,
@@ -35,6 +44,14 @@ impl Cluster {
     }
 
     /// Adds a voter or a learner, which is started afterwards.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// let added = cluster.member_add(&["http://10.0.0.4:2380".to_owned()], true).await?;
+    /// println!("the learner is {:x}", added.member.unwrap_or_default().id);
+    /// # Ok(()) }
+    /// ```
     pub async fn member_add(&self, peer_urls: &[String], is_learner: bool) -> Result<MemberAddResponse> {
         retry::write(&self.pool, |channel| {
             let request = self.pool.request(MemberAddRequest { peer_ur_ls: peer_urls.to_vec(), is_learner });
@@ -44,6 +61,16 @@ impl Cluster {
     }
 
     /// Removes a member for good.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// let members = cluster.member_list(true).await?.members;
+    /// if let Some(old) = members.iter().find(|member| member.name == "old") {
+    ///     cluster.member_remove(old.id).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn member_remove(&self, id: u64) -> Result<MemberRemoveResponse> {
         retry::write(&self.pool, |channel| {
             let request = self.pool.request(MemberRemoveRequest { id });
@@ -53,6 +80,15 @@ impl Cluster {
     }
 
     /// Makes a learner a voter.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// for learner in cluster.member_list(true).await?.members.iter().filter(|member| member.is_learner) {
+    ///     cluster.member_promote(learner.id).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse> {
         retry::write(&self.pool, |channel| {
             let request = self.pool.request(MemberPromoteRequest { id });
@@ -62,6 +98,13 @@ impl Cluster {
     }
 
     /// Changes the URLs at which the other members reach a member.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster, id: u64) -> Result<()> {
+    /// cluster.member_update(id, &["https://10.0.0.4:2380".to_owned()]).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn member_update(&self, id: u64, peer_urls: &[String]) -> Result<MemberUpdateResponse> {
         retry::write(&self.pool, |channel| {
             let request = self.pool.request(MemberUpdateRequest { id, peer_ur_ls: peer_urls.to_vec() });

@@ -6,6 +6,13 @@ use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The addresses of a cluster, and the settings of a client.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use daymark_client::Config;
+/// let config = Config::new(["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]).with_user("scheduler", "secret");
+/// let config = Config { request_timeout: Some(Duration::from_secs(3)), ..config };
+/// ```
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Client addresses of members: `host:port`, `http://host:port`, `https://host:port`, `unix:path` or `unixs:path`.
@@ -44,6 +51,16 @@ pub struct Config {
 
 /// PEM files for TLS. They are read for each connection, so replaced files take effect.
 /// [`ClientBuilder`](crate::ClientBuilder) takes certificates from memory.
+///
+/// ```
+/// # use daymark_client::config::Tls;
+/// let tls = Tls {
+///     cacert: Some("ca.pem".into()),
+///     cert: Some("client.pem".into()),
+///     key: Some("client.key".into()),
+///     ..Tls::default()
+/// };
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
     /// CA certificates that verify the servers; needed unless `insecure_skip_verify` is set.
@@ -99,6 +116,12 @@ impl fmt::Debug for Pem {
 }
 
 /// A user and their password.
+///
+/// ```
+/// # use daymark_client::config::Credentials;
+/// let credentials = Credentials { user: "scheduler".into(), password: "secret".into() };
+/// assert!(!format!("{credentials:?}").contains("secret"));
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     /// Name.
@@ -132,6 +155,12 @@ impl Config {
 
 impl Config {
     /// The same settings with TLS.
+    ///
+    /// ```
+    /// # use daymark_client::{Config, config::Tls};
+    /// let tls = Tls { cacert: Some("ca.pem".into()), ..Tls::default() };
+    /// let config = Config::new(["store.example.com:2379"]).with_tls(tls);
+    /// ```
     #[must_use]
     pub fn with_tls(self, tls: Tls) -> Self {
         Self { tls: Some(tls), ..self }

@@ -38,14 +38,42 @@ mod tls {
 }
 
 /// An open connection.
+///
+/// ```no_run
+/// # use tokio::io::AsyncWriteExt;
+/// # use daymark_client::dial::{Dialer, Stream};
+/// # async fn example(dialer: Dialer) -> std::io::Result<()> {
+/// let mut stream: Stream = dialer.connect().await?;
+/// stream.write_all(b"GET /health HTTP/1.0\r\n\r\n").await?;
+/// # Ok(()) }
+/// ```
 pub type Stream = Box<dyn Socket>;
 
 /// The stream of a connection, of any kind.
+///
+/// ```
+/// # use tokio::io::AsyncReadExt;
+/// # use daymark_client::dial::Socket;
+/// async fn read_all(socket: &mut dyn Socket) -> std::io::Result<String> {
+///     let mut text = String::new();
+///     socket.read_to_string(&mut text).await?;
+///     Ok(text)
+/// }
+/// ```
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// A server's address, and how to connect to it.
+///
+/// ```no_run
+/// # use daymark_client::dial::Dialer;
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let dialer = Dialer::new("127.0.0.1:2379", None)?;
+/// assert_eq!((dialer.scheme(), dialer.authority()), ("http", "127.0.0.1:2379"));
+/// let stream = dialer.connect().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dialer {
     place: Address,

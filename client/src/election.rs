@@ -14,6 +14,16 @@ use crate::{
 };
 
 /// Elections.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result};
+/// # async fn example(client: Client, lease: i64) -> Result<()> {
+/// let election = client.election();
+/// let leader = election.campaign("scheduler", lease, "starting").await?.leader.unwrap_or_default();
+/// election.proclaim(leader.clone(), "10.0.0.7:8080").await?;
+/// election.resign(leader).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Election {
     pool: Pool,
@@ -61,6 +71,13 @@ impl Election {
     }
 
     /// The current leader and its value.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, election::Election};
+    /// # async fn example(election: Election) -> Result<()> {
+    /// let address = election.leader("scheduler").await?.kv.unwrap_or_default().value;
+    /// # Ok(()) }
+    /// ```
     pub async fn leader(&self, name: impl Into<Bytes>) -> Result<LeaderResponse> {
         let message = LeaderRequest { name: name.into() };
         retry::read(&self.pool, |channel| {
@@ -72,6 +89,13 @@ impl Election {
 
     /// Follows the current leader and every later change. After an error, call this again: the stream does not resume
     /// by itself.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, election::Election};
+    /// # async fn example(election: Election) -> Result<()> {
+    /// let first = election.observe("scheduler").await?.next().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn observe(&self, name: impl Into<Bytes>) -> Result<Observer> {
         let message = LeaderRequest { name: name.into() };
         // The stream would report a refused token only in place of the first leader, which is too late to renew the
@@ -91,6 +115,16 @@ impl Election {
 }
 
 /// Follows one election; ends when dropped.
+///
+/// ```no_run
+/// # use daymark_client::{Result, election::Election};
+/// # async fn example(election: Election) -> Result<()> {
+/// let mut observer = election.observe("scheduler").await?;
+/// while let Some(leader) = observer.next().await? {
+///     println!("{:?} leads", leader.kv.unwrap_or_default().value);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Observer {
     answers: Streaming<LeaderResponse>,

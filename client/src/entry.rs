@@ -110,6 +110,13 @@ impl Entry {
 
     /// Decodes the value as JSON.
     ///
+    /// ```no_run
+    /// # use daymark_client::{Entry, Error};
+    /// # async fn example(entry: Entry) -> Result<(), Error> {
+    /// let replicas: u32 = entry.json()?.value;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`Error::InvalidValue`].
     pub fn json<T: DeserializeOwned>(self) -> Result<Entry<T>, Error> {

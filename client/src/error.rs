@@ -7,10 +7,29 @@ use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
 /// Result of a client call.
+///
+/// ```
+/// # use daymark_client::Client;
+/// async fn count_members(client: &Client) -> daymark_client::Result<usize> {
+///     Ok(client.cluster().member_list(true).await?.members.len())
+/// }
+/// ```
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
 /// Why a call of one of etcd's services failed, such as [`Kv::get`](crate::kv::Kv::get). The calls of a
 /// [`Namespace`](crate::Namespace) return [`Error`](crate::Error).
+///
+/// ```no_run
+/// # use daymark_client::{Client, ClientError, Result};
+/// # async fn example(client: Client) -> Result<()> {
+/// match client.kv().put("jobs/1", "waiting").await {
+///     Ok(_) => println!("written"),
+///     Err(error) if error.outcome_unknown() => println!("read the key to find out"),
+///     Err(ClientError::Refused { message, .. }) => println!("refused: {message}"),
+///     Err(error) => return Err(error),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
     /// The configuration cannot be used.

@@ -133,6 +133,14 @@ impl Events {
     }
 
     /// The revision up to which all events have been returned.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error, Events};
+    /// # async fn example(client: Client, mut events: Events) -> Result<(), Error> {
+    /// println!("{:?}", events.next().await?);
+    /// let same_place = client.events("jobs/", events.revision());
+    /// # Ok(()) }
+    /// ```
     pub fn revision(&self) -> i64 {
         self.watcher.next_revision() - 1
     }

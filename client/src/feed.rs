@@ -121,6 +121,13 @@ pub struct Batch {
 impl Batch {
     /// The write that marks the batch as handled. Join the effects to it with [`Write::and`]. It fails with
     /// [`Error::Conflict`] if the position has moved meanwhile.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Batch, Client, Error};
+    /// # async fn example(client: Client, batch: Batch) -> Result<(), Error> {
+    /// batch.done().and(client.put_json("batch-size", &batch.events.len())).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn done(&self) -> Write {
         self.namespace.put_json(&self.position_key, &self.end).if_mod_revision(self.guard)
     }

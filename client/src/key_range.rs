@@ -3,6 +3,12 @@
 use bytes::Bytes;
 
 /// One key or a set of neighbouring keys.
+///
+/// ```
+/// # use daymark_client::KeyRange;
+/// assert_eq!(KeyRange::key("jobs/1"), "jobs/1".into());
+/// assert_eq!(KeyRange::prefix("jobs/").into_wire(), KeyRange::between("jobs/", "jobs0").into_wire());
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyRange {
     /// Exactly this key.

@@ -18,6 +18,14 @@ use crate::{
 };
 
 /// Options of a get. The default is linearizable, at the current revision, without a limit.
+///
+/// ```no_run
+/// # use daymark_client::{KeyRange, Result, kv::{GetOptions, Kv}};
+/// # async fn example(kv: Kv) -> Result<()> {
+/// let options = GetOptions { count_only: true, ..Default::default() };
+/// let jobs = kv.get_with(KeyRange::prefix("jobs/"), options).await?.count;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct GetOptions {
     /// Maximum number of pairs in the answer; 0: all.
@@ -43,6 +51,14 @@ pub struct GetOptions {
 }
 
 /// Options of a put.
+///
+/// ```no_run
+/// # use daymark_client::{Result, kv::{Kv, PutOptions}};
+/// # async fn example(kv: Kv) -> Result<()> {
+/// // Changes the value, and keeps the lease.
+/// kv.put_with("workers/7", "busy", PutOptions { ignore_lease: true, ..Default::default() }).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct PutOptions {
     /// Lease to attach to; 0: none.
@@ -56,6 +72,13 @@ pub struct PutOptions {
 }
 
 /// Options of a delete.
+///
+/// ```no_run
+/// # use daymark_client::{Result, kv::{DeleteOptions, Kv}};
+/// # async fn example(kv: Kv) -> Result<()> {
+/// let deleted = kv.delete_with("jobs/1", DeleteOptions { prev_kv: true }).await?.prev_kvs;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct DeleteOptions {
     /// Answer with the pairs as they were before.
@@ -63,6 +86,17 @@ pub struct DeleteOptions {
 }
 
 /// Keys and transactions.
+///
+/// ```no_run
+/// # use daymark_client::{Client, KeyRange, Result};
+/// # async fn example(client: Client) -> Result<()> {
+/// let kv = client.kv();
+/// kv.put("jobs/1", "waiting").await?;
+/// for job in kv.get(KeyRange::prefix("jobs/")).await?.kvs {
+///     kv.delete(job.key).await?;
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Kv {
     pool: Pool,
@@ -79,6 +113,13 @@ impl Kv {
     }
 
     /// Reads a key or range. The call is repeated on other members while it fails as unavailable.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{KeyRange, Result, kv::{GetOptions, Kv}};
+    /// # async fn example(kv: Kv) -> Result<()> {
+    /// let first_ten = kv.get_with(KeyRange::prefix("jobs/"), GetOptions { limit: 10, ..Default::default() }).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn get_with(&self, range: impl Into<KeyRange>, options: GetOptions) -> Result<RangeResponse> {
         let message = range_request(range.into(), options);
         retry::read(&self.pool, |channel| {
@@ -90,6 +131,13 @@ impl Kv {
 
     /// Reads a key or range in pieces, in ascending order of keys, because one message may be too small for the answer.
     /// All pieces have the same revision. The server refuses sorting and bounds on revisions.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{KeyRange, Result, kv::{GetOptions, Kv}};
+    /// # async fn example(kv: Kv) -> Result<()> {
+    /// let everything = kv.range_stream(KeyRange::All, GetOptions::default()).await?.collect().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn range_stream(&self, range: impl Into<KeyRange>, options: GetOptions) -> Result<Pieces> {
         let message = range_request(range.into(), options);
         retry::wait(&self.pool, |channel| {
@@ -110,6 +158,13 @@ impl Kv {
     }
 
     /// Sets a key, as the options say.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, kv::{Kv, PutOptions}};
+    /// # async fn example(kv: Kv, lease: i64) -> Result<()> {
+    /// kv.put_with("workers/7", "idle", PutOptions { lease, ..Default::default() }).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn put_with(
         &self,
         key: impl Into<Bytes>,
@@ -130,6 +185,15 @@ impl Kv {
     }
 
     /// Removes a key or range, as the options say.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{KeyRange, Result, kv::{DeleteOptions, Kv}};
+    /// # async fn example(kv: Kv) -> Result<()> {
+    /// for job in kv.delete_with(KeyRange::prefix("jobs/"), DeleteOptions { prev_kv: true }).await?.prev_kvs {
+    ///     println!("{:?} was {:?}", job.key, job.value);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn delete_with(&self, range: impl Into<KeyRange>, options: DeleteOptions) -> Result<DeleteRangeResponse> {
         let message = delete_request(range.into(), options);
         retry::write(&self.pool, |channel| {
@@ -140,6 +204,14 @@ impl Kv {
     }
 
     /// Runs a transaction. A failed one is not repeated, even if it only reads.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, kv::{Kv, PutOptions}, txn::{Compare, Op, Txn}};
+    /// # async fn example(kv: Kv) -> Result<()> {
+    /// let claim = Txn::new().when([Compare::missing("owner")]).then([Op::put("owner", "me", PutOptions::default())]);
+    /// let is_mine = kv.txn(claim).await?.succeeded;
+    /// # Ok(()) }
+    /// ```
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
         let message = txn.into_wire();
         retry::write(&self.pool, |channel| {
@@ -151,6 +223,14 @@ impl Kv {
 
     /// Gives up the history before `revision`. With `physical` the answer waits until its space is free, which may take
     /// long and is not bounded by the request timeout.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, kv::Kv};
+    /// # async fn example(kv: Kv) -> Result<()> {
+    /// let now = kv.get("any").await?.header.unwrap_or_default().revision;
+    /// kv.compact(now, false).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<CompactionResponse> {
         let call = |channel| {
             let request = self.pool.request(CompactionRequest { revision, physical });
@@ -162,6 +242,16 @@ impl Kv {
 
 /// The answer of [`Kv::range_stream`]; dropping it ends the call. An error also ends it. To get the rest, start again
 /// behind the last key, at the same revision.
+///
+/// ```no_run
+/// # use daymark_client::{KeyRange, Result, kv::{GetOptions, Kv}};
+/// # async fn example(kv: Kv) -> Result<()> {
+/// let mut pieces = kv.range_stream(KeyRange::prefix("jobs/"), GetOptions::default()).await?;
+/// while let Some(piece) = pieces.next().await? {
+///     println!("{} more jobs", piece.kvs.len());
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Pieces {
     /// The first piece, until [`next`](Self::next) returns it.
@@ -180,6 +270,13 @@ impl Pieces {
     }
 
     /// Collects all remaining pieces into one answer, like that of a get.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, kv::Pieces};
+    /// # async fn example(pieces: Pieces) -> Result<()> {
+    /// let jobs = pieces.collect().await?.kvs;
+    /// # Ok(()) }
+    /// ```
     pub async fn collect(mut self) -> Result<RangeResponse> {
         let mut whole = RangeResponse::default();
         while let Some(piece) = self.next().await? {

@@ -22,6 +22,15 @@ use crate::{
 };
 
 /// Leases.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result, kv::PutOptions};
+/// # async fn example(client: Client) -> Result<()> {
+/// let id = client.lease().grant(10, 0).await?.id;
+/// client.kv().put_with("workers/7", "idle", PutOptions { lease: id, ..Default::default() }).await?;
+/// client.lease().revoke(id).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Lease {
     pool: Pool,
@@ -51,6 +60,14 @@ impl Lease {
     }
 
     /// The remaining time of a lease, and its keys if `keys` is set. An unknown lease has a TTL of -1.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result};
+    /// # async fn example(client: Client, id: i64) -> Result<()> {
+    /// let lease = client.lease().time_to_live(id, true).await?;
+    /// println!("{:?} expire in {} s", lease.keys, lease.ttl);
+    /// # Ok(()) }
+    /// ```
     pub async fn time_to_live(&self, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
         retry::read(&self.pool, |channel| {
             let request = self.pool.request(LeaseTimeToLiveRequest { id, keys });
@@ -60,6 +77,15 @@ impl Lease {
     }
 
     /// All leases.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result};
+    /// # async fn example(client: Client) -> Result<()> {
+    /// for lease in client.lease().list().await?.leases {
+    ///     println!("{:x}", lease.id);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn list(&self) -> Result<LeaseLeasesResponse> {
         retry::read(&self.pool, |channel| {
             let request = self.pool.request(LeaseLeasesRequest {});
@@ -70,6 +96,13 @@ impl Lease {
 
     /// Renews a lease once; returns its full TTL in seconds.
     ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result};
+    /// # async fn example(client: Client, id: i64) -> Result<()> {
+    /// let ttl_secs = client.lease().renew(id).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`ClientError::LeaseNotFound`] when it does not exist any more.
     pub async fn renew(&self, id: i64) -> Result<i64> {
@@ -78,6 +111,14 @@ impl Lease {
     }
 
     /// Renews a lease at once, and then in the background at a third of its TTL until the keeper is dropped.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result};
+    /// # async fn example(client: Client, id: i64) -> Result<()> {
+    /// let keeper = client.lease().keep_alive(id).await?;
+    /// client.lock().lock("locks/schema", keeper.id()).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// When the first renewal fails.
@@ -96,6 +137,15 @@ impl Lease {
 }
 
 /// Keeps one lease alive while it exists. Dropping it stops the renewals, not the lease.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result};
+/// # async fn example(client: Client, id: i64) -> Result<()> {
+/// let mut keeper = client.lease().keep_alive(id).await?;
+/// let error = keeper.lost().await;
+/// println!("lease {:x} is lost: {error}", keeper.id());
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Keeper {
     id: i64,

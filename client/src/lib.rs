@@ -106,7 +106,12 @@ use crate::channel::Pool;
 /// # async fn example() -> Result<(), Error> {
 /// let client = Client::new(Config::new(["127.0.0.1:2379"]).with_user("scheduler", "secret"))?;
 /// client.put("jobs/1", "waiting").await?;
+///
+/// // etcd's services, call by call.
+/// let (kv, watch, lease, auth) = (client.kv(), client.watch(), client.lease(), client.auth());
+/// let (lock, election, bookmarks) = (client.lock(), client.election(), client.bookmarks());
 /// let members = client.cluster().member_list(true).await?.members;
+/// let alarms = client.maintenance().alarm_list().await?.alarms;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -137,6 +142,13 @@ impl Client {
 
     /// As [`Client::new`], but with an existing token, such as a JWT, instead of the configuration's user. The client
     /// does not renew it.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Config, Result};
+    /// # async fn example(jwt: &str) -> Result<()> {
+    /// let client = Client::with_token(Config::new(["127.0.0.1:2379"]), jwt)?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Client::new`], or for a token that cannot be sent.

@@ -11,6 +11,15 @@ use crate::{
 };
 
 /// Locks.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result};
+/// # async fn example(client: Client, lease: i64) -> Result<()> {
+/// let held = client.lock().lock("locks/schema", lease).await?;
+/// println!("{:?} holds the lock", held.key);
+/// client.lock().unlock(held.key).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Lock {
     pool: Pool,

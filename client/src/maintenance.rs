@@ -14,6 +14,14 @@ use crate::{
 };
 
 /// State and alarms of single members.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result};
+/// # async fn example(client: Client) -> Result<()> {
+/// let status = client.maintenance().status("10.0.0.1:2379").await?;
+/// println!("{} bytes; alarms: {:?}", status.db_size, client.maintenance().alarm_list().await?.alarms);
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Maintenance {
     pool: Pool,
@@ -38,6 +46,16 @@ impl Maintenance {
     /// checksum. `each` gets one piece after the other, with the number of bytes that follow. If it fails, the call
     /// ends. Returns the storage version of the member, or an empty text if that is unknown. The call is not repeated,
     /// and has no timeout, because the member makes the file before it sends the first piece.
+    ///
+    /// ```no_run
+    /// # use std::io::Write;
+    /// # use daymark_client::maintenance::Maintenance;
+    /// # async fn example(maintenance: Maintenance) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut file = std::fs::File::create("snapshot.db")?;
+    /// maintenance.snapshot("10.0.0.1:2379", |piece, _| file.write_all(&piece)).await?;
+    /// file.sync_all()?;
+    /// # Ok(()) }
+    /// ```
     pub async fn snapshot(
         &self,
         endpoint: &str,
@@ -74,11 +92,27 @@ impl Maintenance {
     }
 
     /// Raises an alarm. NOSPACE refuses writes that add data, CORRUPT all writes.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, maintenance::Maintenance, api::etcdserverpb::{AlarmMember, AlarmType}};
+    /// # async fn example(maintenance: Maintenance, member_id: u64) -> Result<()> {
+    /// maintenance.alarm_activate(AlarmMember { member_id, alarm: AlarmType::Nospace.into() }).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn alarm_activate(&self, alarm: AlarmMember) -> Result<AlarmResponse> {
         self.change_alarm(AlarmAction::Activate, alarm).await
     }
 
     /// Ends an alarm.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, maintenance::Maintenance};
+    /// # async fn example(maintenance: Maintenance) -> Result<()> {
+    /// for alarm in maintenance.alarm_list().await?.alarms {
+    ///     maintenance.alarm_disarm(alarm).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn alarm_disarm(&self, alarm: AlarmMember) -> Result<AlarmResponse> {
         self.change_alarm(AlarmAction::Deactivate, alarm).await
     }
@@ -95,6 +129,15 @@ impl Maintenance {
 
     /// Frees the unused space of the member behind one configured endpoint. The call has no timeout, because its time
     /// grows with the data.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Config, Result};
+    /// # async fn example(client: Client, config: Config) -> Result<()> {
+    /// for endpoint in &config.endpoints {
+    ///     client.maintenance().defragment(endpoint).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn defragment(&self, endpoint: &str) -> Result<()> {
         let channel = self.pool.to(endpoint)?;
         let attempt = || async {
@@ -104,6 +147,14 @@ impl Maintenance {
     }
 
     /// Asks the leader, which is behind one configured endpoint, to hand the leadership to another voter.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, maintenance::Maintenance};
+    /// # async fn example(maintenance: Maintenance) -> Result<()> {
+    /// let target = maintenance.status("10.0.0.2:2379").await?.header.unwrap_or_default().member_id;
+    /// maintenance.move_leader("10.0.0.1:2379", target).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn move_leader(&self, endpoint: &str, target_id: u64) -> Result<()> {
         let channel = self.pool.to(endpoint)?;
         let attempt = || async {

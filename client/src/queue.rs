@@ -55,7 +55,17 @@ struct Schedule<K> {
 }
 
 /// The work on one key. Dropping it without [`done`](Self::done) counts as a failure: the key is queued again after a
-/// pause that doubles from 10 ms to a minute. See [`WorkQueue`] for an example.
+/// pause that doubles from 10 ms to a minute.
+///
+/// ```no_run
+/// # use daymark_client::{Client, WorkQueue};
+/// # async fn example(queue: WorkQueue<String>, client: Client) {
+/// let work = queue.next().await;
+/// if client.delete(work.key()).await.is_ok() {
+///     work.done();
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "dropping it counts as a failure"]
 pub struct Work<K: Clone + Eq + Hash> {
@@ -85,6 +95,15 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
     }
 
     /// Queues a key after a pause. Of several pauses of a key, the one that ends first counts.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use daymark_client::WorkQueue;
+    /// # async fn example(queue: WorkQueue<&str>) {
+    /// queue.add_after("web", Duration::from_secs(30));
+    /// assert!(queue.is_empty());
+    /// # }
+    /// ```
     pub fn add_after(&self, key: K, pause: Duration) {
         self.change(|schedule| schedule.add_after(key, pause));
     }
@@ -109,6 +128,15 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
     }
 
     /// Whether no key waits for a worker.
+    ///
+    /// ```no_run
+    /// # use daymark_client::WorkQueue;
+    /// # async fn example(queue: WorkQueue<&str>) {
+    /// while !queue.is_empty() {
+    ///     queue.next().await.done();
+    /// }
+    /// # }
+    /// ```
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

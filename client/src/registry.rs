@@ -71,6 +71,13 @@ pub struct Registration {
 
 impl Registration {
     /// Whether the instance is registered, as far as this process knows.
+    ///
+    /// ```no_run
+    /// # use daymark_client::Registration;
+    /// # async fn example(registration: Registration) {
+    /// let health = if registration.is_registered() { "ready" } else { "not ready" };
+    /// # }
+    /// ```
     pub fn is_registered(&self) -> bool {
         *self.is_registered.borrow()
     }
@@ -177,6 +184,16 @@ impl Service {
 
     /// The store of the instances, for their [changes](Store::changes) and its [age](Store::age). Its values are the
     /// addresses.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Error, Service};
+    /// # async fn example(web: Service) -> Result<(), Error> {
+    /// let mut changes = web.store().changes();
+    /// while let Ok(change) = changes.next().await {
+    ///     println!("{change:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn store(&self) -> &Store<String> {
         &self.instances
     }
@@ -188,6 +205,18 @@ impl Service {
     }
 
     /// As [`channel`](Self::channel), but `endpoint` says how to connect to an address, or leaves it out.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use tonic::transport::Endpoint;
+    /// # use daymark_client::Service;
+    /// # async fn example(web: Service) {
+    /// let channel = web.channel_with(|address| {
+    ///     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
+    ///     Some(endpoint.timeout(Duration::from_secs(1)))
+    /// });
+    /// # }
+    /// ```
     pub fn channel_with(&self, endpoint: impl Fn(&str) -> Option<Endpoint> + Send + 'static) -> Channel {
         let ((channel, balancer), mut changes) = (Channel::balance_channel(BALANCE_QUEUE), self.instances.changes());
         let remove = |old: &Entry<String>| Balance::Remove(old.key.clone());

@@ -85,11 +85,28 @@ impl Session {
     }
 
     /// The id of the lease.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error, Session};
+    /// # async fn example(client: Client, session: Session) -> Result<(), Error> {
+    /// let keys = client.lease().time_to_live(session.id(), true).await?.keys;
+    /// # Ok(()) }
+    /// ```
     pub fn id(&self) -> i64 {
         self.shared.id
     }
 
     /// Whether the session has ended.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use daymark_client::{Client, Error, Session};
+    /// # async fn example(client: Client, mut session: Session) -> Result<(), Error> {
+    /// if session.has_ended() {
+    ///     session = client.session(Duration::from_secs(10)).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn has_ended(&self) -> bool {
         self.shared.end.has_come()
     }

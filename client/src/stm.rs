@@ -32,7 +32,7 @@ const COMMITTED: &str = "committed";
 const ABORTED: &str = "aborted";
 
 impl Namespace {
-    /// Runs `body` as a transaction, and returns its result. See [`Stm`] for the guarantees and an example.
+    /// Runs `body` as a transaction, and returns its result. See [`Stm`] for an example and the guarantees.
     ///
     /// # Errors
     /// An error of `body`, or the error with which the server refuses the writes. [`Error::OutcomeUnknown`] only if the
@@ -88,6 +88,13 @@ struct Access {
 impl Stm {
     /// Reads the value of a key.
     ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let is_free = client.stm(async |tx| Ok(tx.get("a").await?.is_none() && tx.get("b").await?.is_none())).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// As [`Namespace::get`]. Return the error from the function: it runs again if that can help.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Error> {
@@ -131,6 +138,21 @@ impl Stm {
     }
 
     /// Deletes a key at the commit.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// client
+    ///     .stm(async |tx| {
+    ///         if let Some(job) = tx.get("waiting/7").await? {
+    ///             tx.delete("waiting/7");
+    ///             tx.put("running/7", job);
+    ///         }
+    ///         Ok(())
+    ///     })
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         lock(&self.access).writes.insert(Key::new(key), None);
     }

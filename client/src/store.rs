@@ -44,11 +44,27 @@ pub struct OpenStore<T = Bytes> {
 
 impl<T> OpenStore<T> {
     /// Decodes the values as JSON.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let replicas = client.store("replicas/").json::<u32>().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn json<U: DeserializeOwned>(self) -> OpenStore<U> {
         self.decode(from_json)
     }
 
     /// Decodes the values with a function, which says why if a value is invalid.
+    ///
+    /// ```no_run
+    /// # use bytes::Bytes;
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let as_text = |value: Bytes| String::from_utf8(value.into()).map_err(|error| error.to_string());
+    /// let names = client.store("names/").decode(as_text).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn decode<U>(self, decoder: fn(Bytes) -> Result<U, String>) -> OpenStore<U> {
         OpenStore { namespace: self.namespace, prefix: self.prefix, decoder, future: Lazy::new() }
     }

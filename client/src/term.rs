@@ -26,6 +26,14 @@ impl Session {
     /// Waits to lead the election `name`, and publishes `value` for [`Namespace::leader`]. It waits through outages, as
     /// long as the session lasts. Dropping the future gives up the place in the queue. See [`Term`] for an example.
     ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error, Session};
+    /// # async fn example(client: Client, session: Session) -> Result<(), Error> {
+    /// let term = session.lead("scheduler", "10.0.0.7:8080").await?;
+    /// client.put("plan", "...").only_while(&term).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`Error::LeaseGone`] if the session ends first, or [`Error::TermOver`] if somebody deletes the candidate's key.
     pub fn lead<N: AsRef<[u8]>, V: AsRef<[u8]>>(
@@ -80,6 +88,13 @@ impl Namespace {
     }
 
     /// The [token](Term::token) of the term that this namespace was last [fenced](Self::fenced) with.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Term};
+    /// # async fn example(client: Client, term: Term) {
+    /// assert_eq!(client.fenced(&term).token(), Some(term.token()));
+    /// # }
+    /// ```
     pub fn token(&self) -> Option<i64> {
         self.fences.last().map(|fence| fence.revision)
     }
@@ -132,11 +147,29 @@ impl Fence {
 impl Term {
     /// The fencing token: each later term of the same name has a higher one. Another system can refuse a former leader
     /// by remembering the highest token that it has seen.
+    ///
+    /// ```no_run
+    /// # use daymark_client::Term;
+    /// # async fn example(term: Term) {
+    /// let header = ("fencing-token", term.token().to_string());
+    /// # }
+    /// ```
     pub fn token(&self) -> i64 {
         self.fence.revision
     }
 
     /// Whether this process knows that the term has ended.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use daymark_client::{Client, Error, Term};
+    /// # async fn example(client: Client, term: Term) -> Result<(), Error> {
+    /// while !term.has_ended() {
+    ///     client.put("heartbeat", "").only_while(&term).await?;
+    ///     tokio::time::sleep(Duration::from_secs(1)).await;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn has_ended(&self) -> bool {
         self.fence.is_over()
     }
@@ -151,6 +184,15 @@ impl Term {
 
     /// Ends the term, and waits until its key is deleted or the session has ended. Dropping the term does the same in
     /// the background.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Error, Session};
+    /// # async fn example(session: Session) -> Result<(), Error> {
+    /// let term = session.lead("scheduler", "host-1").await?;
+    /// let _ = tokio::signal::ctrl_c().await;
+    /// term.release().await;
+    /// # Ok(()) }
+    /// ```
     pub async fn release(self) {
         drop(self.holder);
         self.released.wait().await;

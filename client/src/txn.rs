@@ -13,6 +13,13 @@ use crate::{
 };
 
 /// A condition on a key, or on every key of a range, that is checked when the transaction runs.
+///
+/// ```
+/// # use daymark_client::txn::{Compare, Is, Txn};
+/// let is_waiting = Compare::value("jobs/1", Is::Equal, "waiting");
+/// let is_unowned = Compare::missing("owners/1");
+/// let txn = Txn::new().when([is_waiting, is_unowned]);
+/// ```
 #[derive(Clone, Debug)]
 pub struct Compare(pb::Compare);
 
@@ -26,21 +33,41 @@ impl Compare {
     }
 
     /// Compares the number of changes since the key's creation, which is 0 if the key does not exist.
+    ///
+    /// ```
+    /// # use daymark_client::txn::{Compare, Is};
+    /// let was_never_changed = Compare::version("jobs/1", Is::Equal, 1);
+    /// ```
     pub fn version(range: impl Into<KeyRange>, is: Is, version: i64) -> Self {
         Self::new(range.into(), is, CompareTarget::Version, TargetUnion::Version(version))
     }
 
     /// Compares the revision of the key's creation, which is 0 if the key does not exist.
+    ///
+    /// ```
+    /// # use daymark_client::txn::{Compare, Is};
+    /// let exists = Compare::create_revision("jobs/1", Is::Greater, 0);
+    /// ```
     pub fn create_revision(range: impl Into<KeyRange>, is: Is, revision: i64) -> Self {
         Self::new(range.into(), is, CompareTarget::Create, TargetUnion::CreateRevision(revision))
     }
 
     /// Compares the revision of the key's last change, which is 0 if the key does not exist.
+    ///
+    /// ```
+    /// # use daymark_client::{KeyRange, txn::{Compare, Is}};
+    /// let none_changed_after_7 = Compare::mod_revision(KeyRange::prefix("jobs/"), Is::Less, 8);
+    /// ```
     pub fn mod_revision(range: impl Into<KeyRange>, is: Is, revision: i64) -> Self {
         Self::new(range.into(), is, CompareTarget::Mod, TargetUnion::ModRevision(revision))
     }
 
     /// Compares the id of the attached lease, which is 0 if there is none.
+    ///
+    /// ```
+    /// # use daymark_client::txn::{Compare, Is};
+    /// let is_permanent = Compare::lease("jobs/1", Is::Equal, 0);
+    /// ```
     pub fn lease(range: impl Into<KeyRange>, is: Is, lease: i64) -> Self {
         Self::new(range.into(), is, CompareTarget::Lease, TargetUnion::Lease(lease))
     }
@@ -57,6 +84,15 @@ impl Compare {
 }
 
 /// One step of a branch.
+///
+/// ```
+/// # use daymark_client::{KeyRange, kv::{DeleteOptions, GetOptions, PutOptions}, txn::{Op, Txn}};
+/// let start = Txn::new().then([
+///     Op::delete("waiting/7", DeleteOptions::default()),
+///     Op::put("running/7", "", PutOptions::default()),
+///     Op::get(KeyRange::prefix("running/"), GetOptions::default()),
+/// ]);
+/// ```
 #[derive(Clone, Debug)]
 pub struct Op(request_op::Request);
 
@@ -77,6 +113,12 @@ impl Op {
     }
 
     /// Runs a transaction inside this one.
+    ///
+    /// ```
+    /// # use daymark_client::{kv::PutOptions, txn::{Compare, Op, Txn}};
+    /// let put = Op::put("replicas", "1", PutOptions::default());
+    /// let put_if_missing = Op::txn(Txn::new().when([Compare::missing("replicas")]).then([put]));
+    /// ```
     pub fn txn(txn: Txn) -> Self {
         Self(request_op::Request::RequestTxn(txn.into_wire()))
     }
@@ -84,6 +126,17 @@ impl Op {
 
 /// A transaction. If all comparisons of `when` hold, the operations of `then` run, otherwise those of `or_else`. All
 /// changes get the same revision.
+///
+/// ```no_run
+/// # use daymark_client::{Result, kv::{GetOptions, Kv, PutOptions}, txn::{Compare, Op, Txn}};
+/// # async fn example(kv: Kv) -> Result<()> {
+/// let claim = Txn::new()
+///     .when([Compare::missing("owner")])
+///     .then([Op::put("owner", "me", PutOptions::default())])
+///     .or_else([Op::get("owner", GetOptions::default())]);
+/// let is_mine = kv.txn(claim).await?.succeeded;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
     message: TxnRequest,

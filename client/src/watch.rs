@@ -36,6 +36,14 @@ const REQUESTS_MAX: usize = 16;
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// What is watched, and how.
+///
+/// ```no_run
+/// # use daymark_client::{KeyRange, Result, watch::{Watch, WatchOptions}};
+/// # async fn example(watch: Watch) -> Result<()> {
+/// let deletes = WatchOptions { no_put: true, prev_kv: true, ..Default::default() };
+/// let watcher = watch.start(KeyRange::prefix("workers/"), deletes).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
     /// The first revision whose events are wanted; 0 for all events after the watch was created.
@@ -51,6 +59,17 @@ pub struct WatchOptions {
 }
 
 /// What a watcher returns.
+///
+/// ```no_run
+/// # use daymark_client::{Result, watch::{Update, Watcher}};
+/// # async fn example(mut watcher: Watcher) -> Result<()> {
+/// match watcher.next().await? {
+///     Some(Update::Events(events)) => println!("{} events", events.len()),
+///     Some(Update::Progress(revision)) => println!("no more events up to revision {revision}"),
+///     None => println!("canceled"),
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 pub enum Update {
     /// All events of one or several revisions, in order. Never empty.
@@ -60,12 +79,31 @@ pub enum Update {
 }
 
 /// Starts watches.
+///
+/// ```no_run
+/// # use daymark_client::{Client, KeyRange, Result, watch::WatchOptions};
+/// # async fn example(client: Client) -> Result<()> {
+/// let jobs = client.kv().get(KeyRange::prefix("jobs/")).await?;
+/// let start_revision = jobs.header.unwrap_or_default().revision + 1;
+/// let options = WatchOptions { start_revision, ..Default::default() };
+/// let watcher = client.watch().start(KeyRange::prefix("jobs/"), options).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Watch {
     pool: Pool,
 }
 
 /// One watch of a key or range; ends when dropped.
+///
+/// ```no_run
+/// # use daymark_client::{Result, watch::Watcher};
+/// # async fn example(mut watcher: Watcher) -> Result<()> {
+/// while let Some(update) = watcher.next().await? {
+///     println!("{update:?}; the next revision is {}", watcher.next_revision());
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Watcher {
     pool: Pool,
@@ -228,6 +266,15 @@ impl Watcher {
 
     /// Requests an [`Update::Progress`]. The server does not answer while the watcher is behind, and the answer is lost
     /// if the stream breaks: then request it again. The watcher may return further progress updates later.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use daymark_client::{Result, watch::Watcher};
+    /// # async fn example(mut watcher: Watcher) -> Result<()> {
+    /// watcher.request_progress().await;
+    /// let update = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await;
+    /// # Ok(()) }
+    /// ```
     pub async fn request_progress(&self) {
         self.returns_progress.store(true, Ordering::Relaxed);
         if let Some(open) = &self.open {
@@ -237,6 +284,16 @@ impl Watcher {
     }
 
     /// Cancels the watch on the server. [`Watcher::next`] returns what the server had already sent, and then `None`.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, watch::Watcher};
+    /// # async fn example(mut watcher: Watcher) -> Result<()> {
+    /// watcher.cancel().await;
+    /// while let Some(update) = watcher.next().await? {
+    ///     println!("{update:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn cancel(&mut self) {
         self.is_canceled = true;
         self.opening = JoinSet::new();

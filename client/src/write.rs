@@ -147,6 +147,14 @@ impl Write {
 
     /// Writes only if the key with which this write began was last changed at a revision, such as that of an earlier
     /// [`Written`]. Otherwise the call fails with [`Error::Conflict`].
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let written = client.put("jobs/1", "waiting").await?;
+    /// client.put("jobs/1", "running").if_mod_revision(written.revision).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn if_mod_revision(mut self, mod_revision: i64) -> Self {
         self.plan.expect(self.key.clone(), mod_revision);
         self

@@ -271,6 +271,48 @@ fn has_fn(line: &str) -> bool {
     line.split(' ').take_while(|word| !word.contains(['=', '"', '.'])).any(|word| word == "fn")
 }
 
+/// The public items of a source file that no example shows. An item is shown if its documentation has an example or
+/// points to one. A method is also shown if the example of its type calls it.
+fn items_without_example(text: &str) -> Vec<String> {
+    let mut examples = BTreeMap::new();
+    let (mut missing, mut above, mut within) = (Vec::new(), String::new(), None);
+    for line in text.lines() {
+        let trimmed = line.trim_start();
+        if trimmed.starts_with("///") || trimmed.starts_with("#[") {
+            above.push_str(trimmed.trim_start_matches('/'));
+            continue;
+        }
+        let above = std::mem::take(&mut above);
+        within = implemented_type(line).or(within).filter(|_| line != "}");
+        let Some(rest) = trimmed.strip_prefix("pub ") else { continue };
+        let mut words = rest.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+        let kinds = ["fn", "struct", "enum", "trait", "type"];
+        let Some(name) = words.find(|word| kinds.contains(word)).and_then(|_| words.next()) else { continue };
+        let example = above.split("```").nth(1);
+        let calls = |example: &String| {
+            [format!(".{name}("), format!(".{name}::<"), format!("::{name}(")].iter().any(|call| example.contains(call))
+        };
+        let is_called = within.and_then(|owner| examples.get(owner)).is_some_and(calls);
+        if example.is_none() && !is_called && !above.contains("for an example") && !above.contains("#[deprecated") {
+            missing.push(within.map_or(name.to_owned(), |owner| format!("{owner}::{name}")));
+        }
+        examples.insert(name, example.unwrap_or_default().to_owned());
+    }
+    missing
+}
+
+#[test]
+fn public_items_of_the_client_have_examples() {
+    let sample =
+        "/// ```\n/// a.shown();\n/// ```\npub struct A;\nimpl A {\n    pub fn shown() {}\n    pub fn not() {}\n}";
+    assert_eq!(items_without_example(&format!("{sample}\npub enum B {{}}")), ["A::not", "B"]);
+    let mut missing = Vec::new();
+    for (path, text) in files(".rs").into_iter().filter(|(path, _)| path.starts_with("client/src/")) {
+        missing.extend(items_without_example(&text).into_iter().map(|item| format!("{path}: {item}")));
+    }
+    assert_none("public items without an example", &missing);
+}
+
 /// Such a path says that the file lies deeper than what it belongs to.
 #[test]
 fn no_file_names_what_is_three_modules_above() {
