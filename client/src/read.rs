@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::RangeRequest;
-use serde::de::DeserializeOwned;
+use serde_core::de::DeserializeOwned;
 use tonic::Code;
 
 use crate::{

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::RangeRequest;
-use serde::{Serialize, de::DeserializeOwned};
+use serde_core::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use crate::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
+use serde_core::de::DeserializeOwned;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{

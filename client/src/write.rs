@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{TxnResponse, response_op::Response};
-use serde::Serialize;
+use serde_core::Serialize;
 
 use crate::{
     attempt::Effect,
