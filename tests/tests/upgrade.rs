@@ -110,6 +110,8 @@ async fn work(endpoints: Vec<String>, calls: Arc<AtomicU64>, mut stopped: onesho
     }
     let held = client.kv().get("held").await.expect("a healthy cluster");
     assert_eq!(held.kvs.first().map(|kv| kv.lease), Some(keeper.id()), "the key has gone with its lease");
+    // Otherwise it would expire while the members are compared.
+    client.lease().revoke(keeper.id()).await.expect("a healthy cluster");
     registers.finish().await
 }
 

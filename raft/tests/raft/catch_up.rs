@@ -303,9 +303,11 @@ fn a_member_that_lacks_released_entries_gets_a_snapshot() {
     let leader = world.leader_of(&[1, 2, 3]);
     let last = world.write(leader, 10);
     world.expect_same(last);
-    let installed = world.keyspaces[&away].1.lock().unwrap().clone();
-    assert!(!installed.is_empty() && installed[0] >= missed, "{installed:?}, {missed}");
-    assert!(world.members[&away].wal.released() >= Some(installed[0]), "its log begins behind the snapshot");
+    let installed = || world.keyspaces[&away].1.lock().unwrap().first().copied();
+    eventually("its log begins behind the snapshot", || {
+        installed().is_some() && world.members[&away].wal.released() >= installed()
+    });
+    assert!(installed() >= Some(missed), "{:?}, {missed}", installed());
     let traffic = || world.members.values().flat_map(|member| member.handle.peer_traffic());
     eventually("both sides count it", || {
         traffic().any(|peer| peer.member_id == away && peer.sent_snapshots.times.iter().sum::<u64>() > 0)

@@ -17,13 +17,14 @@ use daymark_raft::{
     PeerTraffic, ProposeError, RaftOptions, TransferError, ask, limits, round_trip_bounds,
 };
 use daymark_storage::LogId;
+use daymark_storage::codec::u64_at;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{Identity, Wal, WalOptions};
 
 use crate::faults::HeldDisk;
 use crate::net::Net;
-use crate::support::{Client, ELECTION, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log};
+use crate::support::{Client, Contents, ELECTION, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log};
 
 const CLUSTER: u64 = 0xc1;
 const DIR: &str = "/member/wal";
@@ -226,24 +227,26 @@ impl Cluster {
     }
 
     fn numbers(&self, id: u64) -> Vec<u64> {
-        let number = |bytes: Bytes| u64::from_le_bytes(bytes[..8].try_into().unwrap());
-        self.members[&id].state.payloads().into_iter().map(number).collect()
+        self.members[&id].state.payloads().iter().map(|bytes| u64_at(bytes, 0)).collect()
     }
 
     /// Waits until all members have applied the same entries, including these.
     fn expect_same(&self, acknowledged: &[u64]) {
         let ids: Vec<u64> = self.members.keys().copied().collect();
+        let mut states = Vec::new();
         eventually("all members have the same", || {
-            // Compares all members at one moment, because they may still apply entries.
-            let last: Vec<_> = ids.iter().map(|id| self.members[id].state.volatile().applied.id).collect();
+            // Compares copies, because the members may still apply entries.
+            states = ids.iter().map(|id| self.members[id].state.volatile()).collect();
+            let last: Vec<_> = states.iter().map(|state| state.applied.id).collect();
             let reached = last[0].map(|id| id.index);
             reached.is_some()
                 && last.iter().all(|id| *id == last[0])
                 && ids.iter().any(|id| self.members[id].handle.status().last_index == reached)
         });
-        let all = self.numbers(ids[0]);
-        for id in &ids {
-            assert_eq!(self.numbers(*id), all, "member {id}");
+        let numbers = |state: &Contents| state.commands.iter().map(|(_, bytes)| u64_at(bytes, 0)).collect::<Vec<_>>();
+        let all = numbers(&states[0]);
+        for (id, state) in ids.iter().zip(&states) {
+            assert_eq!(numbers(state), all, "member {id}");
             assert!(self.members[id].fatal.try_recv().is_err());
         }
         assert!(acknowledged.iter().all(|number| all.contains(number)), "what was acknowledged is there");
@@ -672,6 +675,10 @@ fn a_batch_fails_soon_after_its_connection_was_lost() {
     // What it sends gets stuck. Then the connection breaks, and everything on it is lost.
     cluster.net.cut(follower, leader);
     let lost = cluster.propose(follower);
+    // Two calls to itself show that its thread has taken the batch.
+    for _ in 0..2 {
+        cluster.runtime.block_on(cluster.members[&follower].handle.call(follower, Bytes::new(), WAIT_TIMEOUT)).unwrap();
+    }
     std::thread::sleep(HEARTBEAT);
     cluster.net.break_between(follower, leader);
     let begun = Instant::now();
@@ -874,8 +881,10 @@ fn a_removed_member_learns_it_and_stops() {
 /// It has the membership without itself, so it asks nobody for a vote, and nobody sends it anything.
 #[test]
 fn a_removed_member_without_a_leader_asks_the_others() {
-    let cluster = Cluster::start(13);
+    let mut cluster = Cluster::start(13);
     let leader = cluster.leader_of(&[1, 2, 3]);
+    // A leader changes the membership only after its first commit.
+    cluster.write(leader);
     let [removed, other] = cluster.others(leader);
     let change = MemberChange::Remove { id: removed };
     let founding = LogId { term: 0, index: 0 };

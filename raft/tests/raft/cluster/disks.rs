@@ -190,10 +190,10 @@ fn reads_do_not_wait_for_the_disks_of_others() {
     let (mut cluster, held) = start_led_by_the_first(47, &[2, 3]);
     let mut acknowledged = vec![cluster.write(1).0];
     cluster.expect_same(&acknowledged);
-    let hold = held.write().unwrap();
+    let (hold, before) = (held.write().unwrap(), cluster.members[&2].wal.last());
     acknowledged.push(cluster.propose(1));
     // The entry is in their logs, but not durable.
-    eventually("it arrives", || cluster.members[&2].wal.last() == cluster.members[&1].wal.last());
+    eventually("it arrives", || cluster.members[&2].wal.last() != before);
     let read = [1, 2].map(|id| cluster.read(id));
     drop(hold);
     assert!(read.iter().all(Result::is_ok), "{read:?}");

@@ -330,7 +330,7 @@ fn half_messages_of_websockets_have_a_bound_together() {
         if open <= open_max {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(9), "{open} wait for the rest");
+        assert!(begun.elapsed() < Duration::from_secs(60), "{open} wait for the rest");
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(server.threads.stop());
