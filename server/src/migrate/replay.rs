@@ -12,6 +12,7 @@ use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, ClientError, KeyRange};
 use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::task::coop::unconstrained;
 
 use super::leases::Leases;
 use super::may_pass;
@@ -206,7 +207,8 @@ impl Replay {
             std::thread::sleep(self.gap);
             kv.txn(transaction).await
         };
-        let answers = join_all(transactions.into_iter().map(send)).await;
+        // Otherwise tokio interrupts a call when the task has used its budget, and later calls overtake it.
+        let answers = unconstrained(join_all(transactions.into_iter().map(send))).await;
         let before = self.revision();
         for (applied, answer) in answers.into_iter().enumerate() {
             let expected = self.revision() + 1;
