@@ -28,6 +28,9 @@ const REVISION_GAP: i64 = 1_000_000_000;
 /// A state that may be older than this is not taken for the one of a time.
 const MARK_AGE_MAX: Duration = Duration::from_secs(5);
 
+/// Threads that fetch and unpack files of changes. Each holds one file in memory.
+const READERS: usize = 4;
+
 /// The flags of `daymark backup restore`.
 #[derive(Args, Clone, Debug)]
 pub struct RestoreArgs {
@@ -195,13 +198,15 @@ impl LaterChanges for Later<'_> {
         let mut progress = Some(Progress::begin("adding changes", files.iter().map(|file| file.bytes).sum()));
         let (mut leases, mut reached) = (Vec::new(), revision);
         std::thread::scope(|scope| {
-            // The next file is fetched and unpacked meanwhile.
-            let (sender, read) = mpsc::sync_channel(1);
-            scope.spawn(move || {
-                files.into_iter().all(|file| sender.send((file, Changes::read(self.place, file))).is_ok())
-            });
-            for (file, changes) in read {
-                let (changes, after) = (changes?, reached);
+            let reader = |first| {
+                let (sender, read) = mpsc::sync_channel(0);
+                let mut own = files.iter().skip(first).step_by(READERS);
+                scope.spawn(move || own.all(|file| sender.send(Changes::read(self.place, file)).is_ok()));
+                read
+            };
+            let readers: Vec<_> = (0..READERS).map(reader).collect();
+            for (file, reader) in files.iter().zip(readers.iter().cycle()) {
+                let (changes, after) = (reader.recv()??, reached);
                 // The last revision starts the next step, which shows its own progress.
                 progress = progress.take().filter(|_| file.revision() < self.last);
                 progress.iter().for_each(|progress| progress.add(file.bytes));

@@ -64,7 +64,8 @@ pub fn import(
     members: &[MemberInfo],
     numbering: Numbering,
 ) -> anyhow::Result<(i64, u32)> {
-    let backend = RocksBackend::open(RocksOptions { waits_for_space: false, ..RocksOptions::new(dir) })?;
+    let options = RocksOptions { waits_for_space: false, compresses_flushes: true, ..RocksOptions::new(dir) };
+    let backend = RocksBackend::open(options)?;
     let compact_of_file = file.compact_revision()?;
     // History would be written only to be dropped if the revision is raised.
     let compact = match numbering {
@@ -200,12 +201,7 @@ fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> 
         let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
         lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;
     }
-    let mut leased = Vec::new();
-    import.leased(&mut |key, id| {
-        leased.push((id, key.to_vec()));
-        Ok(())
-    })?;
-    for (id, key) in leased {
+    for (key, id) in import.leased() {
         match known.contains_key(&id.cast_unsigned()) {
             true => lease::import_attachment(import, id, &key)?,
             // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease

@@ -105,7 +105,7 @@ impl RocksBackend {
         let database = database_options(&options, &memtables).map_err(|error| explain(&dir, error))?;
         let mut families = Vec::new();
         for family in Family::ALL {
-            let options = family_options(family, memtable_bytes, &cache, &history_floor);
+            let options = family_options(&options, family, memtable_bytes, &cache, &history_floor);
             let options = options.map_err(|error| explain(&dir, error))?;
             families.push(ColumnFamilyDescriptor::new(family.name(), options));
         }

@@ -2,14 +2,15 @@
 //! writes records directly and not in transactions, because most changes before the compact
 //! revision are missing. Knows no file formats.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::Keyspace;
 use super::layout::{self, Meta, Op, Position, Record, UndoRecord};
 use super::revision::Revision;
+use super::{Keyspace, hash};
 use crate::backend::{Backend, Direction, Family, Span, WriteBatch};
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
@@ -48,10 +49,16 @@ pub struct Import {
     batch: WriteBatch,
     /// The newest records of the keys in the batch.
     newest: HashMap<Bytes, Vec<u8>>,
+    // What would otherwise take a read of all records, each.
+    /// The live keys that have a lease.
+    leased: BTreeMap<Bytes, i64>,
+    hash: u128,
+    largest_record_bytes: usize,
     // Buffers.
     before: Vec<u8>,
     record: Vec<u8>,
     undo: Vec<u8>,
+    scratch: Vec<u8>,
 }
 
 impl Import {
@@ -70,9 +77,13 @@ impl Import {
             last: None,
             batch,
             newest: HashMap::new(),
+            leased: BTreeMap::new(),
+            hash: 0,
+            largest_record_bytes: 0,
             before: Vec::new(),
             record: Vec::new(),
             undo: Vec::new(),
+            scratch: Vec::new(),
         })
     }
 
@@ -115,31 +126,24 @@ impl Import {
         self.last.map_or(1, |last| last.main)
     }
 
-    /// Calls `visit` with each live key that has a lease, and that lease.
-    pub fn leased(&mut self, visit: &mut dyn FnMut(&[u8], i64) -> Result<()>) -> Result<()> {
-        self.write()?;
-        let mut cursor = self.backend.iterate(Family::Current, Span::ALL, Direction::Forward)?;
-        while let Some((key, record)) = cursor.item() {
-            if let Some(Record::Live(meta, _)) = layout::decode_record(record)
-                && meta.lease != 0
-            {
-                visit(key, meta.lease)?;
-            }
-            cursor.advance()?;
-        }
-        Ok(())
+    /// The live keys that have a lease, with that lease.
+    pub fn leased(&self) -> Vec<(Bytes, i64)> {
+        self.leased.iter().map(|(key, lease)| (key.clone(), *lease)).collect()
     }
 
-    /// Removes the lease from a key that [`Import::leased`] has visited, as if the key's last put had no lease.
+    /// Removes the lease from a live key, as if the key's last put had no lease.
     pub fn take_lease(&mut self, key: &[u8]) -> Result<()> {
+        // The undo record may still be in the batch.
+        if self.newest.contains_key(key) {
+            self.write()?;
+        }
         self.read_before(key)?;
-        let Some(Record::Live(meta, value)) = layout::decode_record(&self.before) else {
+        let before = std::mem::take(&mut self.before);
+        let Some(previous @ Record::Live(meta, value)) = layout::decode_record(&before) else {
             return Err(self.wrong(&format!("there is no key {}", key.escape_ascii())));
         };
         let meta = Meta { lease: 0, ..meta };
-        self.record.clear();
-        layout::encode_record(&Record::Live(meta, value), &mut self.record);
-        self.batch.put(Family::Current, key, &self.record);
+        self.replace(key, &previous, &Record::Live(meta, value));
         // The event of that change also names the lease, unless history does not have the event.
         let at = layout::revision_key(meta.modified);
         if self.backend.get(Family::Undo, &at, &mut self.undo)?
@@ -161,9 +165,10 @@ impl Import {
         let compact_revision = if bump > 0 { current_revision } else { self.compact_revision };
         let position = Position { applied: Some(applied), current_revision, compact_revision };
         self.batch.put(Family::Meta, layout::POSITION_KEY, &layout::encode_position(&position));
+        self.batch.put(Family::Meta, layout::HASH_KEY, &layout::encode_hash(current_revision, self.hash));
+        self.batch.put(Family::Meta, layout::LARGEST_KEY, &(self.largest_record_bytes as u64).to_le_bytes());
         self.write()?;
         self.backend.flush()?;
-        // Opening the keyspace also computes the hash and the size of the largest record.
         let (keyspace, writer) = Keyspace::open(self.backend.clone())?;
         drop(writer);
         // Counts the keys.
@@ -222,13 +227,7 @@ impl Import {
             Imported::Delete if at.main <= self.compact_revision => (Record::None, Op::Delete),
             Imported::Delete => (Record::Tombstone(at), Op::Delete),
         };
-        self.record.clear();
-        layout::encode_record(&newest, &mut self.record);
-        match newest {
-            Record::None => self.batch.delete(Family::Current, key),
-            _ => drop(self.batch.put(Family::Current, key, &self.record)),
-        }
-        self.newest.insert(Bytes::copy_from_slice(key), self.record.clone());
+        self.replace(key, &previous, &newest);
         if at.main < self.compact_revision {
             return;
         }
@@ -246,6 +245,30 @@ impl Import {
         }
     }
 
+    /// Sets the newest record of a key.
+    fn replace(&mut self, key: &[u8], previous: &Record<'_>, newest: &Record<'_>) {
+        if let Record::Live(..) = previous {
+            self.record.clear();
+            layout::encode_record(previous, &mut self.record);
+            self.hash = self.hash.wrapping_sub(hash::of_record(key, &self.record, &mut self.scratch));
+            self.leased.remove(key);
+        }
+        self.record.clear();
+        layout::encode_record(newest, &mut self.record);
+        if let Record::Live(meta, _) = newest {
+            self.hash = self.hash.wrapping_add(hash::of_record(key, &self.record, &mut self.scratch));
+            if meta.lease != 0 {
+                self.leased.insert(Bytes::copy_from_slice(key), meta.lease);
+            }
+        }
+        self.largest_record_bytes = self.largest_record_bytes.max(key.len() + self.record.len());
+        match newest {
+            Record::None => self.batch.delete(Family::Current, key),
+            _ => drop(self.batch.put(Family::Current, key, &self.record)),
+        }
+        self.newest.insert(Bytes::copy_from_slice(key), self.record.clone());
+    }
+
     fn write(&mut self) -> Result<()> {
         self.newest.clear();
         if self.batch.is_empty() { Ok(()) } else { self.backend.write(&mut self.batch) }
@@ -253,5 +276,46 @@ impl Import {
 
     fn wrong(&self, what: &str) -> StorageError {
         StorageError::Format { path: self.backend.path().into(), what: what.into() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::backend::mem::MemBackend;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        /// Each step changes one of four keys. It deletes the key, or puts it with a lease and a value of some length.
+        #[test]
+        fn leases_hash_and_largest_record_match_the_records(
+            steps in prop::collection::vec((1..5_u8, prop::option::of((0..3_i64, 0..50_usize))), 1..40),
+            compact in -1..2_i64,
+            bump in 0..2_i64,
+        ) {
+            let backend = MemBackend::new();
+            let compact = compact * (steps.len() as i64 + 1);
+            let (mut import, mut live) = (Import::begin(backend.clone(), compact).unwrap(), BTreeMap::new());
+            for (main, &(key, put)) in (2..).zip(&steps) {
+                let (lease, length) = put.or(live.remove(&key).is_none().then_some((0, 0))).unzip();
+                let value = vec![key; length.unwrap_or(0)];
+                let put = lease.map(|lease| Imported::Put { value: &value, create_revision: 2, version: 1, lease });
+                import.change(Revision::first_of(main), &[key], put.unwrap_or(Imported::Delete)).unwrap();
+                live.extend(lease.map(|lease| (key, (lease, value.len()))));
+            }
+            let leased = live.iter().filter(|(_, (lease, _))| *lease != 0);
+            let leased: Vec<_> = leased.map(|(key, (lease, _))| (Bytes::from(vec![*key]), *lease)).collect();
+            prop_assert_eq!(import.leased(), leased.clone());
+            for (key, _) in leased.iter().filter(|(_, lease)| *lease == 1) {
+                import.take_lease(key).unwrap();
+            }
+            import.finish(LogId { term: 1, index: 1 }, bump).unwrap();
+            let (keyspace, _writer) = Keyspace::open(backend).unwrap();
+            hash::verify(&keyspace, 0).unwrap();
+            prop_assert!(live.values().all(|(_, length)| keyspace.largest_record_bytes() > *length as u64));
+        }
     }
 }

@@ -74,6 +74,9 @@ pub struct RocksOptions {
     /// Whether writes wait for free space after a flush or a compaction found none. Otherwise they
     /// fail with [`StorageError::Full`](crate::StorageError::Full) at once.
     pub waits_for_space: bool,
+    /// Whether flushed files are compressed like all others. If keys are written in order, compactions then only move
+    /// these files.
+    pub compresses_flushes: bool,
 }
 
 impl RocksOptions {
@@ -95,6 +98,7 @@ impl RocksOptions {
             memory_budget_bytes: Self::MEMORY_BUDGET_BYTES,
             files_open_max: 512,
             waits_for_space: true,
+            compresses_flushes: false,
         }
     }
 
@@ -164,6 +168,7 @@ fn no_waiting() -> String {
 }
 
 pub(super) fn family_options(
+    options: &RocksOptions,
     family: Family,
     memtable_bytes: usize,
     cache: &Cache,
@@ -196,7 +201,9 @@ pub(super) fn family_options(
         Family::Current => {
             // Flushed files are soon compacted, and compressed then. The other families need the
             // same compression in all levels, because their files are moved down unchanged.
-            o.set_compression_per_level(&COMPRESSION_PER_LEVEL);
+            if !options.compresses_flushes {
+                o.set_compression_per_level(&COMPRESSION_PER_LEVEL);
+            }
             // New keys are looked up before they are written. At 14 bits per key a filter answers that without reading
             // a block in all but one of 700 cases. At 10 bits it is one of 100 for each file, and under a load of new
             // keys these useless blocks filled most of the cache.
