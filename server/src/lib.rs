@@ -4,10 +4,12 @@
 //! [`propose`], [`apply`], [`published`] (how the result gets back), [`watch`].
 
 #![deny(clippy::unwrap_used)]
+#![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "some items serve only the sub-commands"))]
 
 pub mod budget;
 pub mod check;
 #[allow(clippy::disallowed_methods, reason = "it reads certificates")]
+#[cfg(feature = "rocksdb")]
 pub mod client_flags;
 pub mod command;
 #[allow(clippy::disallowed_methods, reason = "it reads its file")]
@@ -28,14 +30,25 @@ pub mod rpc;
 pub mod version;
 
 #[allow(clippy::disallowed_methods, reason = "commands wait for members, and read files")]
+#[cfg(feature = "rocksdb")]
 pub mod cli;
+#[cfg(feature = "rocksdb")]
 pub mod etcd_snapshot;
+/// The part that a member needs for `Snapshot` calls.
+#[cfg(not(feature = "rocksdb"))]
+pub mod etcd_snapshot {
+    pub mod writer;
+}
 
 #[allow(clippy::disallowed_methods, reason = "backups have times, and are files")]
+#[cfg(feature = "rocksdb")]
 pub mod backup;
+#[cfg(feature = "rocksdb")]
 pub mod blocking;
 #[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
+#[cfg(feature = "rocksdb")]
 pub mod migrate;
+#[cfg(feature = "rocksdb")]
 pub mod source;
 
 pub mod auth;

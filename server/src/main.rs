@@ -26,8 +26,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
 
 /// jemalloc reads its settings from this symbol. RocksDB's build removes the prefix of jemalloc's names.
-#[cfg_attr(feature = "rocksdb", unsafe(export_name = "malloc_conf"))]
-#[cfg_attr(not(feature = "rocksdb"), unsafe(export_name = "_rjem_malloc_conf"))]
+#[unsafe(export_name = "malloc_conf")]
 // SAFETY: the pointer is to the first byte of a C string that lives as long as the program.
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });
 

@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use daymark_raft::{AppliedProgress, Bootstrap, End, Handle, PeerOptions, RaftOptions};
-use daymark_storage::disk::{DirLock, Disk, RealDisk};
+use daymark_storage::disk::DirLock;
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::mvcc::hash::KeyspaceHash;
 use daymark_storage::wal::{self, Wal};
@@ -35,6 +35,7 @@ use crate::background::key_counts::KeyCountKeeper;
 use crate::background::peer_monitor::PeerMonitor;
 use crate::background::timer;
 use crate::background::upkeep::Upkeep;
+use crate::bootstrap::discovery;
 use crate::bootstrap::host_names::HostNames;
 use crate::bootstrap::identity::{self, Bootstrapped, FindFounders};
 use crate::bootstrap::start_error::StartError;
@@ -58,8 +59,8 @@ use crate::services::corruption;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
-use storage::Storage;
 pub(crate) use storage::wal_dir;
+use storage::{Medium, Storage};
 
 /// Stops the process after a failure, with the facts. Any thread may call it, once for each cause.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
@@ -83,7 +84,28 @@ impl Member {
     /// Starts a member and returns after it has begun to serve clients. It binds its ports and checks its flags before
     /// it changes the data directory, and before `find_founders` registers it with a discovery service. `on_removed`
     /// stops the process after the member was removed from its cluster, which is no failure.
+    #[cfg(feature = "rocksdb")]
     pub fn start(
+        config: &Config,
+        find_founders: FindFounders,
+        on_fatal: StopProcess,
+        on_removed: StopProcess,
+    ) -> Result<Self, StartError> {
+        Self::start_on(Medium::Disk, config, find_founders, on_fatal, on_removed)
+    }
+
+    /// Starts a lone member for tests, which keeps its log and its state in memory. It has no port for other members,
+    /// and its stop does not wait for running calls.
+    pub fn start_in_memory(mut config: Config, on_fatal: StopProcess) -> Result<Self, StartError> {
+        if config.discovery.is_some() || !config.cluster_is_new || config.initial_cluster.len() > 1 {
+            return Err(StartError::new("a member in memory is always alone", "remove the flags of a cluster"));
+        }
+        (config.listen_peer, config.peer_tls) = (Vec::new(), None);
+        Self::start_on(Medium::Memory, &config, discovery::find_founders, on_fatal.clone(), on_fatal)
+    }
+
+    fn start_on(
+        medium: Medium,
         config: &Config,
         find_founders: FindFounders,
         on_fatal: StopProcess,
@@ -92,7 +114,7 @@ impl Member {
         let (for_clients, for_operators) = (Listeners::of_clients(config)?, Listeners::of_operators(config)?);
         let for_peers = listener::bind(&config.listen_peer, Role::Peer, config.socket)?;
         let mut tls = open_tls(config, |source| matches!(source, CertificateSource::Files { .. }))?;
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let disk = medium.disk();
         let mut ask = |urls: &[String], members| peers::ask::cluster_info(urls, members, config);
         let mut names = HostNames::of_system();
         let mut resolve = |urls: &[String]| names.resolve(urls);
@@ -115,7 +137,7 @@ impl Member {
             tls = open_tls(config, |source| matches!(source, CertificateSource::SelfMade { .. }))?;
         }
         let peer_tls = config.peer_tls.as_ref().map(PeerTls::open).transpose()?;
-        let storage = Storage::open(config, disk.clone(), identity, &memory)?;
+        let storage = Storage::open(config, medium, disk.clone(), identity, &memory)?;
         start_log.wait_for(founders_or_peers);
         let start = identity::discover_again(start, config, &storage.recovered, find_founders)?;
         let Bootstrapped { raft: bootstrap, members: known, .. } =
@@ -192,6 +214,7 @@ impl Member {
             wal: storage.wal.clone(),
             ring_bytes: memory.ring_bytes,
             disk: disk.clone(),
+            drains: medium != Medium::Memory,
             certificates,
             asked: Mutex::new(Some(asked)),
             founders,

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
+use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_raft::Handle;
@@ -46,6 +47,8 @@ pub(super) struct Parts<'a> {
     pub(super) wal: Wal,
     pub(super) ring_bytes: u64,
     pub(super) disk: Arc<dyn Disk>,
+    /// Whether a stop waits for running calls.
+    pub(super) drains: bool,
     pub(super) certificates: OwnCertificates,
     /// Requests of other members that are not raft messages. The first net thread takes the receiver.
     pub(super) asked: Mutex<Option<mpsc::Receiver<Question>>>,
@@ -129,7 +132,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         host_whitelist: config.host_whitelist.clone(),
         gateway: config.gateway,
         console: console.as_ref().map(|console| console.options(config)),
-        grace: shared.settings.request_timeout(),
+        grace: if parts.drains { shared.settings.request_timeout() } else { Duration::ZERO },
         tls: certificates.clients.clone(),
     };
     let auto_compaction = config.auto_compaction;

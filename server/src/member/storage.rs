@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use daymark_storage::LogId;
-use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
+use daymark_storage::backend::{Backend, MemBackend};
 use daymark_storage::disk::{DirLock, Disk};
 use daymark_storage::mvcc::Keyspace;
+use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::snapshot::{self, SnapshotStore};
 use daymark_storage::wal::{self, Identity, Recovered, Wal, WalOptions};
 
@@ -19,6 +20,53 @@ use crate::config::Config;
 use crate::limits::{self, MemorySplit};
 use crate::published::Published;
 use crate::services::snapshot::Snapshots;
+
+/// Where a member keeps its log and its state.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Medium {
+    #[cfg(feature = "rocksdb")]
+    Disk,
+    /// A simulated disk and the memory backend.
+    Memory,
+}
+
+impl Medium {
+    pub(super) fn disk(self) -> Arc<dyn Disk> {
+        match self {
+            #[cfg(feature = "rocksdb")]
+            Self::Disk => Arc::new(daymark_storage::disk::RealDisk::new()),
+            Self::Memory => Arc::new(SimDisk::new(0)),
+        }
+    }
+
+    fn segment_bytes(self, config: &Config) -> u64 {
+        if self != Self::Memory {
+            return limits::WAL_SEGMENT_BYTES;
+        }
+        // Log files take memory here, so they just fit the largest entry: a full command batch and one more request.
+        let entry_bytes = limits::COMMAND_BATCH_BYTES_MAX + config.max_request_bytes + limits::MESSAGE_OVERHEAD_BYTES;
+        (entry_bytes as u64).next_multiple_of(1 << 20).min(limits::WAL_SEGMENT_BYTES)
+    }
+
+    #[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB has settings"))]
+    fn open_backend(self, dir: PathBuf, memory: &MemorySplit) -> Result<Arc<dyn Backend>, StartError> {
+        match self {
+            #[cfg(feature = "rocksdb")]
+            Self::Disk => {
+                use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
+                use rustix::process::{Resource, getrlimit};
+                let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+                let backend = RocksBackend::open(RocksOptions {
+                    memory_budget_bytes: memory.backend_bytes as usize,
+                    files_open_max: limits::backend_files_max(files_max) as i32,
+                    ..RocksOptions::new(dir)
+                })?;
+                Ok(backend)
+            }
+            Self::Memory => Ok(MemBackend::new()),
+        }
+    }
+}
 
 /// The opened log and state.
 pub(super) struct Storage {
@@ -35,13 +83,14 @@ impl Storage {
     /// Opens the log and then the state. If the log is damaged, nothing on the disk is changed.
     pub(super) fn open(
         config: &Config,
+        medium: Medium,
         disk: Arc<dyn Disk>,
         identity: Identity,
         memory: &MemorySplit,
     ) -> Result<Self, StartError> {
         let begun = Instant::now();
         let options = WalOptions {
-            segment_bytes: limits::WAL_SEGMENT_BYTES,
+            segment_bytes: medium.segment_bytes(config),
             tail_bytes_max: memory.wal_tail_bytes,
             queue_bytes_max: limits::WAL_QUEUE_BYTES_MAX,
             unsafe_no_fsync: config.unsafe_no_fsync,
@@ -55,12 +104,7 @@ impl Storage {
         }
         let log_ms = begun.elapsed().as_millis() as u64;
         let place = snapshot::recover(&*disk, &config.data_dir.join("member"))?;
-        let files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-        let backend = RocksBackend::open(RocksOptions {
-            memory_budget_bytes: memory.backend_bytes as usize,
-            files_open_max: limits::backend_files_max(files_max) as i32,
-            ..RocksOptions::new(place.dir)
-        })?;
+        let backend = medium.open_backend(place.dir, memory)?;
         let (keyspace, writer) = Keyspace::open_with(backend, memory.record_cache_bytes as usize)?;
         let (revision, state_ms) = (keyspace.current_revision(), begun.elapsed().as_millis() as u64 - log_ms);
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
