@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 /// Lines of a file after which somebody should ask whether it holds two concepts.
@@ -27,6 +28,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server", &["api", "raft", "storage", "tls", "client", "benches"]),
     ("client", &["api", "tls"]),
     ("benches", &["client", "api"]),
+    ("testing", &["server", "client"]),
     ("tests", &["storage", "raft", "api", "tls", "server", "client", "benches"]),
 ];
 
@@ -109,6 +111,19 @@ fn crates_depend_in_one_direction() {
         }
     }
     assert_none("dependencies against the direction", &wrong);
+}
+
+/// Users of `daymark-testing` must not have to compile RocksDB. The build of the workspace cannot show that, because
+/// other crates turn the feature on.
+#[test]
+fn the_server_for_tests_needs_no_rocksdb() {
+    let mut tree = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+    let tree = tree.args(["tree", "--locked", "--offline", "--package=daymark-testing"]).current_dir(root());
+    let output = tree.output().expect("cargo starts");
+    let crates = String::from_utf8_lossy(&output.stdout);
+    assert!(crates.contains("daymark-server"), "{}", String::from_utf8_lossy(&output.stderr));
+    let found = crates.lines().filter(|line| line.contains("rocksdb") || line.contains("jemalloc"));
+    assert_none("crates that only a member on disk needs", &found.map(str::to_owned).collect::<Vec<_>>());
 }
 
 /// The parts of the server, which are the folders and files right below `server/src`, and what each uses outside its
