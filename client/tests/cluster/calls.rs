@@ -7,10 +7,7 @@ use std::{
 
 use daymark_client::{Client, Config, Error, KeyRange, auth::Access};
 
-use crate::{
-    members::{Cluster, LONG, Program, connect, pairs, set, until},
-    proxy::Trap,
-};
+use crate::members::{Cluster, LONG, Program, connect, pairs, set, stays_pending, until};
 
 against_both!(
     calls_are_values_with_conditions,
@@ -119,15 +116,19 @@ async fn errors_can_be_told_apart(program: Program) {
 
 async fn a_lost_answer_is_an_unknown_outcome(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let (client, proxy) = cluster.client_behind_proxy().await;
+    let (client, link) = cluster.client_behind_link();
     client.get("connected").await.unwrap();
-    proxy.catch("the-key", Trap::LoseAnswer);
+    link.lose_answer("the-key");
     let error = client.put("the-key", "v").await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown(_)) && !error.is_transient(), "{error}");
     client.get("connected").await.unwrap();
-    proxy.catch("the-key", Trap::LoseAnswer);
-    assert_eq!(client.get("the-key").await.unwrap().unwrap().version, 1, "the write was not repeated");
-    assert_eq!(proxy.caught(), 2, "the read was repeated");
+    // A read whose connection breaks is repeated.
+    link.freeze();
+    let mut read = client.get("the-key");
+    assert!(stays_pending(&mut read).await);
+    link.cut();
+    link.restore();
+    assert_eq!(read.await.unwrap().unwrap().version, 1, "the write was not repeated");
 }
 
 async fn a_frozen_member_costs_one_slow_call(program: Program) {

@@ -2,10 +2,7 @@
 
 use daymark_client::{Error, Feed, Namespace};
 
-use crate::{
-    members::{Cluster, Program, pairs, run, set, until},
-    proxy::Trap,
-};
+use crate::members::{Cluster, Program, pairs, run, set, until};
 
 /// Adds the number of events to the key `total`, for one batch.
 async fn count(feed: &mut Feed, namespace: &Namespace) -> Result<(), Error> {
@@ -18,7 +15,7 @@ async fn count(feed: &mut Feed, namespace: &Namespace) -> Result<(), Error> {
 async fn each_event_has_its_effect_once() {
     run(Program::daymark(), async |program| {
         let mut cluster = Cluster::start(&program, 1).await;
-        let (far, proxy) = cluster.client_behind_proxy().await;
+        let (far, link) = cluster.client_behind_link();
         let (far, near) = (far.namespace("team/"), cluster.client().namespace("team/"));
         set(&near, "jobs/before", "").await;
         drop(far.feed("count", "jobs/").await.unwrap());
@@ -30,16 +27,15 @@ async fn each_event_has_its_effect_once() {
         cluster.restart(0).await;
 
         let mut feed = far.feed("count", "jobs/").await.unwrap();
-        for trap in [Trap::LoseAnswer, Trap::Delay] {
+        let (lost, delayed) = (link.lose_answer("effect"), link.delay_write("effect"));
+        for total in [32, 999] {
             feed.next().await.unwrap();
             let batch = feed.next().await.unwrap();
-            proxy.catch("effect", trap);
-            let write = batch.done().and(far.put_json("total", &if trap == Trap::Delay { 999 } else { 32 }));
+            let write = batch.done().and(far.put_json("total", &total));
             assert!(write.and(far.put("effect", "")).await.unwrap_err().outcome_unknown());
         }
         count(&mut feed, &far).await.unwrap();
-        proxy.release();
-        until("the server has answered the delayed write", async || proxy.caught() == 2).await;
+        tokio::join!(lost, delayed.deliver());
         assert_eq!(pairs(&near, "total").await, ["total=64"]);
 
         // Two copies begin in the middle of a revision, and compete.

@@ -24,8 +24,12 @@ macro_rules! against_both {
 mod calls;
 mod examples;
 mod feeds;
+// The sources of the links, because the crate `daymark-testing` would compile the server for these tests.
+#[path = "../../../testing/src/link.rs"]
+mod link;
 mod members;
-mod proxy;
 mod recipes;
+#[path = "../../../testing/src/relay.rs"]
+mod relay;
 mod stores;
 mod terms;

@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     hash::{BuildHasher, RandomState},
     io::Write,
-    net::{Ipv4Addr, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{
@@ -19,7 +19,7 @@ use daymark_client::{Client, Config, Namespace};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::proxy::Proxy;
+use crate::link::Link;
 
 /// How long a test may take on a loaded machine.
 const TEST_MAX: Duration = Duration::from_secs(180);
@@ -131,7 +131,7 @@ struct Member {
     endpoint: String,
     peer_address: String,
     /// The way of its peers to it.
-    peer_proxy: Proxy,
+    peer_link: Link,
 }
 
 pub struct Cluster {
@@ -145,8 +145,8 @@ impl Cluster {
         let mut members = Vec::new();
         for _ in 0..size {
             let [endpoint, peer_address] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
-            let peer_proxy = Proxy::to(peer_address.clone()).await;
-            members.push(Member { process: None, endpoint, peer_address, peer_proxy });
+            let peer_link = Link::to(&peer_address).expect("a link");
+            members.push(Member { process: None, endpoint, peer_address, peer_link });
         }
         // In memory, so that a busy disk does not cause elections.
         let directory = tempfile::tempdir_in("/dev/shm").ok().filter(|shm| has_room(shm.path()));
@@ -160,16 +160,16 @@ impl Cluster {
     }
 
     fn spawn(&mut self, number: usize) {
-        let peer = |(number, member): (usize, &Member)| format!("m{number}=http://{}", member.peer_proxy.address);
+        let peer = |(number, member): (usize, &Member)| format!("m{number}=http://{}", member.peer_link.endpoint());
         let peers: Vec<_> = self.members.iter().enumerate().map(peer).collect();
-        let Member { endpoint, peer_address, peer_proxy, .. } = &self.members[number];
+        let Member { endpoint, peer_address, peer_link, .. } = &self.members[number];
         let log = File::options().create(true).append(true).open(self.log(number)).expect("a log");
         let mut command = Command::new(&self.program.0);
         command.arg(format!("--name=m{number}")).arg("--data-dir").arg(self.data(number));
         command.arg(format!("--listen-client-urls=http://{endpoint}"));
         command.arg(format!("--advertise-client-urls=http://{endpoint}"));
         command.arg(format!("--listen-peer-urls=http://{peer_address}"));
-        command.arg(format!("--initial-advertise-peer-urls=http://{}", peer_proxy.address));
+        command.arg(format!("--initial-advertise-peer-urls=http://{}", peer_link.endpoint()));
         command.arg(format!("--initial-cluster={}", peers.join(","))).arg("--bcrypt-cost=4");
         let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("the server starts");
         self.members[number].process = Some(Process(child));
@@ -201,10 +201,10 @@ impl Cluster {
         connect(self.endpoints())
     }
 
-    /// A client of the first member, and the proxy between them.
-    pub async fn client_behind_proxy(&self) -> (Client, Proxy) {
-        let proxy = Proxy::to(self.endpoint(0)).await;
-        (connect([&proxy.address]), proxy)
+    /// A client of the first member, and the link between them.
+    pub fn client_behind_link(&self) -> (Client, Link) {
+        let link = Link::to(&self.endpoint(0)).expect("a link");
+        (connect([link.endpoint()]), link)
     }
 
     pub async fn leader(&self) -> usize {
@@ -251,8 +251,35 @@ impl Cluster {
 
     /// Cuts a member off from its peers, in both directions. Its clients still reach it.
     pub fn isolate(&self, member: usize) {
-        self.members[member].peer_proxy.cut(true);
-        self.members.iter().for_each(|other| other.peer_proxy.ban(self.process(member).0.id()));
+        self.members[member].peer_link.cut();
+        for Member { peer_link, .. } in &self.members {
+            let (pid, to) = (self.process(member).0.id(), peer_link.endpoint().parse().expect("an address"));
+            peer_link.cut_if(move |from| owns(pid, from, to));
+        }
+    }
+
+    /// Ends the isolation of a member, and waits until it serves again.
+    pub async fn rejoin(&self, member: usize) {
+        self.members.iter().for_each(|member| member.peer_link.restore());
+        self.wait_for(member).await;
+    }
+
+    /// Runs a sub-command of the server binary.
+    pub fn command(&self, arguments: &[&str]) {
+        let output = Command::new(&self.program.0).args(arguments).output().expect("the command starts");
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// Replaces the data of a lone member with a snapshot file, and starts the member again. Only for Daymark.
+    pub async fn restore(&mut self, snapshot: &str, flags: &[&str]) {
+        self.kill(0);
+        fs::remove_dir_all(self.data(0)).expect("the data is removed");
+        let peer_url = format!("http://{}", self.members[0].peer_link.endpoint());
+        let data = format!("--data-dir={}", self.data(0).display());
+        let (own, all) =
+            (format!("--initial-advertise-peer-urls={peer_url}"), format!("--initial-cluster=m0={peer_url}"));
+        self.command(&[&["snapshot", "restore", snapshot, "--name=m0", &data, &own, &all], flags].concat());
+        self.restart(0).await;
     }
 
     fn process(&self, member: usize) -> &Process {
@@ -269,6 +296,19 @@ impl Drop for Cluster {
             }
         }
     }
+}
+
+/// Whether a process has the socket that is connected from one address to another.
+fn owns(pid: u32, from: SocketAddr, to: SocketAddr) -> bool {
+    let ports = [from, to].map(|address| format!(":{:04X}", address.port()));
+    let inode = |line: &str| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        (fields[1].ends_with(&ports[0]) && fields[2].ends_with(&ports[1])).then(|| format!("socket:[{}]", fields[9]))
+    };
+    // The table is read in pieces, and may skip a row while it changes.
+    let found = (0..5).find_map(|_| fs::read_to_string("/proc/net/tcp").ok()?.lines().skip(1).find_map(inode));
+    let (Some(socket), Ok(files)) = (found, fs::read_dir(format!("/proc/{pid}/fd"))) else { return true };
+    files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str()))
 }
 
 /// Whether a file system has room for the logs of several clusters, which members allocate in advance.

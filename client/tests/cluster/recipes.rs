@@ -9,8 +9,8 @@ use daymark_client::{
 use futures_util::future::join_all;
 
 use crate::{
+    link::Link,
     members::{Cluster, LONG, Program, pairs, set, until},
-    proxy::{Proxy, Trap},
 };
 
 against_both!(
@@ -64,22 +64,21 @@ async fn a_transaction_sees_one_revision_and_its_writes(program: Program) {
 
 async fn a_transaction_happens_once_without_an_answer(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
-    proxy.catch("committed", Trap::LoseAnswer);
+    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let lost = link.lose_answer("committed");
     assert_eq!(count(&far).await.unwrap(), 1);
-    assert_eq!(proxy.caught(), 1);
+    lost.await;
 
     // The transaction reads nothing, so only its marker can stop the delayed commit.
-    proxy.catch("committed", Trap::Delay);
+    let delayed = link.delay_write("committed");
     far.stm(async |tx| tx.put_json("blind", &1)).await.unwrap();
-    proxy.release();
-    until("the server has answered the delayed commit", async || proxy.caught() == 2).await;
+    delayed.deliver().await;
     assert_eq!(near.get("blind").await.unwrap().unwrap().version, 1);
     assert_eq!(pairs(&near, ".stm/").await.len(), 1, "one marker serves all");
 
     // Without its marker, the outcome cannot be known.
     near.delete_prefix(".stm/").await.unwrap();
-    proxy.catch("committed", Trap::LoseAnswer);
+    link.lose_answer("committed");
     let outcome = count(&far).await;
     assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
 }
@@ -119,15 +118,15 @@ async fn a_channel_follows_the_instances(program: Program) {
 /// The lease of a process that is paused during its first put ends in the same way.
 async fn a_registration_survives_the_loss_of_its_first_lease(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let (direct, proxy) = (cluster.client(), Proxy::to(cluster.endpoint(0)).await);
+    let (direct, link) = (cluster.client(), Link::to(&cluster.endpoint(0)).unwrap());
     let pause = Duration::from_secs(3);
     let client =
-        Client::new(Config { backoff_min: pause, backoff_max: pause, ..Config::new([&proxy.address]) }).unwrap();
-    proxy.catch("web/a:1", Trap::LoseAnswer);
+        Client::new(Config { backoff_min: pause, backoff_max: pause, ..Config::new([link.endpoint()]) }).unwrap();
+    let lost = link.lose_answer("web/a:1");
     let mut registering = pin!(client.register("web", "a:1", LONG));
     tokio::select! {
         biased;
-        () = until("the answer is lost", async || proxy.caught() == 1) => {}
+        () = lost => {}
         _ = &mut registering => panic!("the put has no answer yet"),
     }
     let lease = async || direct.get("web/a:1").await.unwrap().and_then(|entry| entry.lease);
@@ -141,7 +140,7 @@ async fn a_registration_survives_the_loss_of_its_first_lease(program: Program) {
 async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
     let (from, to) = tokio::join!(Cluster::start(&program, 1), Cluster::start(&program, 1));
     let (source, copy) = (from.client(), to.client().namespace("copy/"));
-    let (target, proxy) = to.client_behind_proxy().await;
+    let (target, link) = to.client_behind_link();
     let start = || tokio::spawn(source.mirror("k/", &target.namespace("copy/")));
     let equal = async || until("both are equal", async || pairs(&source, "k/").await == pairs(&copy, "k/").await).await;
     for part in 0..3 {
@@ -159,15 +158,14 @@ async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
     assert_eq!(source.delete_prefix("k/many/").await.unwrap().deleted, 300);
     equal().await;
 
-    for (value, trap) in [("lost-answer", Trap::LoseAnswer), ("delayed", Trap::Delay)] {
-        proxy.catch(value, trap);
+    let (lost, delayed) = (link.lose_answer("lost-answer"), link.delay_write("delayed"));
+    for value in ["lost-answer", "delayed"] {
         set(&source, "k/a", value).await;
         equal().await;
     }
     set(&source, "k/a", "newer").await;
     equal().await;
-    proxy.release();
-    until("the server has answered the delayed write", async || proxy.caught() == 2).await;
+    tokio::join!(lost, delayed.deliver());
     mirror.abort();
     for value in ["1", "2"] {
         set(&source, "k/a", value).await;

@@ -2,15 +2,17 @@
 
 use std::{process::Command, time::Duration};
 
-use daymark_client::{Change, Changes, Client, Config, Error};
+use daymark_client::{Change, Changes, Client, Config, Error, Events};
 
-use crate::members::{Cluster, Program, connect, set, stays_pending, until};
+use crate::members::{Cluster, Program, connect, run, set, stays_pending, until};
 
 against_both!(
     each_change_comes_once_while_members_are_killed,
     a_compaction_in_an_outage_gives_the_difference,
     a_store_follows_a_cluster_that_was_restored,
     watches_leave_frozen_and_isolated_members,
+    each_event_comes_once_while_a_member_is_cut_off,
+    a_quiet_watch_outlives_compaction_and_restarts,
 );
 
 /// The next change as `key:old>new`.
@@ -61,7 +63,7 @@ async fn each_change_comes_once_while_members_are_killed(program: Program) {
 
 async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
+    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
     for key in ["k/gone", "k/changed", "k/same"] {
         set(&near, key, "1").await;
     }
@@ -70,7 +72,7 @@ async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
     for expected in ["k/changed:>1", "k/gone:>1", "k/same:>1"] {
         assert_eq!(next(&mut changes).await, expected);
     }
-    proxy.cut(true);
+    link.cut();
     for (key, value) in [("k/changed", "2"), ("k/changed", "3"), ("k/new", "4"), ("k/brief", "5"), ("k/text", "x")] {
         set(&near, key, value).await;
     }
@@ -78,7 +80,7 @@ async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
     near.kv().compact(revision, true).await.unwrap();
     until("the store knows that it is old", async || store.age() > Duration::from_secs(2)).await;
     assert!(stays_pending(store.sync()).await);
-    proxy.cut(false);
+    link.restore();
     store.sync().await.unwrap();
     assert_eq!(store.entries().iter().map(|entry| entry.value).collect::<Vec<_>>(), [3, 4, 1]);
     set(&near, "k/text", "6").await;
@@ -92,7 +94,7 @@ async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
 
 async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
     let mut cluster = Cluster::start(&program, 1).await;
-    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
+    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
     let (data, backup) = (cluster.data(0), cluster.data(0).with_extension("backup"));
     cluster.kill(0);
     assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
@@ -101,7 +103,7 @@ async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
         set(&near, key, value).await;
     }
     let store = far.store("k/").json::<u32>().await.unwrap();
-    proxy.cut(true);
+    link.cut();
     cluster.kill(0);
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&backup, &data).unwrap();
@@ -109,7 +111,7 @@ async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
     // It gets the revision that the old value had.
     set(&cluster.client(), "k/a", "9").await;
     let mut changes = store.changes();
-    proxy.cut(false);
+    link.restore();
     for expected in ["k/a:>1", "k/b:>3", "k/b:3>", "k/a:1>9"] {
         assert_eq!(next(&mut changes).await, expected);
     }
@@ -146,4 +148,102 @@ async fn watches_leave_frozen_and_isolated_members(program: Program) {
     let config = Config::new([cluster.endpoint(faulty)]);
     let config = Config { request_timeout: Some(Duration::from_secs(2)), ..config };
     assert!(matches!(Client::new(config).unwrap().put("k", "v").await, Err(Error::NoLeader)));
+}
+
+/// The revisions of the next events, up to `end`.
+async fn revisions_until(events: &mut Events, end: i64) -> Vec<i64> {
+    let mut revisions = Vec::new();
+    while revisions.last().is_none_or(|last| *last < end) {
+        revisions.extend(events.next().await.unwrap().iter().map(|event| event.revision));
+    }
+    revisions
+}
+
+async fn each_event_comes_once_while_a_member_is_cut_off(program: Program) {
+    let cluster = Cluster::start(&program, 3).await;
+    let faulty = cluster.follower().await;
+    let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
+    // Only this key changes, so each revision is an event.
+    let mut seen = set(&healthy, "k", "").await;
+    // One watch begins at each member. The last one has no other member, so it has to wait.
+    let at = |first: usize| connect((0..3).map(|next| cluster.endpoint((first + next) % 3))).events("k", seen);
+    let mut watches = vec![at(0), at(1), at(2), connect([cluster.endpoint(faulty)]).events("k", seen)];
+    let mut write_and_expect = async |watches: &mut [Events]| {
+        let before = seen;
+        for _ in 0..20 {
+            seen = set(&healthy, "k", "").await;
+        }
+        for events in watches {
+            assert_eq!(revisions_until(events, seen).await, Vec::from_iter(before + 1..=seen));
+        }
+        (before, seen)
+    };
+    write_and_expect(&mut watches).await;
+
+    cluster.isolate(faulty);
+    let mut waiting = watches.pop().unwrap();
+    let (before, _) = write_and_expect(&mut watches).await;
+    assert!(stays_pending(waiting.next()).await, "the member is cut off");
+
+    cluster.rejoin(faulty).await;
+    let (_, end) = write_and_expect(&mut watches).await;
+    assert_eq!(revisions_until(&mut waiting, end).await, Vec::from_iter(before + 1..=end));
+}
+
+async fn a_quiet_watch_outlives_compaction_and_restarts(program: Program) {
+    let mut cluster = Cluster::start(&program, 3).await;
+    let client = cluster.client();
+    let mut revision = set(&client, "other", "").await;
+    let mut events = client.events("k/", revision);
+    let first = set(&client, "k/first", "").await;
+    assert_eq!(events.next().await.unwrap()[0].revision, first);
+    for _ in 0..5 {
+        revision = set(&client, "other", "").await;
+    }
+    until("the watch has passed the changes of other keys", async || {
+        assert!(stays_pending(events.next()).await);
+        events.revision() >= revision
+    })
+    .await;
+    client.kv().compact(revision, true).await.unwrap();
+    // Whichever member has the watch, its stream breaks.
+    for member in 0..3 {
+        cluster.restart(member).await;
+    }
+    set(&client, "k/second", "").await;
+    assert_eq!(events.next().await.unwrap()[0].key, "k/second");
+}
+
+/// Only Daymark has the commands for snapshots in the binary of the server.
+#[tokio::test]
+async fn no_watch_misses_the_restore_of_a_snapshot() {
+    run(Program::daymark(), async |program| {
+        // Without flags the restored revision stays below that of the watches. With them it is far above.
+        for flags in [&[][..], &["--bump-revision=1000", "--mark-compacted"]] {
+            let mut cluster = Cluster::start(&program, 1).await;
+            let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+            let saved = set(&near, "k/saved", "1").await;
+            let snapshot = cluster.data(0).with_extension("db").display().to_string();
+            cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+            let mut end = saved;
+            for value in ["1", "2", "3", "4", "5"] {
+                end = set(&near, "k/lost", value).await;
+            }
+            let mut events = far.events("k/", saved);
+            revisions_until(&mut events, end).await;
+            let mut changes = far.store("k/").json::<u32>().await.unwrap().changes();
+
+            link.cut();
+            cluster.restore(&snapshot, flags).await;
+            set(&cluster.client(), "k/after", "1").await;
+            link.restore();
+            assert!(matches!(events.next().await, Err(Error::Compacted)), "with {flags:?}");
+            for expected in ["k/lost:>5", "k/saved:>1", "k/lost:5>", "k/after:>1"] {
+                assert_eq!(next(&mut changes).await, expected, "with {flags:?}");
+            }
+            set(&cluster.client(), "k/after", "2").await;
+            assert_eq!(next(&mut changes).await, "k/after:1>2", "with {flags:?}");
+        }
+    })
+    .await;
 }

@@ -6,11 +6,12 @@ use std::{
 };
 
 use daymark_client::{Controller, Error, Key, Next};
+use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::{
+    link::Link,
     members::{Cluster, LONG, Program, connect, pairs, set, stays_pending, until},
-    proxy::Trap,
 };
 
 against_both!(
@@ -54,12 +55,12 @@ async fn a_lock_has_one_holder_and_serves_in_order(program: Program) {
 
 async fn a_former_leader_writes_nothing(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
+    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
     let term = far.session(LONG).await.unwrap().lead("e", "far").await.unwrap();
     let fenced = near.fenced(&term).namespace("k/");
     fenced.put("a", "1").await.unwrap();
     // The leader cannot learn that its term is over, so only the cluster can refuse its writes.
-    proxy.cut(true);
+    link.cut();
     near.delete_prefix("e/").await.unwrap();
     let _successor = near.session(LONG).await.unwrap().lead("e", "near").await.unwrap();
     assert!(matches!(fenced.put("a", "2").if_absent().await, Err(Error::TermOver)));
@@ -68,20 +69,20 @@ async fn a_former_leader_writes_nothing(program: Program) {
     assert!(matches!(fenced.stm(async |tx| tx.put_json("a", &2)).await, Err(Error::TermOver)));
     assert!(!term.has_ended());
     assert_eq!(pairs(&near, "k/").await, ["k/a=1"]);
-    proxy.cut(false);
+    link.restore();
     term.ended().await;
 }
 
 async fn a_session_ends_without_renewals(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
+    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
     let (session, dropped) = (far.session(Duration::from_secs(6)).await.unwrap(), far.session(LONG).await.unwrap());
     far.put("k/kept", "").lease(&session).and(far.put("k/dropped", "").lease(&dropped)).await.unwrap();
     let term = session.lock("l").await.unwrap();
     drop(dropped);
     assert!(tokio::time::timeout(Duration::from_secs(7), session.ended()).await.is_err(), "it outlives its TTL");
     until("the dropped session is revoked", async || pairs(&near, "k/").await == ["k/kept="]).await;
-    proxy.cut(true);
+    link.cut();
     let _successor = near.session(LONG).await.unwrap().lock("l").await.unwrap();
     assert!(term.has_ended() && session.has_ended());
     assert!(pairs(&near, "k/").await.is_empty());
@@ -89,24 +90,39 @@ async fn a_session_ends_without_renewals(program: Program) {
 
 async fn a_delayed_campaign_does_not_block_the_queue(program: Program) {
     let cluster = Cluster::start(&program, 1).await;
-    let ((far, proxy), near) = (cluster.client_behind_proxy().await, cluster.client());
+    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
     let session = far.session(LONG).await.unwrap();
-    proxy.catch("other-lock/", Trap::LoseAnswer);
+    let lost = link.lose_answer("other-lock/");
     session.lock("other-lock").await.unwrap().release().await;
-    proxy.catch("the-lock/", Trap::Delay);
+    lost.await;
+    let delayed = link.delay_write("the-lock/");
     session.lock("the-lock").await.unwrap().release().await;
     let mut events = near.events("the-lock/", near.list("the-lock/").await.unwrap().revision);
-    proxy.release();
+    delayed.deliver().await;
     assert!(events.next().await.unwrap()[0].entry.is_some(), "the delayed write creates the key again");
     let _next = near.session(LONG).await.unwrap().lock("the-lock").await.unwrap();
     assert!(!session.has_ended());
 }
 
 async fn a_candidate_leaves_a_member_without_peers(program: Program) {
-    let cluster = Cluster::start(&program, 3).await;
+    // A loaded machine may delay one try.
+    for _ in 0..3 {
+        let time = elect_beside_an_isolated_member(&program).await;
+        println!("all candidates lead after {time:?}");
+        if time < Duration::from_secs(5) {
+            return;
+        }
+    }
+    panic!("no election was finished within 5 s");
+}
+
+/// Returns the time from the end of the old terms to the beginning of the last new one.
+async fn elect_beside_an_isolated_member(program: &Program) -> Duration {
+    let cluster = Cluster::start(program, 3).await;
     let faulty = cluster.follower().await;
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
-    let leader = healthy.session(LONG).await.unwrap();
+    let link = Link::to(&cluster.endpoint((faulty + 1) % 3)).unwrap();
+    let leader = link.client().session(LONG).await.unwrap();
     // Three elections with each order of the endpoints, so that one candidate watches at each member.
     let (mut terms, mut candidates) = (Vec::new(), Vec::new());
     for first in 0..3 {
@@ -117,13 +133,22 @@ async fn a_candidate_leaves_a_member_without_peers(program: Program) {
     until("the candidates are queued", async || pairs(&healthy, "e/").await.len() == 6).await;
     assert!(stays_pending(&mut candidates[0]).await);
     cluster.isolate(faulty);
-    leader.close().await.unwrap();
+    // The old leader does not resign, so only the cluster can refuse its writes below.
+    link.cut();
     let begun = Instant::now();
-    for candidate in candidates {
-        assert!(!candidate.await.unwrap().unwrap().has_ended());
+    healthy.lease().revoke(leader.id()).await.unwrap();
+    let successors: Vec<_> = join_all(candidates).await.into_iter().map(|term| term.unwrap().unwrap()).collect();
+    let time = begun.elapsed();
+
+    // The member has missed the change of leaders.
+    cluster.rejoin(faulty).await;
+    let returned = connect([cluster.endpoint(faulty)]);
+    for (old, new) in terms.iter().zip(&successors) {
+        returned.put("plan", "new").only_while(new).await.unwrap();
+        assert!(matches!(returned.put("plan", "old").only_while(old).await, Err(Error::TermOver)));
+        assert!(!old.has_ended() && !new.has_ended());
     }
-    println!("all candidates lead after {:?}", begun.elapsed());
-    assert!(begun.elapsed() < Duration::from_secs(20));
+    time
 }
 
 async fn a_controller_retries_and_ends_gracefully(program: Program) {
