@@ -9,8 +9,8 @@ cd "$here"
 install_toolchain
 say "building into $CARGO_TARGET_DIR (the first time RocksDB takes about ten minutes)"
 # The binary first: the tests with real processes run it. Always the whole workspace and always this profile, so that
-# RocksDB is compiled once.
-cargo build --release --locked --workspace </dev/null
+# RocksDB is compiled once. With the examples, the libraries have the features of the tests, so the server is compiled once.
+cargo build --release --locked --workspace --bins --examples </dev/null
 
 minutes=${DAYMARK_TEST_MINUTES:-60}
 # minutes_left: until the gate ends.

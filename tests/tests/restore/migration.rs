@@ -242,7 +242,7 @@ fn a_backlog_is_replayed_in_order() {
     let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
         let old = client(&old_server);
-        let put = async |key: usize| drop(old.put(key.to_string(), "").await.expect("put"));
+        let put = async |key: usize| drop(old.kv().put(key.to_string(), "").await.expect("put"));
         stream::iter(0..REVISIONS).for_each_concurrent(100, put).await;
         let (from, to) = (old_server.endpoint(), new_server.endpoint());
         run(&mut daymark(&["migrate", "--switch", "--endpoints", &from, "--to", &to])).await.expect("switched");
