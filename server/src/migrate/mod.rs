@@ -6,6 +6,7 @@
 
 mod compare;
 mod leases;
+mod pace;
 mod replay;
 mod transaction;
 mod users;

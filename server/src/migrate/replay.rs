@@ -10,12 +10,11 @@ use anyhow::{Context, bail, ensure};
 use daymark_client::kv::GetOptions;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, ClientError, KeyRange};
-use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::task::coop::unconstrained;
 
 use super::leases::Leases;
 use super::may_pass;
+use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::Revision;
 use crate::source;
 
@@ -25,12 +24,8 @@ pub const START_AGAIN: &str = "the new cluster cannot follow: remove its data, a
 /// Memory for revisions that wait: a quarter of an hour at 1,000 writes of 1 KiB a second. Later ones wait in the history
 /// of the old cluster.
 const BACKLOG_BYTES_MAX: u32 = 1 << 30;
-/// The most transactions, and their bytes, that are under way at once. They share the syncs of the new cluster.
-const WINDOW_MAX: usize = 256;
+/// The most bytes that are under way at once.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
-/// The bounds of the gap between two transactions, if there is one.
-const GAP_MIN: Duration = Duration::from_micros(20);
-const GAP_MAX: Duration = Duration::from_micros(400);
 /// Time between two alignments of leases and of the compact revision.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -72,10 +67,7 @@ pub struct Replay {
     /// The revision of the new cluster. `next` begins right after it.
     position: watch::Sender<i64>,
     next: VecDeque<Revision>,
-    /// How many transactions are under way at once. It shrinks if the server reorders them.
-    window: usize,
-    /// The time between two of them. It grows if the server reorders them, as etcd does with those that arrive together.
-    gap: Duration,
+    pace: Pace,
     /// Whether transactions may have been applied beyond `position`.
     is_in_doubt: bool,
     /// The compact revision that was copied last.
@@ -92,18 +84,7 @@ impl Replay {
         position: watch::Sender<i64>,
     ) -> Self {
         let (old, next) = (old.clone(), VecDeque::new());
-        Self {
-            old,
-            members,
-            backlog,
-            leases,
-            position,
-            next,
-            window: WINDOW_MAX,
-            gap: Duration::ZERO,
-            is_in_doubt: false,
-            compacted: 1,
-        }
+        Self { old, members, backlog, leases, position, next, pace: Pace::default(), is_in_doubt: false, compacted: 1 }
     }
 
     /// Follows through restarts and elections of both clusters. Ends only if the new cluster cannot be a copy any more.
@@ -202,19 +183,13 @@ impl Replay {
             }
         };
         let kv = self.new_cluster().kv();
-        let send = async |transaction| {
-            // The timers of the runtime are too coarse. The connections have their own thread.
-            std::thread::sleep(self.gap);
-            kv.txn(transaction).await
-        };
-        // Otherwise tokio interrupts a call when the task has used its budget, and later calls overtake it.
-        let answers = unconstrained(join_all(transactions.into_iter().map(send))).await;
+        let answers = self.pace.send(transactions.into_iter().map(|transaction| kv.txn(transaction))).await;
         let before = self.revision();
         for (applied, answer) in answers.into_iter().enumerate() {
             let expected = self.revision() + 1;
             let answer = answer.with_context(|| format!("the new cluster has not taken revision {expected}"))?;
             if !answer.succeeded {
-                (self.window, self.gap) = (2 * applied + 2, (2 * self.gap).clamp(GAP_MIN, GAP_MAX));
+                self.pace.adapt(count, applied);
                 if applied == 0 {
                     // An earlier attempt may have arrived late.
                     self.settle().await?;
@@ -225,16 +200,14 @@ impl Replay {
             self.check_revision(answer.header.map_or(0, |header| header.revision), expected)?;
             self.advance();
         }
-        if count > 1 {
-            (self.window, self.gap) = (WINDOW_MAX.min(self.window.max(2 * count)), self.gap * 7 / 8);
-        }
+        self.pace.adapt(count, count);
         Ok(())
     }
 
     /// How many of the next revisions can be under way together.
     fn batch_len(&self) -> usize {
         let (mut bytes, mut touched) = (0, BTreeSet::new());
-        let candidates = || self.next.iter().take(self.window);
+        let candidates = || self.next.iter().take(self.pace.window);
         for (before, revision) in candidates().enumerate() {
             if revision.is_large() || bytes > WINDOW_BYTES_MAX {
                 return before.max(1);

@@ -9,7 +9,7 @@ use daymark_client::auth::Access;
 use daymark_client::kv::{DeleteOptions, PutOptions};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::{Client, ClientError, Config, KeyRange};
-use daymark_tests::process::{Dialect, Program, Server, http_get};
+use daymark_tests::process::{Dialect, Program, Server};
 use daymark_tests::{etcd, setting, skip, wire::runtime};
 use futures_util::{StreamExt, stream};
 use tokio::time::{interval, sleep};
@@ -233,24 +233,6 @@ fn only_an_untouched_copy_is_switched_to() {
         assert!(migration.said().contains("a client has written to it"));
         old.kv().put("f", "old").await.expect("the old cluster takes writes again");
     });
-}
-
-/// A transaction that overtakes another one is sent again, and so are all after it.
-#[test]
-fn a_backlog_is_replayed_in_order() {
-    const REVISIONS: usize = 3_000;
-    let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
-    runtime().block_on(async {
-        let old = client(&old_server);
-        let put = async |key: usize| drop(old.kv().put(key.to_string(), "").await.expect("put"));
-        stream::iter(0..REVISIONS).for_each_concurrent(100, put).await;
-        let (from, to) = (old_server.endpoint(), new_server.endpoint());
-        run(&mut daymark(&["migrate", "--switch", "--endpoints", &from, "--to", &to])).await.expect("switched");
-    });
-    let metrics = http_get(new_server.client_port(), "/metrics").expect("served").1;
-    let series = metrics.lines().find(|line| line.starts_with("grpc_server_started_total{grpc_method=\"Txn\""));
-    let sent: usize = series.and_then(|line| line.rsplit_once(' ')?.1.parse().ok()).expect("a count");
-    assert!((REVISIONS..REVISIONS * 5 / 4).contains(&sent), "{sent} transactions");
 }
 
 #[test]

@@ -1,0 +1,88 @@
+//! Sends transactions so that most of them arrive in order. No server promises that. Daymark rarely reorders the calls of
+//! one connection; etcd often reorders those that arrive together.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::task::coop::unconstrained;
+
+/// The most transactions that are under way at once. They share the syncs of the new cluster.
+pub const WINDOW_MAX: usize = 256;
+/// The bounds of the gap between two transactions, if there is one.
+const GAP_MIN: Duration = Duration::from_micros(20);
+const GAP_MAX: Duration = Duration::from_micros(400);
+/// If at least this many stay in order, it is cheaper to repeat the rest than to leave gaps.
+const IN_ORDER_MIN: usize = 16;
+
+/// How many transactions are under way at once, and the time between two of them.
+pub struct Pace {
+    pub window: usize,
+    gap: Duration,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self { window: WINDOW_MAX, gap: Duration::ZERO }
+    }
+}
+
+impl Pace {
+    /// Starts the calls in order, and waits for all of them. This blocks the thread during gaps.
+    pub async fn send<T>(&self, calls: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+        let paced = async |call| {
+            // The timers of the runtime are too coarse. The connections have their own thread.
+            std::thread::sleep(self.gap);
+            call.await
+        };
+        // Otherwise tokio interrupts a call when the task has used its budget, and later calls overtake it.
+        unconstrained(join_all(calls.map(paced))).await
+    }
+
+    /// Adapts to a batch of which the first `applied` transactions have stayed in order.
+    pub fn adapt(&mut self, sent: usize, applied: usize) {
+        let is_reordered = applied < sent;
+        self.window = WINDOW_MAX.min(if is_reordered { 2 * applied + 2 } else { self.window.max(2 * sent) });
+        if is_reordered && applied < IN_ORDER_MIN {
+            self.gap = (2 * self.gap).clamp(GAP_MIN, GAP_MAX);
+        } else if sent > 1 {
+            // Even the shortest sleep takes as long as a call.
+            self.gap = Some(self.gap * 7 / 8).filter(|gap| *gap >= GAP_MIN).unwrap_or_default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn calls_start_in_order_though_they_use_the_budget_of_the_task() {
+        let started = RefCell::new(Vec::new());
+        let call = async |number| {
+            tokio::task::coop::consume_budget().await;
+            started.borrow_mut().push(number);
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        runtime.block_on(Pace::default().send((0..WINDOW_MAX).map(call)));
+        assert_eq!(started.into_inner(), Vec::from_iter(0..WINDOW_MAX));
+    }
+
+    /// The pace after 100 batches, of which the server keeps `in_order(gap)` transactions in order.
+    fn settled(mut pace: Pace, in_order: impl Fn(Duration) -> usize) -> Pace {
+        for _ in 0..100 {
+            pace.adapt(pace.window, pace.window.min(in_order(pace.gap)));
+        }
+        pace
+    }
+
+    #[test]
+    fn only_a_server_that_reorders_often_gets_gaps() {
+        let needed = Duration::from_micros(100);
+        let often = settled(Pace::default(), |gap| if gap < needed { 2 } else { usize::MAX });
+        assert!(often.gap >= needed * 7 / 8, "{:?}", often.gap);
+        let rarely = settled(often, |_| 100);
+        assert_eq!((rarely.window, rarely.gap), (202, Duration::ZERO));
+    }
+}
