@@ -118,7 +118,7 @@ impl Link {
     }
 
     /// Closes all connections, and each new one until [`restore`](Self::restore). The server gets no call that begins
-    /// meanwhile, but the client may report the outcome of a write as unknown.
+    /// and fails meanwhile, but the client may report the outcome of a write as unknown.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

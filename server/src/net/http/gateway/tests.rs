@@ -314,9 +314,12 @@ fn half_messages_of_websockets_have_a_bound_together() {
     half.resize(2_000_000, b'1');
     // The server may refuse a client and close its socket while it still writes.
     sockets.iter_mut().for_each(|socket| drop(socket.get_mut().write_all(&half)));
-    let is_open = |socket: &mut WebSocket<TcpStream>| {
+    let mut close_frames = 0;
+    let mut is_open = |socket: &mut WebSocket<TcpStream>| {
         socket.get_mut().set_nonblocking(true).expect("a socket");
-        let read = socket.get_mut().read(&mut [0; 64]);
+        let mut frame = [0; 64];
+        let read = socket.get_mut().read(&mut frame);
+        close_frames += usize::from(frame[0] == 0x88);
         read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
     // The server has two net threads, each with its own bound.
@@ -324,7 +327,7 @@ fn half_messages_of_websockets_have_a_bound_together() {
     let begun = Instant::now();
     loop {
         // A refused client receives one close frame. The server then waits some time for its answer.
-        sockets.retain_mut(is_open);
+        sockets.retain_mut(&mut is_open);
         let open = sockets.len();
         assert!(open > 0, "there is room for some");
         if open <= open_max {
@@ -333,6 +336,7 @@ fn half_messages_of_websockets_have_a_bound_together() {
         assert!(begun.elapsed() < Duration::from_secs(60), "{open} wait for the rest");
         std::thread::sleep(Duration::from_millis(5));
     }
+    assert!(close_frames > 0, "refused clients are told so");
     assert!(server.threads.stop());
 }
 
