@@ -150,7 +150,8 @@ fn components_are_those_of_the_program_with_their_licences() {
     // Panics name their source files, so the program itself tells of crates that are in it.
     let mut grep = Command::new("grep");
     let paths = output(grep.args(["-aoP", r"/registry/src/[^/]+/\K[\w.+-]+(?=/)"]).arg(Program::daymark().binary));
-    for directory in paths.lines() {
+    // Only a build for tests has logos: the generator of the API's code asks for more features of prost-reflect.
+    for directory in paths.lines().filter(|directory| !directory.starts_with("logos-")) {
         assert!(components.iter().any(|(name, version)| directory == format!("{name}-{version}")), "{directory}");
     }
 }
