@@ -1,6 +1,6 @@
 //! Members whose disk has lost or forgotten something: the superblock of the log, all of the log, what was written
-//! since an older copy was made. Refused with cause and remedy where that can be noticed, and the remedy works; the
-//! cluster goes on. `docs/members.md` lists the losses that cannot be detected.
+//! since an older copy was made. A member that notices the loss refuses to start, and names cause and remedy. The remedy
+//! works, and the cluster goes on. `docs/members.md` lists the losses that no member can notice.
 
 use std::{
     fs::{self, OpenOptions},

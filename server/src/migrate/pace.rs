@@ -1,5 +1,5 @@
-//! Sends transactions so that most of them arrive in order. No server promises that. Daymark rarely reorders the calls of
-//! one connection; etcd often reorders those that arrive together.
+//! Sends transactions so that most of them arrive in order. No server promises that. On one connection, calls to Daymark
+//! mostly stay in order for dozens at a time; etcd often reorders those that arrive together.
 
 use std::time::Duration;
 
