@@ -1,5 +1,8 @@
-//! One client connection: encrypts it, finds out whether it speaks HTTP/2 or HTTP/1, and serves it until it closes or
-//! the member stops.
+//! Serves one client connection from its first byte to its end. A net thread (one of the threads that serve clients)
+//! runs [`serve`] as a task for each connection that it is given.
+//!
+//! The task performs the TLS handshake if the connection is encrypted, tells HTTP/2 from HTTP/1 by the first bytes, and
+//! runs the matching HTTP server. On HTTP/2, [`ClientStreams`] then sends each request to gRPC or to plain HTTP.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -19,7 +22,8 @@ use super::thread::NetThread;
 use super::{grpc, http, http2};
 use crate::error::Error;
 
-/// Serves one connection from its first byte.
+/// Serves one connection until it closes or the member stops. The connection is closed at once if its listener does not
+/// serve the protocol that the client speaks.
 pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted) {
     let mut stopping = thread.stopping.clone();
     let identified = tokio::select! {
@@ -46,8 +50,8 @@ struct Identified {
     caller: Caller,
 }
 
-/// Encrypts a pending connection and waits for its first bytes. Returns `None` if that fails, or if the connection is
-/// evicted.
+/// Performs the TLS handshake, if there is one, and waits for the first bytes. Returns `None` if either fails, or if
+/// the connection is closed meanwhile to make room for others.
 async fn identify<D: Handler>(thread: &Rc<NetThread<D>>, accepted: Accepted) -> Option<Identified> {
     let Accepted { socket, peer, role, security } = accepted;
     let is_either = security == Security::Either;
@@ -79,9 +83,12 @@ async fn first_bytes(socket: &mut Socket) -> Option<Bytes> {
     Some(bytes.freeze())
 }
 
-/// Serves the streams of an HTTP/2 connection. They carry gRPC, plain HTTP, or both.
+/// The service that the HTTP/2 server calls for each new stream of one client connection. It passes the request to gRPC
+/// or to plain HTTP. `D` is the type of the [`Handler`].
 pub(crate) struct ClientStreams<D> {
+    /// The net thread that serves the connection.
     pub thread: Rc<NetThread<D>>,
+    /// The client at the other end of the connection.
     pub caller: Rc<Caller>,
 }
 

@@ -1,4 +1,6 @@
-//! The boundary between the network and the services: a [`Handler`] serves the requests of one net thread.
+//! The interface between the network layer and the rest of the member. The network layer decodes each request, whether
+//! it came over gRPC or the JSON gateway, and calls a method of [`Handler`]. The member implements the trait with its
+//! `Frontend`, which checks and authorizes the request and passes it to a service such as KV or Watch.
 
 use std::rc::Rc;
 
@@ -8,7 +10,8 @@ use daymark_api::etcdserverpb as pb;
 use crate::error::Error;
 use crate::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 
-/// Serves the requests of one net thread.
+/// Serves decoded requests. Each net thread (a thread that serves client connections) has its own handler, so neither
+/// the handler nor its futures have to be `Send`.
 pub trait Handler: 'static {
     /// Serves a unary call. The future is dropped when the client cancels the call or its deadline passes.
     fn call<'a>(
@@ -17,7 +20,8 @@ pub trait Handler: 'static {
         request: Request,
     ) -> impl Future<Output = Result<Reply, Error>> + use<'a, Self>;
 
-    /// Serves a watch stream until it returns or is dropped. Responses and the end of the call go through `sink`.
+    /// Serves a stream of etcd's `Watch` method until the future completes or is dropped. `requests` yields the
+    /// client's messages. The handler sends its responses and the final status of the call through `sink`.
     fn watch(
         self: &Rc<Self>,
         context: Context,
@@ -25,7 +29,8 @@ pub trait Handler: 'static {
         sink: Sink,
     ) -> impl Future<Output = ()>;
 
-    /// Serves the watch of a bookmark, like [`Handler::watch`].
+    /// Serves a stream that watches from a bookmark: a named position in the events of a key range, from which a client
+    /// can resume. The arguments are as for [`Handler::watch`].
     fn watch_bookmark(
         self: &Rc<Self>,
         context: Context,
@@ -33,7 +38,7 @@ pub trait Handler: 'static {
         sink: Sink,
     ) -> impl Future<Output = ()>;
 
-    /// Serves a stream of lease renewals, like [`Handler::watch`].
+    /// Serves a stream of lease renewals. The arguments are as for [`Handler::watch`].
     fn lease_keep_alive(
         self: &Rc<Self>,
         context: Context,
@@ -41,13 +46,15 @@ pub trait Handler: 'static {
         sink: Sink,
     ) -> impl Future<Output = ()>;
 
-    /// Serves a call with one request and a stream of responses, like [`Handler::watch`].
+    /// Serves a call with one request and a stream of responses, such as `Snapshot`. `sink` is used as in
+    /// [`Handler::watch`].
     fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) -> impl Future<Output = ()>;
 
-    /// Checks that reads work, by reading as the user root. The read is linearizable unless `serializable` is set.
+    /// Performs a read as the user root, so that a health check can tell whether reads work. The read is linearizable
+    /// unless `serializable` is set.
     fn probe(self: &Rc<Self>, serializable: bool) -> impl Future<Output = Result<(), Error>>;
 
-    /// The state of the member for health checks.
+    /// Returns the current state of the member.
     fn condition(&self) -> Condition;
 }
 
@@ -56,17 +63,21 @@ pub trait Handler: 'static {
 pub struct Condition {
     /// The active alarms of all members.
     pub alarms: Vec<pb::AlarmMember>,
+    /// Whether this member knows a leader, which may be itself.
     pub has_leader: bool,
     pub is_learner: bool,
     pub auth_enabled: bool,
     pub raft: RaftCondition,
 }
 
+/// This member's view of Raft, as `/debug/vars` shows it.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct RaftCondition {
     pub member_id: u64,
     pub term: u64,
+    /// The index of the last log entry that this member knows to be committed.
     pub committed_index: u64,
+    /// The index of the last log entry that this member has applied.
     pub applied_index: u64,
     /// The leader's member id, or 0 without a leader.
     pub leader: u64,

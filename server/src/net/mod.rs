@@ -1,9 +1,10 @@
-//! The network of a member: HTTP, gRPC and the JSON gateway for clients. It decodes each
-//! [`Request`](crate::request::Request), passes it to a [`Handler`], and encodes the [`Reply`](crate::request::Reply).
-//! It knows no raft, no storage and no services.
+//! The network layer of a member: it serves gRPC, plain HTTP and the JSON gateway to clients. It decodes each
+//! [`Request`](crate::request::Request), passes it to a [`Handler`], and encodes the [`Reply`](crate::request::Reply)
+//! that comes back. Raft, storage and the services are reached only through the handler.
 //!
-//! Each net thread has its own runtime and its own connections, which stay on that thread. Nothing here blocks. Thread
-//! 0 also accepts connections.
+//! The work is done by the net threads, one for each core, which the member starts with [`NetThreads::start`]. Each has
+//! its own single-threaded Tokio runtime, and a connection stays on one thread until it closes. So nothing here may
+//! block. Thread 0 also accepts the connections.
 //!
 //! Reading order, which follows a put: `listen` (accepts and encrypts), `connection` (detects the protocol), `http2`,
 //! `grpc`, [`handler`].
@@ -38,11 +39,11 @@ use listen::listener::BoundListener;
 pub use thread::NetOptions;
 use thread::NetThread;
 
-/// The most accepted connections that wait for one net thread. A listener accepts no more while it waits for space in a
-/// queue.
+/// The maximum number of accepted connections in the queue of one net thread. While a listener waits for space in a
+/// queue, it accepts no further connections.
 const ACCEPTED_QUEUE_MAX: usize = 1024;
 
-/// The running net threads.
+/// The handle of the running net threads. The member uses it to give them listeners and to stop them.
 pub struct NetThreads {
     jobs: Vec<mpsc::Sender<NetThreadMessage>>,
     stop: watch::Sender<bool>,
@@ -51,8 +52,9 @@ pub struct NetThreads {
 }
 
 impl NetThreads {
-    /// Starts the threads. `build` creates the handler of a thread, on that thread and within its runtime. Nothing is
-    /// accepted before [`NetThreads::listen`].
+    /// Starts the threads. `build` is called once on each thread, within its runtime, with the number of the thread,
+    /// and returns the thread's handler. No connection is accepted before [`NetThreads::listen`] or
+    /// [`NetThreads::listen_early`] is called.
     pub fn start<D: Handler>(
         options: NetOptions,
         metrics: Arc<Metrics>,
@@ -83,7 +85,7 @@ impl NetThreads {
                     let thread = NetThread::new(build(number), options, metrics, number, stopping, pending);
                     run(Rc::new(thread), inbox, distributor).await;
                 });
-                // Work on the pool that continues is abandoned after the timeout.
+                // Blocking tasks that are still running after the timeout are abandoned.
                 runtime.shutdown_timeout(limits::POOL_STOP_TIMEOUT);
             };
             threads.push(std::thread::Builder::new().name(format!("net-{number}")).spawn(body)?);
@@ -94,12 +96,13 @@ impl NetThreads {
         Ok(Self { jobs, stop, threads, distributor })
     }
 
-    /// Begins to accept connections.
+    /// Begins to accept and serve connections on these listeners.
     pub fn listen(&self, listeners: Vec<BoundListener>) {
         self.listen_early(listeners).send_replace(true);
     }
 
-    /// Begins to accept connections, but serves only `daymark status` until the caller sends true.
+    /// Begins to accept connections while the member is still starting. They stay unanswered until the caller sends
+    /// `true` through the returned channel. Only the command `daymark status` is answered earlier.
     pub fn listen_early(&self, listeners: Vec<BoundListener>) -> watch::Sender<bool> {
         let (serve, serving) = watch::channel(false);
         for listener in listeners {
@@ -109,15 +112,15 @@ impl NetThreads {
         serve
     }
 
-    /// Returns a function that gives a connection to the net threads. The peer listener uses it for HTTP connections
-    /// that it has accepted itself.
+    /// Returns a function that hands an accepted connection over to one of the net threads. The listener for other
+    /// members uses it for the HTTP connections that arrive on its port.
     pub fn taker(&self) -> impl Fn(Accepted) + Send + Sync + use<> {
         let distributor = self.distributor.clone();
         move |accepted| distributor.give_now(accepted)
     }
 
-    /// Stops accepting, lets calls end within the grace period, and ends the threads. Returns false if one has
-    /// panicked.
+    /// Stops accepting connections, gives running calls [`NetOptions::grace`] to finish, and waits for the threads to
+    /// end. Returns `false` if one of the threads has panicked.
     pub fn stop(self) -> bool {
         self.stop.send_replace(true);
         self.threads.into_iter().map(JoinHandle::join).fold(true, |fine, result| fine & result.is_ok())
@@ -150,14 +153,14 @@ async fn run<D: Handler>(
     let drained = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(thread.options.grace, drained).await.is_err() {
         tracing::warn!(connections = connections.len() as u64, "closing connections whose calls have not ended");
-        // Their work on the pool ends, because nobody waits for it any more.
+        // This also ends the blocking tasks of these calls, because nobody waits for their results any more.
         connections.shutdown().await;
     }
 }
 
 async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted) {
     connection::serve(thread.clone(), accepted).await;
-    // The distributor has counted this connection.
+    // The distributor incremented this count when it chose the thread.
     thread.counters.connections.fetch_sub(1, Ordering::Relaxed);
 }
 

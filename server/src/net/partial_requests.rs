@@ -1,6 +1,11 @@
-//! The requests of a net thread whose bodies are still arriving. A large request waits until there is memory for it.
-//! Meanwhile its window is closed, so the client cannot send more. There is no timeout, but a request whose client
-//! sends nothing is refused when others need its memory. This module knows neither gRPC nor JSON.
+//! Limits the memory of partial requests: requests whose bodies are still arriving. The body readers of gRPC and of the
+//! JSON gateway create a [`PartialRequest`] for each body and poll it while they wait for data. The limits apply to
+//! each net thread (a thread that serves client connections) separately.
+//!
+//! Small requests are received at once. If together they exceed their limit, those that have waited longest for their
+//! clients are refused. A large request, one that exceeds the initial HTTP/2 flow-control window, must first reserve
+//! its memory. Until then its body is not read, so flow control stops the client. There is no timeout: a request whose
+//! client stops sending is refused only when other requests need its memory.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -18,18 +23,18 @@ use super::listen::eviction::{EvictionQueue, Waiter};
 use crate::error::Error;
 use crate::limits;
 
-/// The memory of a partial request in addition to its body.
+/// The memory that is counted for a partial request in addition to its body.
 pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
-/// The most large requests of one net thread that wait for memory. Further ones are refused. Each may already have sent
-/// one window.
+/// The maximum number of large requests of one net thread that wait for memory. Further ones are refused. Each may
+/// already have sent one flow-control window of data.
 const WAITING_MAX: usize = 1024;
-/// The interval at which the progress of a large request is checked, and the bytes that must have arrived in it if
-/// others wait for memory. A client with 40 such requests sends a frame of 16 KiB for each in turn, so it needs a line
-/// of 0.3 Mbit/s.
+/// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
+/// this length. A client with 40 such requests sends a frame of 16 KiB for each in turn, so it needs a link of 0.3
+/// Mbit/s.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 const PROGRESS_BYTES: usize = 8 * 1024;
 
-/// The partial requests of one net thread.
+/// The memory limits that all partial requests of one net thread share.
 pub(crate) struct PartialRequests {
     /// Small requests that wait for their clients. Their weight is their size in bytes.
     waiting: Arc<EvictionQueue>,
@@ -58,11 +63,13 @@ impl PartialRequests {
     }
 }
 
-/// The completely received message of a request that has exactly one.
+/// The request message of a unary or server-streaming call, after it has arrived completely.
 #[derive(Debug)]
 pub(crate) struct Received {
+    /// The message, encoded as protobuf.
     pub message: Bytes,
-    /// Kept until the request is answered, because its command takes as much memory again on the way to the log.
+    /// The memory reserved for a large request; `None` for a small one. The caller keeps it until the request is
+    /// answered, because a write takes as much memory again on its way to the Raft log.
     pub memory: Option<MemoryPermit>,
 }
 
@@ -72,11 +79,11 @@ impl From<Bytes> for Received {
     }
 }
 
-/// The memory of one large request, released when this is dropped.
+/// A reservation of memory for one large request. Dropping it releases the memory.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit(#[expect(dead_code, reason = "held until it is dropped")] OwnedSemaphorePermit);
 
-/// A request whose body is being received.
+/// Accounts for the memory of one request while its body is being received.
 pub(crate) struct PartialRequest {
     all: Rc<PartialRequests>,
     waiter: Waiter,
@@ -99,17 +106,19 @@ impl Drop for MemoryRequest {
 }
 
 impl PartialRequest {
+    /// Starts to account for a request. `all` holds the limits of the request's net thread.
     pub fn new(all: Rc<PartialRequests>) -> Self {
         let waiter = Waiter::new(&all.waiting);
         Self { all, waiter, asks: None, memory: None, progress: None }
     }
 
-    /// Whether the request has got the memory that large requests need.
+    /// Whether [`Self::poll_memory`] has reserved memory for this request.
     pub fn has_memory(&self) -> bool {
         self.memory.is_some()
     }
 
-    /// Waits for the memory of a large request of this size. This fails only if `WAITING_MAX` others wait.
+    /// Reserves `bytes` of memory for a large request, and is pending until that much is free. Fails only if
+    /// `WAITING_MAX` other requests are already waiting.
     pub fn poll_memory(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if self.asks.is_none() {
             if self.all.waiting_for_memory.get() >= WAITING_MAX {
@@ -129,8 +138,9 @@ impl PartialRequest {
         Poll::Ready(Ok(()))
     }
 
-    /// Called while the request waits for more data and holds `bytes` of memory. Becomes ready, with the error for the
-    /// client, only if the request is refused because others need its memory.
+    /// Checks whether the request has to be refused because other requests need its memory. The reader calls this
+    /// whenever it waits for more data, with the `bytes` that the request occupies so far. Returns the error for the
+    /// client if the request is refused, and is pending otherwise.
     pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
         if self.asks.is_some() {
             return Poll::Pending;
@@ -155,8 +165,8 @@ impl PartialRequest {
         Poll::Pending
     }
 
-    /// Ends the wait for the body. Returns the memory permit of a large request, which the caller keeps with the
-    /// message.
+    /// Tells that the message has arrived, so the request can no longer be refused here. Returns the reservation of a
+    /// large request, which the caller keeps with the message.
     pub fn end(&mut self) -> Option<MemoryPermit> {
         self.waiter.leave();
         (self.asks, self.progress) = (None, None);

@@ -1,4 +1,6 @@
-//! What the connections of one net thread share.
+//! The options and the state of a net thread. Net threads serve the connections of clients; there is one for each core.
+//! The member fills in one [`NetOptions`] for all of them. Each thread then creates its own `NetThread`, which all its
+//! connections and calls share through an `Rc`.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,50 +24,62 @@ use crate::metrics::{Metrics, NetCounters};
 /// The options of all net threads.
 #[derive(Clone, Debug)]
 pub struct NetOptions {
-    /// Bounds the memory of answers that wait to be sent.
+    /// Limits the total memory of the responses that wait to be sent.
     pub answers: Arc<Budget>,
+    /// The number of net threads.
     pub threads: usize,
+    /// The options of client connections, such as the maximum message size and keepalive times.
     pub transport: TransportOptions,
-    /// The most operations of a transaction.
+    /// The maximum number of operations in a transaction (`--max-txn-ops`).
     pub txn_ops_max: usize,
-    /// Slower unary requests are logged.
+    /// Unary requests that take longer than this are logged (`--warning-unary-request-duration`).
     pub warning_unary_request: Duration,
-    /// Slower reads are logged and counted.
+    /// Reads that take longer than this are logged and counted as slow (`--warning-apply-duration`).
     pub warning_apply: Duration,
-    /// The allowed origins of plain HTTP; all if it is empty.
+    /// The origins that CORS allows for HTTP requests other than gRPC. An empty list allows all.
     pub cors: Vec<String>,
-    /// The allowed `Host` headers of plain HTTP; all if it is empty.
+    /// The allowed `Host` headers of unencrypted HTTP requests other than gRPC. An empty list allows all.
     pub host_whitelist: Vec<String>,
     /// Whether the JSON gateway is served.
     pub gateway: bool,
-    /// `None` if no listener serves the console.
+    /// The options of the web console; `None` if no listener serves it.
     pub console: Option<ConsoleOptions>,
-    /// How long calls may take to end when the member stops.
+    /// How long running calls may take to finish when the member stops.
     pub grace: Duration,
-    /// The TLS configuration of encrypted listeners.
+    /// The TLS configuration of the encrypted listeners; `None` if TLS for clients is not configured.
     pub tls: Option<Arc<Tls>>,
 }
 
-/// One net thread.
+/// The state that the connections of one net thread share. `D` is the type of the handler.
 pub(crate) struct NetThread<D> {
+    /// Serves the decoded requests of this thread.
     pub handler: Rc<D>,
     pub options: Arc<NetOptions>,
+    /// The metrics of the whole member, for `/metrics`.
     pub metrics: Arc<Metrics>,
+    /// This thread's own counters within `metrics`.
     pub counters: Arc<NetCounters>,
     /// Becomes true when the member stops. Then no new calls begin, and streams end.
     pub stopping: watch::Receiver<bool>,
+    /// Limits the memory of requests whose bodies are still arriving.
     pub partial_requests: Rc<PartialRequests>,
+    /// Decompresses gRPC messages that clients send with gzip.
     pub inflater: Inflater,
-    /// The number of streaming calls.
+    /// The number of streaming calls that are open on this thread.
     pub streams: Cell<usize>,
-    /// Pending connections of all net threads.
+    /// The connections of all net threads that have not begun their first request. When too many connections are open,
+    /// the one that has waited longest in this queue is closed.
     pub pending: Arc<EvictionQueue>,
+    /// Limits the TLS handshakes that this thread performs at a time.
     pub handshakes: HandshakeQueue,
+    /// Logs rejected connections, at a limited rate.
     pub rejections: RejectionLog,
+    /// The state that the HTTP/2 connections of this thread share.
     pub http2: Rc<http2::ThreadContext>,
 }
 
 impl<D> NetThread<D> {
+    /// Creates the state of the net thread with this `number`, counted from 0.
     pub fn new(
         handler: Rc<D>,
         options: Arc<NetOptions>,

@@ -1,5 +1,9 @@
-//! Compresses and decompresses messages with gzip, the only compression of etcd's gRPC. The decompressed size has a
-//! bound. This module knows no framing.
+//! Compresses and decompresses gRPC messages with gzip, the only compression that etcd supports. If a call has the
+//! header `grpc-encoding: gzip`, its requests pass through [`Inflater`] and its responses through [`deflate`]. All
+//! functions take and return bare messages, without gRPC's five-byte prefix.
+//!
+//! A few compressed kilobytes can expand to megabytes, so both the size of each decompressed message and the memory of
+//! all of them are limited.
 
 use std::io::{ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -13,17 +17,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::Error;
 use crate::limits;
 
-/// The name of the encoding in headers.
+/// The value of the `grpc-encoding` header for gzip.
 pub(crate) const GZIP: &str = "gzip";
 
+/// The size of the fixed part of a gzip header.
 const HEAD_BYTES: usize = 10;
 /// The largest message that is decompressed on the net thread. The bound holds for both its compressed and its
 /// decompressed size.
 const INFLATE_BYTES_INLINE: usize = 32 << 10;
-/// The largest message that is compressed. A larger one would hold up the net thread.
+/// The largest message that is compressed. Compressing a larger one would delay the other connections of the thread.
 pub(super) const DEFLATE_BYTES_MAX: usize = 256 << 10;
 
-/// Decompresses a message.
+/// Decompresses a message on the calling thread. Fails if the data is not valid gzip, or if the result is larger than
+/// `bytes_max`.
 pub(crate) fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Error> {
     check_head(compressed).map_err(|why| Error::Protocol(format!("grpc: failed to decompress the message: {why}")))?;
     let mut message = Vec::new();
@@ -41,10 +47,12 @@ pub(crate) fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Erro
     Ok(message.into())
 }
 
-/// Decompresses the messages of one net thread. A few kilobytes may become megabytes. So the thread pool decompresses
-/// large messages one after the other, and their memory has a bound. A message counts until no part of it is in memory.
+/// Decompresses the messages of one net thread (a thread that serves client connections). Small messages are
+/// decompressed in place, large ones on Tokio's blocking pool, one at a time. A large message counts against a memory
+/// limit until the last reference to its bytes is dropped. Clones share that limit.
 #[derive(Clone)]
 pub(crate) struct Inflater {
+    /// Has one permit, which the large message that is being decompressed holds.
     turn: Arc<Semaphore>,
     /// The free memory for large messages, in bytes.
     memory: Arc<Semaphore>,
@@ -57,7 +65,8 @@ impl Default for Inflater {
 }
 
 impl Inflater {
-    /// Decompresses a message once there is memory for it.
+    /// Decompresses a message, and fails like the function [`inflate()`]. A large message first waits until there is
+    /// memory for it.
     pub async fn inflate(self, compressed: Bytes, bytes_max: usize) -> Result<Bytes, Error> {
         let bytes_inline = bytes_max.min(INFLATE_BYTES_INLINE);
         if compressed.len() <= bytes_inline {

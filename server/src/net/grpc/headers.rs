@@ -1,4 +1,5 @@
-//! The request headers of gRPC: which method is called, by whom, and how long it may take.
+//! Parses the HTTP/2 request headers of a gRPC call. [`CallHead::read`] is the first step of every call. It returns the
+//! method, the caller's metadata and the timeout, or a [`Refusal`] with the error that grpc-go would send.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,16 +16,20 @@ use crate::net::listen::caller::Caller;
 use crate::request::Context;
 use crate::rpc::{Rpc, is_service};
 
-/// The head of a call.
+/// What the request headers say about a call.
 pub(super) struct CallHead {
+    /// The method that is called.
     pub rpc: Rpc,
+    /// The caller's address, credentials and metadata.
     pub context: Rc<Context>,
+    /// The value of the `grpc-timeout` header, if there is one.
     pub timeout: Option<Duration>,
-    /// Messages may be compressed with gzip. Then those of the response are, too, as in grpc-go.
+    /// Whether the client's messages may be compressed with gzip. If so, the responses are compressed too, as in
+    /// grpc-go.
     pub is_gzip: bool,
 }
 
-/// Why a request is refused by its head alone.
+/// The error for a request whose headers are not those of a valid call.
 pub(super) struct Refusal {
     /// The HTTP status: 200, unless the request is not gRPC.
     http: StatusCode,
@@ -38,13 +43,15 @@ impl From<Status> for Refusal {
 }
 
 impl Refusal {
-    /// The head of the response.
+    /// Returns the HPACK-encoded headers that make up the whole response.
     pub fn head(&self) -> Vec<u8> {
         self.status.head_with(self.http)
     }
 }
 
 impl CallHead {
+    /// Parses the headers of a request from `caller`. Fails if the request is not a gRPC POST, if its method or
+    /// compression is unknown, or if its timeout is malformed.
     pub fn read(head: &Head, caller: &Caller) -> Result<Self, Refusal> {
         let (method, path) = (String::from_utf8_lossy(head.method()), String::from_utf8_lossy(head.path()));
         Self::parse(&method, &path, head.fields(), caller)
@@ -105,7 +112,7 @@ impl CallHead {
     }
 }
 
-/// Whether it is `application/grpc`, perhaps with a sub-type or parameters.
+/// Whether a content type is `application/grpc`, with or without a subtype or parameters.
 fn is_grpc(content_type: &[u8]) -> bool {
     match content_type.strip_prefix(b"application/grpc") {
         Some(rest) => matches!(rest.first(), None | Some(b'+' | b';')),
@@ -113,7 +120,7 @@ fn is_grpc(content_type: &[u8]) -> bool {
     }
 }
 
-/// At most eight digits and a unit.
+/// Parses the value of `grpc-timeout`: at most eight digits, followed by a unit.
 fn parse_timeout(value: &[u8]) -> Option<Duration> {
     let (unit, digits) = value.split_last()?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {

@@ -1,4 +1,8 @@
-//! gRPC's health service. A member reports `SERVING` as long as its port is open. It knows only the empty service name.
+//! The standard gRPC health service, `grpc.health.v1.Health`. The gRPC layer answers its methods with the functions
+//! here, instead of passing them on to the member's services.
+//!
+//! A member reports `SERVING` as long as its port is open. The only known service name is the empty one, which stands
+//! for the whole server.
 
 use bytes::Bytes;
 use daymark_api::grpc::health::v1 as pb;
@@ -11,7 +15,8 @@ use crate::error::{Code, Error};
 use crate::request::{MessageParts, Sink};
 use crate::rpc::Rpc;
 
-/// The answer to `Check` or `List`, with its prefix.
+/// Serves `Check` or `List`, as `rpc` says. `message` is the encoded request. Returns the encoded response with gRPC's
+/// five-byte message prefix.
 pub(super) fn answer(rpc: Rpc, message: Bytes) -> Result<Bytes, Status> {
     let serving = pb::HealthCheckResponse { status: ServingStatus::Serving as i32 };
     if rpc == Rpc::HealthList {
@@ -25,7 +30,8 @@ pub(super) fn answer(rpc: Rpc, message: Bytes) -> Result<Bytes, Status> {
     }
 }
 
-/// Serves `Watch`. It sends the status once and stays open, because the status does not change while the port is open.
+/// Serves `Watch`: sends the status once through `sink` and then keeps the stream open, because the status never
+/// changes. If `request` is an error, the call ends with that error.
 pub(super) async fn watch(request: Result<pb::HealthCheckRequest, Error>, sink: &Sink) {
     let request = match request {
         Ok(request) => request,

@@ -1,5 +1,8 @@
-//! Decodes the requests of each method for the handler, and encodes its replies. A new method is served on every
-//! transport once it is listed in [`crate::rpc`] or here.
+//! Converts between the protobuf messages of a call and the types of the [`Handler`]. A unary call uses [`decode`] for
+//! its request and [`encode`] for the reply. A streaming call is dispatched by [`serve_stream`].
+//!
+//! gRPC and the JSON gateway share this code. A new unary method only has to be listed in [`crate::rpc`]; a new
+//! streaming method also needs an arm in [`serve_stream`].
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,11 +24,12 @@ use crate::query;
 use crate::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 use crate::rpc::Rpc;
 
-/// The error for a known method that is not served.
+/// Returns the error for a method that the API declares but Daymark does not serve.
 pub(super) fn not_served(rpc: Rpc) -> Error {
     Error::UnknownMethod(format!("/{}/{}", rpc.service(), rpc.method()))
 }
 
+/// Decodes the request of the unary method `rpc`. Fails if the message is malformed or the method is not served.
 pub(super) fn decode(rpc: Rpc, message: Bytes) -> Result<Request, Error> {
     let decoded = match rpc {
         // These calls may wait for days. Their fields are copied, so that they do not keep the whole received message
@@ -36,13 +40,14 @@ pub(super) fn decode(rpc: Rpc, message: Bytes) -> Result<Request, Error> {
     decoded.ok_or_else(|| not_served(rpc))?.map_err(|error| framing::malformed(&error))
 }
 
-/// Encodes a reply, with its prefix. A large reply is encoded and freed on the thread pool, because both take long.
+/// Encodes a reply as protobuf, with gRPC's five-byte message prefix. A large reply is encoded and freed on Tokio's
+/// blocking pool, because both take long. Meanwhile its memory counts against `answers`, the budget for all replies.
 pub(super) async fn encode(reply: Reply, answers: &Arc<Budget>) -> Result<Bytes, Error> {
     let memory = memory(&reply);
     if memory <= limits::ANSWER_MEMORY_INLINE {
         return Ok(framing::encode_with(reply.encoded_len(), |bytes| reply.encode(bytes)));
     }
-    // The share counts the reply and its encoded form. It cannot be refused, because the reply is already in memory.
+    // Counts the reply and its encoded form. This may exceed the budget, because the reply is already in memory.
     let mut share = answers.share();
     share.note(memory);
     let encoding = tokio::task::spawn_blocking(move || {
@@ -76,7 +81,8 @@ fn memory_of_txn(txn: &pb::TxnResponse) -> usize {
     txn.responses.iter().map(memory).sum()
 }
 
-/// Serves a streaming method. Returns `None` if the method is not served as a stream.
+/// Returns the future that serves a call of the streaming method `rpc`. The future decodes the client's `messages` and
+/// sends the responses through `sink`. Returns `None` if `rpc` is not a streaming method that is served.
 pub(super) fn serve_stream<D: Handler>(
     handler: &Rc<D>,
     rpc: Rpc,

@@ -1,5 +1,6 @@
-//! gRPC over HTTP/2. Daymark has its own, because a general gRPC library takes more CPU time for a call than the store
-//! itself.
+//! The gRPC server, on top of the HTTP/2 server. For each gRPC request, the connection calls [`begin`], which parses
+//! the headers, has the [`Handler`] serve the call, and produces the response. Daymark implements gRPC itself, because
+//! a general gRPC library takes more CPU time for a call than the store does.
 //!
 //! Reading order: this file begins a call. [`headers`] and [`framing`] read it, [`call`] serves it on any transport,
 //! [`methods`] decodes and encodes its messages, and [`status`] encodes its status. [`stream`] sends the messages of
@@ -37,15 +38,19 @@ use framing::{MessageReader, PREFIX_BYTES};
 use headers::CallHead;
 use status::{Status, message_head, ok_trailers};
 
-/// The largest request to gRPC's reflection service. It contains the name of a file or symbol, and the response repeats
-/// it.
+/// The maximum size of a request to gRPC's reflection service. Such a request contains only the name of a file or
+/// symbol, and the response repeats the request.
 const REFLECTION_REQUEST_BYTES_MAX: usize = 1024;
 
-/// The message of a unary call. Nearly always it arrives with its headers.
+/// The future of a unary call's request message. It is nearly always ready, because the message arrives together with
+/// the headers.
 type UnaryMessage = Either<Ready<Result<Received, Error>>, LocalBoxFuture<'static, Result<Received, Error>>>;
 
-/// Begins a call. For a unary call, returns the future that the connection polls. Returns `None` for a refused request,
-/// and for a streaming call, which runs on a task of its own.
+/// Begins the call of a new HTTP/2 stream. `head` holds the request headers, and the call's timeout counts from
+/// `received_at`.
+///
+/// For a unary call, returns the future of the response, which the connection polls. Returns `None` if the connection
+/// has nothing to poll: the request was refused, or it is a streaming call, which runs as a task of its own.
 pub(crate) fn begin<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,
@@ -107,12 +112,12 @@ fn unary<D: Handler>(mut call: Call<D>, message: UnaryMessage, is_gzip: bool) ->
     }
 }
 
-/// The head of a response that consists of this error.
+/// Returns the HPACK-encoded headers of a response that consists only of this error (gRPC's Trailers-Only).
 pub(crate) fn error_head(error: Error) -> Vec<u8> {
     Status::from(error).head()
 }
 
-/// The trailers of a response that ends with this error.
+/// Returns the HPACK-encoded trailers of a response that ends with this error.
 pub(crate) fn error_trailers(error: Error) -> Vec<u8> {
     Status::from(error).trailers()
 }

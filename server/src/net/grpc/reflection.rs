@@ -1,5 +1,6 @@
-//! gRPC's reflection service. Clients such as grpcurl use it to learn the services and messages. etcd has none. This
-//! module knows only the descriptors in `schema`.
+//! The standard gRPC reflection service, from which clients such as grpcurl learn the services and messages of the API.
+//! etcd does not offer it. The gRPC layer calls [`serve`] for both versions of the service, `v1` and `v1alpha`. All
+//! answers come from the protobuf descriptors that are compiled into the program (module `schema`).
 
 use std::sync::LazyLock;
 
@@ -16,7 +17,7 @@ use crate::request::{MessageParts, RequestStream, Sink};
 use pb::server_reflection_request::MessageRequest as Question;
 use pb::server_reflection_response::MessageResponse as Answer;
 
-/// Serves one stream: each request gets one response, in order.
+/// Serves one reflection stream: sends one response through `sink` for each request, in order.
 pub(crate) async fn serve(mut requests: RequestStream<pb::ServerReflectionRequest>, sink: Sink) {
     while let Some(request) = requests.next().await {
         let request = match request {
@@ -81,7 +82,7 @@ fn file_of(symbol: &str) -> Option<FileDescriptor> {
     declared(symbol).or_else(|| declared(symbol.rsplit_once('.')?.0))
 }
 
-/// Answers a question if no file is the answer.
+/// Answers a question that does not ask for a file, or asks for an unknown one.
 fn answer(question: &Question) -> Answer {
     match question {
         Question::ListServices(_) => {

@@ -1,4 +1,6 @@
-//! The descriptors of the API's messages and services, for their JSON form and for reflection.
+//! The protobuf descriptors of the API's messages and services. They are compiled into the program and decoded on first
+//! use. The JSON gateway needs them to convert between JSON and protobuf, and gRPC's reflection service sends them to
+//! clients.
 
 use std::sync::LazyLock;
 
@@ -7,7 +9,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use crate::rpc::Rpc;
 
-/// All descriptors.
+/// Returns the descriptors of all `.proto` files of the API.
 pub(crate) fn pool() -> &'static DescriptorPool {
     // A test decodes the same descriptors, so this does not fail.
     static POOL: LazyLock<DescriptorPool> =
@@ -15,7 +17,8 @@ pub(crate) fn pool() -> &'static DescriptorPool {
     &POOL
 }
 
-/// The descriptor of a method, with its request and response.
+/// Returns the descriptor of a method, which has the types of its request and response. `None` if the `.proto` files do
+/// not declare the method.
 pub(crate) fn method(rpc: Rpc) -> Option<MethodDescriptor> {
     pool().get_service_by_name(rpc.service())?.methods().find(|method| method.name() == rpc.method())
 }

@@ -1,4 +1,6 @@
-//! How a call ends: a gRPC status, and the header fields that carry it.
+//! The status with which a gRPC call ends, and the response headers and trailers that carry it. The gRPC layer converts
+//! each [`Error`] to a [`Status`], and passes the header blocks from here, encoded with HPACK, to the HTTP/2 server.
+//! The JSON gateway uses the same [`Status`], but prints it as JSON.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -9,16 +11,19 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use crate::error::{Code, Error};
 use crate::net::http2::put_field;
 
-/// The most bytes of a client's path, header or document that an error message quotes. Encoded, they may take four
-/// times as much.
+/// The maximum number of bytes that an error message quotes from a client's path, header or JSON document. Escaping may
+/// make the quotation four times as long.
 pub(crate) const REPEATED_TEXT_BYTES_MAX: usize = 256;
 /// In `grpc-message`, the percent sign and everything except printable ASCII is percent-encoded.
 const MESSAGE_ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// A code and a message. Wider than [`Error`], because transports have errors of their own.
+/// A gRPC status. It can express every [`Error`], and also the errors that only a transport has, such as a malformed
+/// header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Status {
+    /// The number of the gRPC code; 0 means OK.
     pub code: u8,
+    /// The message for the client, which is sent as `grpc-message`.
     pub text: Cow<'static, str>,
 }
 
@@ -29,12 +34,12 @@ impl Status {
         Self { code: code as u8, text: text.into() }
     }
 
-    /// The head of a response that has only this status (gRPC's Trailers-Only).
+    /// Returns the headers of a response that consists only of this status (gRPC's Trailers-Only).
     pub fn head(&self) -> Vec<u8> {
         self.head_with(StatusCode::OK)
     }
 
-    /// Like `head`, but with this HTTP status.
+    /// Like [`Self::head`], but with the HTTP status `http` instead of 200.
     pub fn head_with(&self, http: StatusCode) -> Vec<u8> {
         let mut fields = head(http, None);
         fields.append(&mut self.trailers());
@@ -57,7 +62,7 @@ impl From<Error> for Status {
     }
 }
 
-/// The head of a response with messages.
+/// Returns the headers that precede the messages of a response. With `is_gzip`, they announce gzip compression.
 pub(super) fn message_head(is_gzip: bool) -> &'static [u8] {
     static PLAIN: LazyLock<Vec<u8>> = LazyLock::new(|| head(StatusCode::OK, None));
     static GZIP: LazyLock<Vec<u8>> = LazyLock::new(|| head(StatusCode::OK, Some(super::compression::GZIP)));
@@ -80,7 +85,8 @@ fn head(status: StatusCode, encoding: Option<&str>) -> Vec<u8> {
     fields
 }
 
-/// The beginning of a client's text, for an error that repeats it. A short request must not cause a long response.
+/// Shortens a client's text to at most [`REPEATED_TEXT_BYTES_MAX`] bytes, so that an error message that quotes the text
+/// stays small.
 pub(crate) fn beginning(text: &str) -> &str {
     &text[..text.floor_char_boundary(REPEATED_TEXT_BYTES_MAX)]
 }

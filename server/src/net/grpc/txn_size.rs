@@ -1,6 +1,6 @@
-//! Counts the compares and operations of an encoded transaction, and refuses too many before they are decoded. Two
-//! bytes on the wire may take a hundred times as much memory once decoded. The decoder and the handler find all other
-//! errors.
+//! Refuses an oversized `Txn` request before it is decoded. Two bytes on the wire can take a hundred times as much
+//! memory once decoded, so each `Txn` call first runs [`check_size`], which counts the compares and operations in the
+//! encoded message. All other faults of the request are left to the decoder and to the later checks.
 
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -17,7 +17,9 @@ const NESTED: u32 = 4;
 /// How deep messages may nest in prost.
 const DEPTH_MAX: usize = 100;
 
-/// Refuses a transaction that has more compares and operations, on all levels together, than the handler accepts.
+/// Checks `message`, an encoded `TxnRequest`. Fails with [`Error::TooManyOps`] if its compares and operations,
+/// including those of nested transactions, exceed a total that is derived from `ops_max` (`--max-txn-ops`). A malformed
+/// message passes.
 pub(super) fn check_size(message: &[u8], ops_max: usize) -> Result<(), Error> {
     let parts_max = limits::txn_parts_max(ops_max);
     // Each part has at least two bytes, so most messages are too short to have too many.
@@ -43,8 +45,8 @@ impl From<DecodeError> for Stop {
     }
 }
 
-/// Counts the parts that the decoder would create. Like the decoder, it notices a field that is longer than its part
-/// only when that part should end.
+/// Counts the parts (compares and operations) that the decoder would create. Like the decoder, it notices that a field
+/// extends beyond its enclosing message only at the end of that message.
 struct PartCounter<'a> {
     rest: &'a [u8],
     parts_left: usize,

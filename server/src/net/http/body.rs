@@ -1,4 +1,6 @@
-//! The bodies of plain HTTP requests and responses, for HTTP/1 and HTTP/2.
+//! The request and response bodies of all HTTP traffic other than gRPC: health checks, metrics, the JSON gateway and
+//! the web console. The code that answers these requests reads a [`RequestBody`] and returns a [`ResponseBody`], so it
+//! works for both HTTP/1 and HTTP/2.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -14,10 +16,10 @@ use crate::budget::Share;
 use crate::error::Error;
 use crate::limits;
 
-/// The pieces of a request body. The only error is that the client has disconnected.
+/// A request body, as a stream of the chunks in which it arrives. An error means that the client has disconnected.
 pub(crate) type RequestBody = LocalBoxStream<'static, Result<Bytes, Error>>;
 
-/// The pieces of an HTTP/1 body, without trailers.
+/// Converts the body of an HTTP/1 request from hyper's type to a [`RequestBody`]. Trailers are discarded.
 pub(crate) fn pieces(body: Incoming) -> RequestBody {
     let pieces = BodyStream::new(body).filter_map(async |frame| match frame {
         Ok(frame) => frame.into_data().ok().map(Ok),
@@ -26,23 +28,24 @@ pub(crate) fn pieces(body: Incoming) -> RequestBody {
     pieces.boxed_local()
 }
 
-/// The largest piece of a response body. An HTTP/1 connection keeps a buffer of this size. Some clients of streams take
-/// each piece for a whole line, so ordinary events must fit into one.
+/// The largest chunk of a response body. An HTTP/1 connection keeps a buffer of this size. Some clients of streams
+/// treat each chunk as a whole line, so an ordinary watch event must fit into one.
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// The body of a response.
 pub(crate) enum ResponseBody {
-    /// A short text.
+    /// A short body, such as an error message. Its memory is not counted.
     Whole(Bytes),
-    /// An answer of any size. Its memory is counted until it is sent. If the client does not read it, the response is
-    /// aborted.
+    /// The JSON response to a unary call, which may be large. `share` counts the memory of `text` against the budget
+    /// for all replies until the body is dropped. If the client stops reading, the response is aborted.
     Answer { text: Bytes, share: Share },
-    /// The lines of a stream, which are created only as fast as the client reads. `line` is the rest of the latest one.
+    /// The response to a streaming call, one message a line. `lines` produces the next line only when the client reads,
+    /// and `line` is the unsent rest of the current one.
     Lines { line: Bytes, lines: LocalBoxStream<'static, Bytes> },
 }
 
 impl ResponseBody {
-    /// The next piece; `None` at the end.
+    /// Takes the next chunk to send. Returns `None` at the end of the body.
     pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let (text, bytes_max) = match self {
             Self::Whole(text) => (text, PIECE_BYTES_MAX),
@@ -57,7 +60,7 @@ impl ResponseBody {
         Poll::Ready(next_piece(text, bytes_max))
     }
 
-    /// The remaining length, if it is known.
+    /// The number of bytes that are left to send; `None` for a stream.
     pub fn length(&self) -> Option<u64> {
         match self {
             Self::Whole(bytes) | Self::Answer { text: bytes, .. } => Some(bytes.len() as u64),
@@ -83,8 +86,8 @@ impl Body for ResponseBody {
     }
 }
 
-/// Takes the next piece of a text. It is copied, because a piece that waits to be sent must not keep the whole text in
-/// memory.
+/// Removes up to `bytes_max` bytes from the front of `text` and returns them, or `None` if `text` is empty. The bytes
+/// are copied, so that a chunk that waits to be sent does not keep the whole text in memory.
 pub(crate) fn next_piece(text: &mut Bytes, bytes_max: usize) -> Option<Bytes> {
     let length = text.len().min(bytes_max);
     (length > 0).then(|| Bytes::copy_from_slice(&text.split_to(length)))

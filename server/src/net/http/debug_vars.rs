@@ -1,5 +1,6 @@
-//! `/debug/vars` in the form of Go's expvar: command line, memory and raft status. Most memory statistics of Go are
-//! about its garbage collector and are left out.
+//! Builds the JSON page that client ports serve at `/debug/vars`, in the format of Go's `expvar` package, as etcd does.
+//! It shows the command line without passwords, the limit of open files, the memory in use and the Raft status. Most of
+//! Go's memory statistics describe its garbage collector and are omitted.
 
 use std::fmt::Write;
 
@@ -8,6 +9,7 @@ use serde_json::json;
 use crate::metrics::process::Process;
 use crate::net::handler::Condition;
 
+/// Returns the body of the response. The Raft status comes from `condition`, everything else from the process.
 pub(super) fn page(condition: &Condition) -> String {
     let process = Process::read();
     let arguments: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();

@@ -1,5 +1,6 @@
-//! Plain HTTP over HTTP/1. The library `hyper` speaks the protocol; this file decides how long a connection may be idle
-//! and how it ends.
+//! Serves a client connection that speaks HTTP/1: health checks, metrics, the JSON gateway and the web console. The
+//! library `hyper` implements the protocol, and the module `routes` answers each request. This file adds the timeouts
+//! for idle clients and for clients that stop reading, the upgrade to a WebSocket, and the orderly close.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -32,21 +33,24 @@ use crate::net::thread::NetThread;
 /// How long a connection may wait until the head of its next request is complete. Clients and proxies keep idle
 /// connections for up to an hour. If the server closed one earlier, it could lose a request that is on its way.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
-/// The largest head of a request.
+/// The maximum size of the request line and headers together.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may take to read the end of its last response.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the handler of an HTTP/1 request tells the connection about the response.
+/// Lets the code that answers an HTTP/1 request tell the connection how to go on. Each connection has one, which it
+/// passes along with every request.
 #[derive(Default)]
 pub(crate) struct Http1Exchange {
-    /// The connection becomes a WebSocket.
+    /// Set if the connection becomes a WebSocket after the current response.
     pub upgrade: Cell<Option<Upgrade>>,
-    /// The response may wait for other clients, or have no end.
+    /// Whether the current call may run indefinitely, like a watch or a call that waits for a lock. Such a call is
+    /// cancelled when the client closes its sending side.
     pub waits: Cell<bool>,
 }
 
-/// Serves a connection. `received` was already read from the socket.
+/// Serves the connection of `caller` until it closes or the member stops. `received` holds the bytes that were already
+/// read from `socket` to detect the protocol.
 pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, received: Bytes, caller: Rc<Caller>) {
     let socket = Http1Socket::new(socket, received);
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());

@@ -1,4 +1,6 @@
-//! Plain HTTP over one stream of HTTP/2. Knows no routes.
+//! Serves HTTP/2 requests other than gRPC: health checks, metrics, the JSON gateway and the web console. The connection
+//! calls [`begin`] for each such stream. This file converts the stream to a request of the `http` crate, has the module
+//! `routes` answer it, and sends the response as fast as flow control allows.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -21,7 +23,8 @@ use crate::net::http2::{Body, Head, Reason, RecvStream, SendStream, put_field};
 use crate::net::listen::caller::Caller;
 use crate::net::thread::NetThread;
 
-/// Serves a request on a task of its own.
+/// Spawns a task that serves the request with the headers `head` and this `body`. Resets the stream instead if the
+/// headers are malformed.
 pub(crate) fn begin<D: Handler>(thread: &Rc<NetThread<D>>, caller: &Rc<Caller>, head: &Head, body: Body<'_>) {
     let (body, mut send) = body.open(true);
     match request(head) {
@@ -77,7 +80,7 @@ async fn serve<D: Handler>(
     let Some(response) = response.await else { return };
     waits.set(false);
     let read_timeout = match response.body() {
-        // The answer takes memory that others need.
+        // The response holds memory that other calls need, so the client must keep reading.
         ResponseBody::Answer { .. } => limits::ANSWER_CHECK_INTERVAL,
         _ => Duration::MAX,
     };

@@ -1,5 +1,8 @@
-//! Plain HTTP: health, version and metrics, the JSON gateway, and the console. HTTP/1 and HTTP/2 carry the same
-//! routes.
+//! Everything that a member serves over HTTP other than gRPC, called "plain HTTP" here whether it is encrypted or not:
+//! health checks, version, metrics, the JSON gateway and the web console.
+//!
+//! A connection enters through `http1` or `http2`. Both pass each request to `routes`, which answers it or hands it on
+//! to `gateway` or `console`. `body` has the types of the request and response bodies.
 
 pub(crate) mod body;
 pub(crate) mod console;

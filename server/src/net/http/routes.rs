@@ -1,5 +1,8 @@
-//! The routes of plain HTTP: health, version and metrics, with the bodies and status codes of etcd. Checks allowed
-//! hosts and origins for all routes, and leaves the JSON gateway to `gateway`. The console has its own rules.
+//! The router for all HTTP requests other than gRPC. The HTTP/1 and HTTP/2 servers call [`respond`] for each request.
+//!
+//! This file answers `/health`, `/livez`, `/readyz`, `/version`, `/metrics` and `/debug/vars` with etcd's bodies and
+//! status codes, and passes paths below `/v3/` to the JSON gateway. It also applies `--host-whitelist` and `--cors`.
+//! Requests to a port of the web console go straight to the module `console`, which has its own checks.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -23,6 +26,7 @@ use crate::request::Context;
 /// etcd's error for clients with a certificate, which may expect that the name in it identifies the user.
 const NAME_IGNORED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+/// The content type of JSON responses.
 pub(super) const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of metrics.
@@ -48,7 +52,8 @@ const PATH: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// Answers one request. `http1` is set if it came over HTTP/1.
+/// Answers one request. Which paths exist depends on `caller.role`, the kind of port that the client has connected to.
+/// `http1` is `None` if the request came over HTTP/2.
 pub(crate) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,
@@ -60,7 +65,7 @@ pub(crate) async fn respond<D: Handler>(
         http1.waits.set(false);
     }
     if role == Role::Console {
-        // Boxed, so that the requests of clients do not grow.
+        // Boxed, so that the console's future does not enlarge the future of every other request.
         return Box::pin(console::respond(thread, caller, http1, request)).await;
     }
     // By DNS rebinding, a web page can make a browser send requests to this member under another host name. Over TLS
@@ -319,7 +324,8 @@ fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
         .filter_map(move |part| part.split_once('=').filter(|(key, _)| *key == name).map(|(_, value)| value))
 }
 
-/// The requested host without its port. As in Go, the brackets of an IPv6 address are removed only if there is a port.
+/// Returns the host that a request is addressed to, without the port. As in Go, the brackets of an IPv6 address are
+/// removed only if there is a port.
 pub(super) fn host<B>(request: &Request<B>) -> &str {
     let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     // HTTP/2 requests have an authority instead.
@@ -346,6 +352,7 @@ fn allowed_origin(allowed: &[String], headers: &HeaderMap) -> Option<HeaderValue
     allowed.iter().any(|allowed| origin == allowed.as_str()).then(|| origin.clone())
 }
 
+/// Returns a 404 response with the text of Go's HTTP server.
 pub(super) fn not_found() -> Response<ResponseBody> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
@@ -356,13 +363,14 @@ fn not_allowed() -> Response<ResponseBody> {
     response
 }
 
-/// Plain text that browsers must not interpret.
+/// Returns a plain-text response, with a header that forbids browsers to guess another content type.
 pub(super) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
     let mut response = answer(status, TEXT, text);
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
+/// Returns a response with this status, content type and body.
 pub(super) fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Whole(body.into()));
     *response.status_mut() = status;

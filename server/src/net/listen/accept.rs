@@ -1,5 +1,8 @@
-//! Accepts connections and gives each to the net thread with the fewest connections. When there are too many, pending
-//! connections are evicted: those whose clients have not begun a request yet.
+//! Accepts client connections and distributes them over the net threads, the threads that serve clients. Net thread 0
+//! runs the accept loop, `run`, once for each listener. Each new connection goes to the thread that has the fewest.
+//!
+//! At the limit of open connections, a pending connection is closed ("evicted") to make room: one whose client has not
+//! begun a request yet. If there is none, the new connection is rejected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,17 +19,18 @@ use crate::limits;
 use crate::machine;
 use crate::metrics::Metrics;
 
-/// The silence of a client after which the system sends TCP keepalive probes, as in etcd, and the interval between
-/// probes, as in Go.
+/// How long a connection may be idle before the system sends TCP keepalive probes, as in etcd, and the interval between
+/// the probes, as in Go.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long an evicted connection may take to be closed before the next one is evicted.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A message to a net thread.
+/// A task that a net thread receives through its queue.
 pub(crate) enum NetThreadMessage {
+    /// Serve this connection.
     Connection(Accepted),
-    /// A listener, and whether its clients are served yet.
+    /// Accept connections on this listener. The channel becomes `true` when the member is ready to serve them.
     Listen(BoundListener, watch::Receiver<bool>),
 }
 
@@ -35,11 +39,14 @@ pub struct Accepted {
     pub(crate) socket: AcceptedSocket,
     /// The address of the client. Unix sockets have none.
     pub(crate) peer: Option<SocketAddr>,
+    /// What the listener that accepted the connection serves.
     pub(crate) role: Role,
+    /// Whether that listener expects TLS.
     pub(crate) security: Security,
 }
 
-/// Accepts until the member stops. Connections are held until `serving` is true, see [`early`].
+/// Accepts connections on `bound` and passes them to `distributor`, until `stopping` becomes `true`. As long as
+/// `serving` is `false`, the member is still starting, and connections wait unanswered (see [`early`]).
 pub(crate) async fn run(
     bound: BoundListener,
     serving: watch::Receiver<bool>,
@@ -73,17 +80,20 @@ pub(crate) async fn run(
     }
 }
 
-/// Gives connections to the net threads.
+/// Assigns accepted connections to the net threads, and enforces the limit of open connections.
 #[derive(Clone)]
 pub(crate) struct Distributor {
     jobs: Vec<mpsc::Sender<NetThreadMessage>>,
     metrics: Arc<Metrics>,
     /// Pending connections, which are evicted when there are too many.
     pending: Arc<EvictionQueue>,
+    /// The memory of the machine, on which the limit of connections depends.
     machine_bytes: u64,
 }
 
 impl Distributor {
+    /// `jobs` has the queue of each net thread, `metrics` their numbers of open connections, and `pending` the
+    /// connections that may be evicted.
     pub fn new(jobs: Vec<mpsc::Sender<NetThreadMessage>>, metrics: Arc<Metrics>, pending: Arc<EvictionQueue>) -> Self {
         Self { jobs, metrics, pending, machine_bytes: machine::memory_bytes() }
     }
@@ -99,7 +109,8 @@ impl Distributor {
         let _ = self.jobs[thread].send(NetThreadMessage::Connection(accepted)).await;
     }
 
-    /// Gives a connection to the net thread with the fewest connections. Drops it if the queue of that thread is full.
+    /// Gives a connection to the net thread with the fewest connections, without waiting and without checking the limit
+    /// of open connections. Closes the connection if the queue of that thread is full.
     pub fn give_now(&self, accepted: Accepted) {
         let thread = self.count_connection();
         if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted)).is_err() {
@@ -107,7 +118,8 @@ impl Distributor {
         }
     }
 
-    /// Evicts pending connections while there are too many. False if all connections are in use.
+    /// Evicts pending connections until there is room for a new one. Returns `false` if there is no room and nothing is
+    /// left to evict.
     async fn evict_pending(&self) -> bool {
         let limit = self.limit();
         while self.counts().sum::<u64>() >= limit {

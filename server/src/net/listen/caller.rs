@@ -1,14 +1,16 @@
-//! The client at the other end of a connection, and which of its requests are gRPC.
+//! Describes the client at the other end of a connection. A [`Caller`] is created once for each connection, after the
+//! TLS handshake if there is one. The HTTP and gRPC layers consult it for every request, to decide what may be served
+//! and who is calling.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::listener::Role;
 
-/// Part of the content type of every call.
+/// The content type of every gRPC request contains this text.
 const GRPC: &[u8] = b"application/grpc";
 
-/// The client of a connection.
+/// What is known about a client from its connection alone.
 #[derive(Debug)]
 pub(crate) struct Caller {
     /// The address of the client. Unix sockets have none.
@@ -17,13 +19,15 @@ pub(crate) struct Caller {
     pub role: Role,
     /// Whether the connection is encrypted.
     pub is_secure: bool,
-    /// The user that the client's certificate names. Calls through the JSON gateway ignore it.
+    /// The common name in the client's certificate, which identifies a user if `--client-cert-auth` is set; otherwise
+    /// `None`. Calls through the JSON gateway ignore it.
     pub certificate_name: Option<Arc<str>>,
 }
 
 impl Caller {
-    /// Whether a request is gRPC. Encrypted connections carry gRPC and plain HTTP; as in etcd, the content type tells
-    /// them apart.
+    /// Whether an HTTP/2 request with this content type is treated as gRPC. As in etcd, the content type matters only
+    /// on an encrypted connection to a port that serves both gRPC and other HTTP. Without TLS, such a port treats all
+    /// HTTP/2 as gRPC.
     pub fn is_for_grpc(&self, content_type: &[u8]) -> bool {
         match self.role {
             Role::ClientGrpc => true,
@@ -32,7 +36,8 @@ impl Caller {
         }
     }
 
-    /// Whether the rate of pings is limited. As in etcd, it is not limited on connections that also carry plain HTTP.
+    /// Whether gRPC's limit on the rate of HTTP/2 pings applies. As in etcd, it does not apply to connections that may
+    /// also carry HTTP requests other than gRPC.
     pub fn has_ping_policy(&self) -> bool {
         self.role == Role::ClientGrpc || !self.is_secure
     }

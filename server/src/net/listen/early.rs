@@ -1,7 +1,9 @@
-//! Connections that arrive while a member still waits for its cluster.
+//! Holds back the client connections that arrive while the member is still starting and waits for its cluster. The
+//! accept loop passes each such connection to `hold`, and serves it when that function returns.
 //!
-//! As in etcd, clients get no byte until the member serves, so that they choose another member meanwhile. Only
-//! `daymark status` is let through, to the metrics, because they say what the member waits for.
+//! As in etcd, clients receive nothing until the member is ready, so that they choose another member meanwhile. The
+//! exception is the command `daymark status`: it may read the metrics at once, because they show what the member is
+//! waiting for.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -15,17 +17,19 @@ use tokio::sync::watch;
 use super::accept::Accepted;
 use super::listener::{AcceptedSocket, Role};
 
-/// The first bytes of `daymark status` contain this: as its user agent, or as a protocol in its TLS handshake. It is no
-/// secret, and grants nothing that the port does not grant later.
+/// The text by which `daymark status` is recognized in the first bytes of its connection. The command sends it as its
+/// user agent, or as an ALPN protocol in its TLS handshake. The text is no secret: it gives access only to what the
+/// port serves later anyway.
 pub const STATUS_MARK: &str = "daymark-status";
-/// The most connections that one listener holds. Further ones wait in the system's queue.
+/// The maximum number of connections that one listener holds back. Further ones wait in the kernel's listen backlog.
 pub(super) const HELD_MAX: usize = 4096;
-/// Time between two looks at a held connection.
+/// The interval at which a waiting connection is checked for [`STATUS_MARK`].
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a connection is held after its client has closed it, or its sending side.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Holds a connection until it may be served. Returns `None` if its client gives up, or the start fails.
+/// Waits until `serving` becomes `true`, and then returns the connection. A connection of `daymark status` is returned
+/// at once, with the role [`Role::Starting`]. Returns `None` if the client gives up or the member fails to start.
 pub(super) async fn hold(accepted: Accepted, serving: watch::Receiver<bool>) -> Option<Accepted> {
     let (role, socket) = match accepted.socket {
         AcceptedSocket::Tcp(stream) => {

@@ -1,5 +1,9 @@
-//! A queue of tasks that wait for their clients. There is no timeout. When there are too many, those that have waited
-//! longest are evicted. This module knows neither connections nor requests.
+//! Limits the resources that slow or silent clients can tie up, without a timeout. A task that waits for its client
+//! enters an [`EvictionQueue`] with a weight. When the total weight exceeds the limit, the tasks that have waited
+//! longest are evicted: they are woken and told to give up.
+//!
+//! Connections that have not begun a request wait in such a queue with a weight of 1 each. Requests whose bodies are
+//! still arriving wait in another, weighted by their size in bytes.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -33,6 +37,7 @@ impl Tasks {
 }
 
 impl EvictionQueue {
+    /// Creates an empty queue that evicts tasks whenever their total weight exceeds `weight_max`.
     pub fn new(weight_max: usize) -> Arc<Self> {
         Arc::new(Self { weight_max, tasks: Mutex::default() })
     }
@@ -48,7 +53,8 @@ impl EvictionQueue {
         evicted.map(Waker::wake).is_some()
     }
 
-    /// Waits for an event that the client causes, with a weight of one. Returns `None` if the task is evicted.
+    /// Awaits `event`, something that the client has to do, and keeps the calling task in the queue with a weight of 1
+    /// meanwhile. Returns the output of `event`, or `None` if the task is evicted first.
     pub async fn run<T>(self: &Arc<Self>, event: impl Future<Output = T>) -> Option<T> {
         let (mut event, mut waiter) = (pin!(event), Waiter::new(self));
         poll_fn(|cx| match event.as_mut().poll(cx) {
@@ -74,7 +80,7 @@ impl EvictionQueue {
     }
 }
 
-/// A task that may wait in the queue. It leaves the queue when this is dropped.
+/// One task's place in an [`EvictionQueue`]. Dropping it removes the task from the queue.
 pub(crate) struct Waiter {
     queue: Arc<EvictionQueue>,
     /// The number of the task in the queue. It is set while the task waits.
@@ -83,12 +89,14 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
+    /// Creates a waiter that is not in the queue yet. [`Self::poll_evicted`] enters it.
     pub fn new(queue: &Arc<EvictionQueue>) -> Self {
         Self { queue: queue.clone(), number: None, weight: 0 }
     }
 
-    /// Puts the task into the queue with this weight, or keeps it there. A changed weight means progress and moves the
-    /// task to the end of the queue. Returns `Ready` when the task is evicted.
+    /// Puts the task into the queue with this weight, or keeps it there. A changed weight counts as progress and moves
+    /// the task to the end of the queue. With a weight of 0 the task stays outside. Returns `Ready` once the task has
+    /// been evicted.
     pub fn poll_evicted(&mut self, weight: usize, cx: &mut Context<'_>) -> Poll<()> {
         match self.number {
             Some(number) if weight == self.weight => match self.queue.tasks.lock().waiting.get_mut(&number) {
@@ -104,7 +112,7 @@ impl Waiter {
         Poll::Pending
     }
 
-    /// Leaves the queue.
+    /// Removes the task from the queue, if it is in it.
     pub fn leave(&mut self) {
         self.weight = 0;
         if let Some(number) = self.number.take() {

@@ -1,5 +1,9 @@
-//! TLS handshakes of clients. Any number of clients may connect at once. Their handshakes take turns, so that the
-//! thread serves other connections in between. This module knows no protocol.
+//! Performs the TLS handshakes of clients. The task of each encrypted connection calls [`accept()`] before it reads any
+//! HTTP.
+//!
+//! Handshakes run on the net threads, which also serve all established client connections. They are expensive, and
+//! thousands of clients may connect at once. So a [`HandshakeQueue`] limits how many are in progress and makes them
+//! yield to the other connections of the thread.
 
 use std::future::poll_fn;
 use std::io;
@@ -27,11 +31,15 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most handshakes of one net thread that are in progress, some 50 kB each. The others wait. If a handshake takes
 /// 250 ms because the clients are far away, this allows a thousand a second, which is as many as a core can compute.
 const IN_PROGRESS_MAX: usize = 256;
-/// The most steps of handshakes in one turn of a net thread. A step may take a millisecond.
+/// How many steps of handshakes may run before the other tasks of the thread get to run. A step is one poll of a
+/// handshake, and may take a millisecond.
 const STEPS_PER_TURN: usize = 2;
 
-/// Encrypts a connection. Returns it with the user that the client's certificate names, if certificates identify users.
-/// Returns `None` if the handshake has failed, which is logged and counted, or if the connection was evicted.
+/// Performs the server's side of the handshake with the client at the address `peer`. Returns the encrypted socket and,
+/// with `--client-cert-auth`, the common name in the client's certificate.
+///
+/// Returns `None` if the handshake fails, which is logged and counted, or if the connection is closed to make room for
+/// others before its client has sent a ClientHello.
 pub(crate) async fn accept<D>(
     thread: &NetThread<D>,
     socket: Socket,
@@ -73,11 +81,11 @@ pub(crate) async fn accept<D>(
     }
 }
 
-/// The handshakes of one net thread.
+/// Limits the concurrency and the CPU time of the handshakes on one net thread.
 pub(crate) struct HandshakeQueue {
     /// Handshakes that may be in progress. The others wait in order and take no more than a socket.
     in_progress: Semaphore,
-    /// Steps that handshakes may take in one turn of the thread.
+    /// One permit for each step. A permit is returned only after the other tasks of the thread have run.
     steps: Arc<Semaphore>,
     /// How long a handshake may be in progress.
     timeout: Duration,
@@ -94,7 +102,9 @@ impl Default for HandshakeQueue {
 }
 
 impl HandshakeQueue {
-    /// Runs a handshake when it is its turn. Other tasks run between its steps, which take up to a millisecond of CPU.
+    /// Waits until few enough handshakes are in progress, and then drives `handshake` to its end. Other tasks run
+    /// between its polls, each of which takes up to a millisecond of CPU time. Fails with [`took_too_long`] if the
+    /// handshake is still in progress after [`HANDSHAKE_TIMEOUT`].
     pub async fn run<T>(&self, handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         // The semaphores are never closed.
         let _in_progress = self.in_progress.acquire().await;
@@ -118,6 +128,7 @@ impl HandshakeQueue {
     }
 }
 
+/// Returns the error for a handshake that has timed out.
 pub(crate) fn took_too_long() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "TLS handshake took too long")
 }

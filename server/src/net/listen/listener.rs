@@ -1,5 +1,8 @@
-//! Opens listeners. A starting member does this before it changes anything, so that a start that fails on a port in use
-//! leaves no trace. The listeners accept connections later.
+//! Opens the listening sockets of a member, over TCP or unix sockets, and accepts connections on them.
+//!
+//! A starting member calls [`bind`] for its `--listen-*-urls` before it changes anything, so that a start that fails on
+//! a port in use leaves no trace. Later it moves each [`BoundListener`] to the thread that accepts its connections,
+//! where it becomes a `Listener`.
 
 use std::fmt;
 use std::io;
@@ -17,31 +20,33 @@ use crate::bootstrap::start_error::StartError;
 use crate::config::SocketOptions;
 use crate::config::values::Url;
 
-/// The first byte of a TLS connection, which means a handshake record. Neither HTTP nor the greeting of a member begins
-/// with it.
+/// The first byte of every TLS connection: the record type "handshake". Neither HTTP nor the protocol between members
+/// begins with this byte.
 pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What a listener serves.
+/// What a listener serves. "Plain HTTP" means all HTTP other than gRPC, encrypted or not: the JSON gateway, health
+/// checks, metrics and the version.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// gRPC and plain HTTP.
+    /// gRPC and plain HTTP (`--listen-client-urls`).
     Client,
-    /// gRPC alone, because plain HTTP has listeners of its own.
+    /// Only gRPC (`--listen-client-urls`, if `--listen-client-http-urls` is given too).
     ClientGrpc,
-    /// Plain HTTP alone.
+    /// Only plain HTTP (`--listen-client-http-urls`).
     ClientHttp,
-    /// Metrics and health.
+    /// Only metrics and health checks (`--listen-metrics-urls`).
     Metrics,
-    /// Metrics and health for one request, on a port for clients of a member that does not serve yet.
+    /// Only metrics and health checks, on a client port of a member that is still starting. No listener has this role;
+    /// it is given to single connections of `daymark status`.
     Starting,
-    /// The console.
+    /// The web console (`--listen-console-urls`).
     Console,
-    /// Other members, and `/version` over HTTP.
+    /// Connections of other members, and `/version` over HTTP (`--listen-peer-urls`).
     Peer,
 }
 
 impl Role {
-    /// Whether all HTTP routes of clients are served.
+    /// Whether this role serves all of plain HTTP, including the JSON gateway.
     pub(crate) fn serves_http(self) -> bool {
         matches!(self, Self::Client | Self::ClientHttp)
     }
@@ -61,7 +66,8 @@ pub(crate) enum Security {
     Either,
 }
 
-/// An open listener that does not accept yet.
+/// A listening socket that is bound to its address, but not yet registered with a Tokio runtime. Connections wait in
+/// the kernel's backlog meanwhile.
 #[derive(Debug)]
 pub struct BoundListener {
     socket: BoundSocket,
@@ -77,7 +83,7 @@ enum BoundSocket {
     Unix(StdUnixListener, SocketFile),
 }
 
-/// The file of a unix socket. It is removed when this is dropped.
+/// The path of a unix socket. Dropping this value removes the file.
 #[derive(Debug)]
 pub(crate) struct SocketFile(PathBuf);
 
@@ -89,7 +95,7 @@ impl Drop for SocketFile {
 }
 
 impl BoundListener {
-    /// The address, with the port that the system has chosen for port 0. Unix sockets have none.
+    /// The bound address; `None` for a unix socket. If port 0 was configured, it has the port that the system chose.
     pub fn local_address(&self) -> Option<SocketAddr> {
         match &self.socket {
             BoundSocket::Tcp(listener) => listener.local_addr().ok(),
@@ -106,17 +112,18 @@ impl BoundListener {
         &self.address
     }
 
-    /// Whether connections can be encrypted.
+    /// Whether the listener accepts TLS connections.
     pub fn is_secure(&self) -> bool {
         self.security != Security::Plain
     }
 
-    /// Whether connections can be unencrypted.
+    /// Whether the listener accepts unencrypted connections. A listener may accept both kinds.
     pub fn is_plain(&self) -> bool {
         self.security != Security::Tls
     }
 
-    /// Registers the listener with the runtime of this thread. `None` after an error, which is logged.
+    /// Registers the socket with the Tokio runtime of the calling thread. If that fails, logs the error and returns
+    /// `None`.
     pub(crate) fn listen(self) -> Option<Listener> {
         let listener = match self.socket {
             BoundSocket::Tcp(listener) => TcpListener::from_std(listener).map(Listener::Tcp),
@@ -137,6 +144,7 @@ pub struct BindError {
 }
 
 impl BindError {
+    /// Returns advice for the operator on how to fix the error.
     pub fn remedy(&self) -> &'static str {
         match self.cause.kind() {
             io::ErrorKind::AddrInUse => "stop the process that listens there, or choose another listen URL",
@@ -161,7 +169,8 @@ impl From<BindError> for StartError {
     }
 }
 
-/// Opens a listener for each address of these URLs.
+/// Opens one listener with this `role` for each distinct address in `urls`. If an address appears with both `http` and
+/// `https`, its listener accepts both kinds of connections.
 pub fn bind(urls: &[Url], role: Role, options: SocketOptions) -> Result<Vec<BoundListener>, BindError> {
     let mut bound: Vec<BoundListener> = Vec::new();
     for url in urls {
@@ -235,21 +244,22 @@ fn bind_unix(path: &Path) -> io::Result<StdUnixListener> {
     Ok(listener)
 }
 
-/// A listener that accepts.
+/// A listening socket that is registered with a Tokio runtime and can accept connections.
 pub(crate) enum Listener {
     Tcp(TcpListener),
     Unix(UnixListener, #[expect(dead_code, reason = "removes the file at the end")] SocketFile),
 }
 
-/// An accepted socket that has no runtime yet.
+/// An accepted socket that is not registered with any Tokio runtime, so that it can move to the thread that will serve
+/// it.
 pub(crate) enum AcceptedSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
 }
 
 impl AcceptedSocket {
-    /// Registers the socket with the runtime of this thread. If `peeks` is set, waits for the first byte and returns it
-    /// without taking it from the socket. Otherwise the returned byte is 0.
+    /// Registers the socket with the Tokio runtime of the calling thread, and returns it together with its first byte.
+    /// If `peeks` is set, this waits for that byte and leaves it in the socket. Otherwise the returned byte is 0.
     pub async fn adopt(self, peeks: bool) -> io::Result<(super::socket::Socket, u8)> {
         let mut first = [0];
         match self {
@@ -273,7 +283,8 @@ impl AcceptedSocket {
 }
 
 impl Listener {
-    /// Accepts the next connection. `silence` and `interval` are the times of its TCP keepalive.
+    /// Accepts the next connection, and returns it with the remote address, which unix sockets lack. Errors are logged
+    /// and retried. TCP keepalive probes begin after the idle time `silence` and repeat at `interval`.
     pub async fn next(&self, silence: Duration, interval: Duration) -> (AcceptedSocket, Option<SocketAddr>) {
         loop {
             match self.accept(silence, interval).await {
@@ -302,8 +313,8 @@ impl Listener {
     }
 }
 
-/// Disables Nagle's algorithm and enables TCP keepalive. The system probes the other machine after a `silence`, and
-/// then at an `interval`.
+/// Disables Nagle's algorithm and enables TCP keepalive. The probes begin after the connection has been idle for
+/// `silence`, and repeat at `interval`.
 pub(crate) fn set_options(stream: &TcpStream, silence: Duration, interval: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(silence).with_interval(interval))

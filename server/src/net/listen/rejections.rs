@@ -1,4 +1,6 @@
-//! Logs why connections are rejected. The number of log lines has a bound.
+//! Logs why incoming connections were rejected, for example after a failed TLS handshake. The listeners for clients and
+//! for other members report each rejection to a [`RejectionLog`]. It limits the number of lines a second, so that a
+//! misconfigured client cannot flood the log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,7 +11,7 @@ use parking_lot::Mutex;
 /// The most rejections that are logged in a second. Further ones are counted in one line.
 const LOGGED_PER_SECOND: u64 = 10;
 
-/// The log of one endpoint.
+/// A rate-limited log of rejected connections.
 pub(crate) struct RejectionLog {
     endpoint: &'static str,
     /// The start of the latest second with rejections, and their number.
@@ -17,12 +19,14 @@ pub(crate) struct RejectionLog {
 }
 
 impl RejectionLog {
-    /// `endpoint` is "client" or "peer".
+    /// Creates a log whose lines name `endpoint`, the kind of port: "client" or "peer".
     pub fn new(endpoint: &'static str) -> Self {
         Self { endpoint, latest: Mutex::default() }
     }
 
-    /// Logs that a connection was rejected.
+    /// Logs that the connection from `remote` was rejected because of `error`. Above the rate limit, the rejection is
+    /// only counted, and a later call logs the count. If the other end has merely closed the connection, the line has
+    /// the level debug.
     pub fn add(&self, remote: Option<SocketAddr>, error: &io::Error) {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         let (endpoint, remote) = (self.endpoint, remote.map(|remote| remote.to_string()).unwrap_or_default());

@@ -1,4 +1,5 @@
-//! The files of the console's page. They are part of the program, as they are written: nothing builds them.
+//! The static files of the web console: its HTML, CSS, icon and JavaScript. They are compiled into the program from the
+//! directory `page/` as they are, without a bundler. The console answers each GET request with the result of [`find`].
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
@@ -28,7 +29,8 @@ const FILES: &[(&str, &str)] = files![
     "watch.js",
 ];
 
-/// The content type and the text of the file at a path.
+/// Returns the content type and the contents of the file at this URL path, or `None` if there is no such file. The path
+/// `/` stands for `index.html`.
 pub(super) fn find(path: &str) -> Option<(&'static str, &'static str)> {
     let name = if path == "/" { "index.html" } else { path.strip_prefix('/')? };
     let (_, text) = FILES.iter().find(|file| file.0 == name)?;

@@ -1,29 +1,34 @@
-//! Keeps other web sites away from the console. Without users, whoever reaches the listener may read all keys, and the
-//! browser of an operator reaches it on behalf of any page that it shows.
+//! Protects the web console from other web sites. While authentication is disabled, anybody who can reach the console's
+//! port can read all keys, and any page that an operator visits can make the browser send requests to that port.
+//!
+//! The console therefore checks requests with [`is_own_host`] (against DNS rebinding) and [`is_from_own_page`] (against
+//! cross-site requests), and passes every response through [`restrict`].
 
 use std::net::IpAddr;
 
 use ::http::header::{self, HeaderValue};
 use ::http::{HeaderMap, Method, Request};
 
-/// Only the console's own files may run, and no script may turn text into HTML.
+/// The Content Security Policy: only the console's own files may run, and no script may turn text into HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// Whether a requested host is this member. By DNS rebinding, another site can give its own name this member's
-/// address, and then counts as the same origin. It cannot do so with an address or with `localhost`.
+/// Whether `host`, the host name in a request, is an IP address, `localhost` or one of the configured `names`. Any
+/// other name could belong to a site that has pointed it at this member's address (DNS rebinding), so that the browser
+/// treats that site and the console as the same origin.
 pub(super) fn is_own_host(host: &str, names: &[String]) -> bool {
     let is_address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
     is_address || names.iter().map(String::as_str).chain(["localhost"]).any(|name| name.eq_ignore_ascii_case(host))
 }
 
-/// Whether a request is a call of the console's page, or of a program that is no browser.
+/// Whether a request is a POST with JSON that comes from the console's own page, or from a program other than a
+/// browser.
 pub(super) fn is_from_own_page<B>(request: &Request<B>) -> bool {
     let field = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
     let host = field("host").or(request.uri().authority().map(|authority| authority.as_str()));
-    // The first header is also right behind a proxy that changes the host. Browsers send it only over TLS and to
-    // their own machine.
+    // `Sec-Fetch-Site` is preferred, because it stays correct behind a proxy that changes the host. But browsers send
+    // it only over TLS and to their own machine.
     let is_same_origin = match (field("sec-fetch-site"), field("origin")) {
         (Some(site), _) => site == "same-origin",
         (None, Some(origin)) => origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host),
@@ -34,7 +39,7 @@ pub(super) fn is_from_own_page<B>(request: &Request<B>) -> bool {
     request.method() == Method::POST && is_same_origin && is_json
 }
 
-/// Adds the headers that every response has.
+/// Adds the security headers that every response of the console carries, such as the Content Security Policy.
 pub(super) fn restrict(headers: &mut HeaderMap) {
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -1,5 +1,7 @@
-//! The listener of the console: its page, the part of the JSON gateway that the page uses, and three questions of its
-//! own. It knows nothing of the member: a [`ConsoleSource`] answers these questions.
+//! The HTTP server of the web console, a page on which operators inspect the cluster and its keys. Every request to a
+//! `--listen-console-urls` port arrives at `respond`. It serves the files of the page, the methods of the JSON gateway
+//! that the page needs (`/v3/...`), and the console's own endpoints (`/api/...`). The member supplies the data for
+//! those through a [`ConsoleSource`].
 //!
 //! ```text
 //! GET  /, /NAME.js, ...     the page; it holds no data
@@ -41,33 +43,37 @@ use crate::net::thread::NetThread;
 use crate::request::{self, Context};
 use crate::rpc::Rpc;
 
-/// The methods that the page calls. The listener serves no others, so a new method is closed by default.
+/// The methods that the page calls. The console serves no others, so a method that is added to the API is refused by
+/// default. `WRITES` are served only with `--console-allow-writes`.
 const READS: &[Rpc] =
     &[Rpc::Authenticate, Rpc::Range, Rpc::Watch, Rpc::LeaseTimeToLive, Rpc::BookmarkList, Rpc::UserGet, Rpc::RoleGet];
 const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
 /// Time between two progress responses of a watch.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the console shows beyond the API. The caller has been authorized.
+/// Supplies the data that the console shows and that etcd's API does not provide, as JSON for the page. The member
+/// implements this trait. The console authorizes the user before it calls a method.
 pub trait ConsoleSource: Send + Sync {
     /// Whether the member serves clients. Before that, it may not have applied the latest users and rights.
     fn is_ready(&self) -> bool;
 
-    /// The members and their state.
+    /// Returns the members of the cluster with the state of each, and the active alarms. Serves `/api/cluster`.
     fn cluster(&self) -> LocalBoxFuture<'_, Value>;
 
-    /// The figures of the last hour.
+    /// Returns this member's measurements of the last hour, which the page plots. Serves `/api/samples`.
     fn samples(&self) -> Value;
 
-    /// The size of the keys with a prefix, from the key `from` on. One call reads a bounded part of them.
+    /// Measures the space that the keys with `prefix` take, beginning at the key `from`. One call reads only a limited
+    /// part of the keys, so the page calls repeatedly and adds up the results. Serves `/api/space`.
     fn space(&self, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
 }
 
-/// The console of a member.
+/// The settings of the web console, and the source of its data.
 #[derive(Clone)]
 pub struct ConsoleOptions {
+    /// Whether users may change data through the console (`--console-allow-writes`).
     pub allows_writes: bool,
-    /// The host names under which the console answers without TLS, beside addresses and `localhost`.
+    /// The host names that requests without TLS may use, in addition to IP addresses and `localhost`.
     pub hosts: Vec<String>,
     pub source: Arc<dyn ConsoleSource>,
 }
@@ -78,7 +84,7 @@ impl fmt::Debug for ConsoleOptions {
     }
 }
 
-/// Answers one request on a listener of the console. `http1` is set if it came over HTTP/1.
+/// Answers one request to a port of the console. `http1` is `None` if the request came over HTTP/2.
 pub(super) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,
@@ -121,7 +127,8 @@ async fn call<D: Handler>(
     let rpc = gateway::find(path);
     let user = Metadata::read(&head.headers, context.clone())?.context;
     if rpc != Some(Rpc::Authenticate) {
-        // Every user may ask for the status, also without a leader. Some other calls tell strangers the revision.
+        // A Status call checks the login: every user may make it, even without a leader. Without this check, some
+        // methods would reveal the revision to callers who have not logged in.
         let user = Context { requires_leader: false, ..user.clone() };
         thread.handler.call(&user, request::Request::Status(pb::StatusRequest::default())).await?;
     }
@@ -150,8 +157,8 @@ async fn call<D: Handler>(
     }
 }
 
-/// Requests for progress, without end. They tell the page when a watch has passed all history. A browser cannot send
-/// them itself, because it ends a request before it reads the response.
+/// An endless stream of watch progress requests. Their responses tell the page when a watch has caught up with the
+/// history. A browser cannot send them itself, because it finishes sending a request before it reads the response.
 fn progress_requests() -> impl Stream<Item = Result<Bytes, Error>> {
     stream::repeat(()).then(async |()| {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -174,7 +181,7 @@ async fn read_position(mut body: RequestBody, bytes_max: usize) -> Result<(Bytes
     Ok((field("prefix")?.into(), field("from")?.into()))
 }
 
-/// A cheap request that needs the right to read all keys with a prefix.
+/// Returns a cheap request that succeeds only if the user may read all keys with this prefix.
 fn count_of(prefix: &Bytes) -> pb::RangeRequest {
     let range_end = match prefix.iter().rposition(|byte| *byte < 0xff) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),

@@ -1,12 +1,14 @@
-//! Splits a request body into JSON documents while it arrives. Finds only the end of each object; `parse` checks the
-//! JSON.
+//! Splits the body of a request to the JSON gateway into documents, that is, top-level JSON objects. A unary call has
+//! one document, and a streaming call may have many. The gateway's `reader` pushes the bytes into [`Documents`] as they
+//! arrive and takes out each complete document. This file only finds where an object ends; the module `parse` validates
+//! it.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::error::{Code, Error};
 use crate::net::grpc::status::Status;
 
-/// The received part of a body that has not been taken.
+/// Buffers the received bytes of a body until they form a complete document.
 pub(crate) struct Documents {
     buffer: BytesMut,
     /// Scanned bytes of the current document, and one more if the last of them is a backslash.
@@ -18,7 +20,7 @@ pub(crate) struct Documents {
 }
 
 impl Documents {
-    /// An empty body with a bound on the size of each document.
+    /// Creates an empty buffer that accepts documents of at most `bytes_max` bytes each.
     pub fn new(bytes_max: usize) -> Self {
         Self { buffer: BytesMut::new(), scanned: 0, depth: 0, is_in_string: false, bytes_max }
     }
@@ -28,12 +30,13 @@ impl Documents {
         self.buffer.extend_from_slice(chunk);
     }
 
-    /// Bytes that have not been taken.
+    /// The number of buffered bytes that [`Self::next`] has not returned yet.
     pub fn held_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The next document; `None` if there is no complete one. An error ends the body.
+    /// Removes the next document from the buffer and returns it, or `None` if more bytes are needed. Fails if the
+    /// document is too large or does not begin with `{`. After an error, the rest of the body cannot be read.
     pub fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.scanned == 0 {
             let spaces = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();

@@ -1,4 +1,6 @@
-//! The headers of a gateway request: token, timeout, and the metadata that etcd's gateway passes on.
+//! Reads the gRPC metadata of a call from the HTTP headers of a request to the JSON gateway. As in etcd's gateway, the
+//! headers are `Authorization`, `Grpc-Timeout` and those that begin with `Grpc-Metadata-`. The gateway and the web
+//! console call [`Metadata::read`] before they start a call.
 
 use std::time::Duration;
 
@@ -15,13 +17,16 @@ const PREFIX: &str = "grpc-metadata-";
 
 /// The metadata of one call.
 pub(crate) struct Metadata {
+    /// The caller's address, auth token and other metadata.
     pub context: Context,
+    /// How long the call may take; `None` if there is no limit.
     pub timeout: Option<Duration>,
 }
 
 impl Metadata {
-    /// Adds the headers of a request to the `context` of its connection. The gateway does not pass on the name in a
-    /// client's certificate.
+    /// Reads `headers` and fills their values into `context`, which describes the connection. The name from the
+    /// client's certificate is removed, because it identifies no user in the gateway. Fails if `Grpc-Timeout` is
+    /// malformed.
     pub fn read(headers: &HeaderMap, context: Context) -> Result<Self, Status> {
         // Only printable ASCII is metadata.
         let metadata = |key: &str| {

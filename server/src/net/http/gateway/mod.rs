@@ -1,6 +1,8 @@
-//! The JSON gateway. It has the routes, field names and errors of etcd's gateway. A request is one JSON document, and
-//! so is its response. A stream has one document a line. Documents are converted to gRPC messages and served by the
-//! same [`Call`].
+//! The JSON gateway: etcd's API as JSON over HTTP, with the paths, field names and errors of etcd's gRPC gateway. The
+//! HTTP router passes each request below `/v3/` to [`serve`]. That function converts the JSON body to protobuf, runs
+//! the same [`Call`] as a gRPC request would, and converts the result back to JSON.
+//!
+//! A unary request is one JSON object (a "document"), and so is its response. A stream has one document on each line.
 //!
 //! Reading order: this file, `routes`, `metadata` (headers), `document` and `reader` (bodies), `parse` and `print`
 //! (messages), `websocket` and `pieces`.
@@ -44,7 +46,7 @@ use print::Message;
 use reader::Reader;
 pub(crate) use routes::{PREFIX, find, waits};
 
-/// Larger documents and messages are converted by the thread pool, so that they do not hold up the net thread.
+/// Larger documents and messages are converted on Tokio's blocking pool, so that they do not delay other connections.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// etcd's gateway is a gRPC client and returns the content type of its call in this header.
@@ -52,17 +54,22 @@ const GRPC_CONTENT_TYPE: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 const FORM: &str = "application/x-www-form-urlencoded";
 
+/// An HTTP request to the gateway, without its body.
 pub(crate) struct GatewayRequest<'a> {
     pub method: &'a Method,
-    /// The decoded path, which begins with [`PREFIX`].
+    /// The percent-decoded path, which begins with [`PREFIX`].
     pub path: &'a str,
     pub headers: &'a HeaderMap,
-    /// The caller, without the metadata in its headers.
+    /// What the connection tells about the caller. [`serve`] adds the token and the other metadata from `headers`.
     pub context: Context,
-    /// The request came over a WebSocket. Then its body does not end before the response.
+    /// Whether the body stays open until the response has ended, as on a WebSocket. If so, a call with one request
+    /// message begins without waiting for the end of the body.
     pub is_framed: bool,
 }
 
+/// Serves one request on `thread`, the thread of its connection, and returns the HTTP response. Errors become
+/// responses, too. For a streaming method, this returns as soon as the first message is ready, and the response body
+/// yields the others.
 pub(crate) async fn serve<D: Handler>(
     thread: &Rc<NetThread<D>>,
     request: GatewayRequest<'_>,
@@ -143,7 +150,7 @@ async fn unary<D: Handler>(
     }
 }
 
-/// Converts the answer to a call to JSON, if there is memory for it.
+/// Converts the response message of a unary call to JSON. Fails if the budget for replies has no room for it.
 async fn printed<D: Handler>(
     call: &Call<D>,
     descriptor: MessageDescriptor,
@@ -287,7 +294,7 @@ fn json_status(status: &Status) -> serde_json::Value {
     }
 }
 
-/// The response to a failed call.
+/// Returns the response to a failed call: the gRPC code and message as JSON, with the matching HTTP status.
 pub(crate) fn failure(status: &Status) -> Response<ResponseBody> {
     let text = json_status(status).to_string();
     let mut answer = answer(http_status(status.code), ResponseBody::Whole(text.into()));

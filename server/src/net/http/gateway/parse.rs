@@ -1,5 +1,7 @@
-//! Converts JSON to protobuf in one pass, by the rules of proto3. Like Go's decoder, it accepts both names of a field,
-//! numbers as strings, enums by name or number, unknown fields, `null` for absent fields, and line breaks in base64.
+//! Converts a request of the JSON gateway to protobuf in one pass, by the JSON mapping of proto3. The gateway calls
+//! [`parse()`] for each JSON object in a request body. Like Go's decoder, it accepts both names of a field (`range_end`
+//! and `rangeEnd`), numbers as strings, enums by name or number, unknown fields, `null` for absent fields, and line
+//! breaks in base64.
 //!
 //! The library `prost-reflect` is not used, because it reads JSON into a tree that takes many times the memory of the
 //! document.
@@ -17,7 +19,8 @@ use serde_json::Number;
 use crate::error::{Code, Error};
 use crate::net::grpc::status::{Status, beginning};
 
-/// Converts a document to a message of at most `bytes_max` bytes.
+/// Converts `document`, one JSON object, to an encoded protobuf message of the type `message`. Fails with the status
+/// for the client if the JSON is invalid or does not fit the type, or if the result is larger than `bytes_max`.
 pub(crate) fn parse(document: &[u8], message: &MessageDescriptor, bytes_max: usize) -> Result<Vec<u8>, Status> {
     let refused = |error: &dyn fmt::Display| match error.to_string() {
         // Only transactions nest.

@@ -1,6 +1,9 @@
-//! Splits large WebSocket messages of a client before the WebSocket library reads them. The library returns only whole
-//! messages and keeps a buffer as large as the largest one, which would not count against any bound. This module knows
-//! frames, not their content.
+//! Splits the WebSocket messages of a gateway client into small pieces. The module `websocket` puts a
+//! [`MessageSplitter`] between the socket and the WebSocket library, tungstenite.
+//!
+//! The library returns only whole messages, and keeps a buffer as large as the largest one. That buffer would escape
+//! the member's limits on the memory of requests. The splitter rewrites only frame headers, and leaves the payload as
+//! it is.
 
 use std::io::{self, Cursor};
 use std::pin::Pin;
@@ -17,8 +20,9 @@ use super::websocket::PIECE_BYTES_MAX;
 /// A client's frame that contains only a line end. Its mask is zero.
 const LINE_END: &[u8] = &[0x82, 0x81, 0, 0, 0, 0, b'\n'];
 
-/// Wraps a socket and turns each message of the client into several small ones. Each holds the bytes that have arrived
-/// since the previous one. A last message with only a newline marks the end of the client's message.
+/// Wraps a socket, so that each WebSocket message of the client is read as several binary messages of at most
+/// [`PIECE_BYTES_MAX`] bytes. After the last piece comes a message with only a newline, which marks the end of the
+/// client's message. Writes pass through unchanged.
 pub(super) struct MessageSplitter<S> {
     socket: S,
     /// Bytes that were read and not split yet. Between two reads, this is at most an incomplete frame header.
@@ -30,7 +34,7 @@ pub(super) struct MessageSplitter<S> {
 }
 
 impl<S> MessageSplitter<S> {
-    /// Wraps a socket. `received` was already read from it.
+    /// Wraps `socket`. `received` holds bytes that were already read from it; they are processed first.
     pub fn new(socket: S, received: &[u8]) -> Self {
         Self { socket, read: BytesMut::from(received), pieces: BytesMut::new(), frame: None }
     }

@@ -1,6 +1,9 @@
-//! Protobuf to JSON as in etcd's gateway: declared names, no absent and no zero fields, 64-bit integers as strings,
-//! bytes as base64, enums by name. Fields are printed one by one, because a tree of a large answer would take many
-//! times the memory of the answer.
+//! Converts the responses of the JSON gateway from protobuf to JSON. The gateway wraps each encoded response in a
+//! [`Message`] and passes that to `serde_json`.
+//!
+//! The output is that of etcd's gateway: fields have their names from the `.proto` files, absent and zero fields are
+//! omitted, 64-bit integers are strings, bytes are base64, and enums are names. Fields are printed straight from the
+//! encoded bytes, because a decoded tree would take many times the memory of a large response.
 
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
@@ -9,9 +12,11 @@ use prost_reflect::{Kind, MessageDescriptor};
 use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
 use smallvec::SmallVec;
 
-/// An encoded message. It comes from this server, so it is well-formed.
+/// An encoded protobuf message that serializes as JSON. The server has encoded it itself, so it is well-formed.
 pub(crate) struct Message<'a> {
+    /// The type of the message.
     pub descriptor: &'a MessageDescriptor,
+    /// The encoded message, without gRPC's length prefix.
     pub bytes: &'a [u8],
 }
 

@@ -1,5 +1,8 @@
-//! Reads the messages of a gateway request from its body. Bounds the size of each document, and the memory of all
-//! bodies of a net thread.
+//! Reads the body of a request to the JSON gateway and yields its JSON objects ("documents") as encoded protobuf
+//! messages. The gateway creates a [`Reader`] for each call, and takes either one message or a stream of them.
+//!
+//! The reader limits the size of each document. It also counts the bytes that it buffers against [`PartialRequests`],
+//! the memory limit for all request bodies that are still arriving on this thread.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -22,21 +25,23 @@ use crate::net::partial_requests::{PARTIAL_REQUEST_OVERHEAD_BYTES, PartialReques
 /// quotes take the rest.
 const BYTES_PER_MESSAGE_BYTE: usize = 2;
 
-/// Reads the messages of one body.
+/// Reads the request messages of one call from its HTTP body.
 pub(crate) struct Reader {
     body: RequestBody,
     documents: Documents,
     message: MessageDescriptor,
     message_bytes_max: usize,
     request: PartialRequest,
-    /// For a request with one message: the memory that it takes in addition to the body.
+    /// For a call with one message, the memory that it takes in addition to the buffered body. `None` for a stream.
     own_bytes: Option<usize>,
     waits_for_end: bool,
     has_ended: bool,
 }
 
 impl Reader {
-    /// Reads messages of this type. With `waits_for_end`, a single message is returned only after the end of the body.
+    /// Creates a reader for messages of the type `message`, each at most `message_bytes_max` bytes long as protobuf.
+    /// `all` is the memory limit that the requests of this thread share. With `waits_for_end`, [`Self::only`] returns
+    /// only after the end of the body.
     pub fn new(
         body: RequestBody,
         message: MessageDescriptor,
@@ -49,8 +54,8 @@ impl Reader {
         Self { body, documents, message, message_bytes_max, request, own_bytes: None, waits_for_end, has_ended: false }
     }
 
-    /// Returns the single message of a call. It is empty if the body has no document. If there are several, it is the
-    /// first one.
+    /// Reads the request of a call that takes one message. A body without a document yields the empty message.
+    /// Documents after the first are ignored.
     pub async fn only(mut self) -> Result<Received, Status> {
         self.own_bytes = Some(PARTIAL_REQUEST_OVERHEAD_BYTES);
         let message = self.next().await?.unwrap_or_default();
@@ -66,7 +71,8 @@ impl Reader {
         Ok(Received { message, memory: self.request.end() })
     }
 
-    /// All messages. As in etcd's gateway, a malformed message ends the client's half of the stream without an error.
+    /// Returns the requests of a bidirectional stream. As in etcd's gateway, a malformed document ends the stream of
+    /// requests without an error. The only error is that the client has disconnected.
     pub fn messages(self) -> impl Stream<Item = Result<Bytes, Error>> + 'static {
         stream::unfold(Some(self), |reader| async {
             let mut reader = reader?;

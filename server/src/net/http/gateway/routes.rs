@@ -1,17 +1,19 @@
-//! The HTTP paths of the API's methods. All take POST requests.
+//! Maps the URL paths of the JSON gateway, such as `/v3/kv/put`, to the methods of the gRPC API. The paths are those of
+//! etcd's gateway, plus `/v3/bookmark/...` for Daymark's own bookmark service. All of them take POST requests.
 
 use crate::rpc::Rpc;
 
-/// The prefix of all paths.
+/// The prefix of all paths of the gateway.
 pub(crate) const PREFIX: &str = "/v3/";
 
-/// The method of a path.
+/// Returns the gRPC method for a full path, or `None` if the gateway has no such path.
 pub(crate) fn find(path: &str) -> Option<Rpc> {
     let path = path.strip_prefix(PREFIX)?;
     ROUTES.iter().find(|route| route.0 == path).map(|route| route.1)
 }
 
-/// Whether the response for this path may wait for other clients or have no end.
+/// Whether the method at this path may run indefinitely, like a watch or a call that waits for a lock. An HTTP/1
+/// connection cancels such a call when the client closes its sending side.
 pub(crate) fn waits(path: &str) -> bool {
     matches!(find(path), Some(Rpc::Watch | Rpc::BookmarkWatch | Rpc::Observe | Rpc::Lock | Rpc::Campaign))
 }

@@ -1,5 +1,9 @@
-//! WebSockets for the gateway, as in etcd: each message of the client is a piece of a request body, each line of the
-//! response is a message. Browsers cannot set headers here, so the token may be a sub-protocol or a cookie.
+//! Serves calls of the JSON gateway over WebSockets, as etcd does. One WebSocket carries one call: the client's
+//! messages form the request body, and each line of the response is sent as one message. Browsers cannot set headers on
+//! a WebSocket, so the auth token may come as a subprotocol or a cookie.
+//!
+//! The HTTP router detects an upgrade request with [`is_wanted`] and answers it with [`accept`]. Once that response is
+//! sent, the HTTP/1 connection passes its socket to [`run`].
 
 use std::cell::Cell;
 use std::io::ErrorKind;
@@ -29,20 +33,21 @@ use crate::net::listen::socket::drain;
 use crate::net::thread::NetThread;
 use crate::request::Context;
 
-/// Messages of clients are read in pieces of at most this size. `QUEUE_MAX` pieces may wait to be handled.
+/// The messages of a client are read in pieces of at most this size.
 pub(super) const PIECE_BYTES_MAX: usize = 4096;
+/// The maximum number of pieces that wait for the call to read them.
 const QUEUE_MAX: usize = 4;
 /// How long a client may take to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection that becomes a WebSocket once its response is sent.
+/// An accepted upgrade request: the path, headers and caller that [`run`] needs to start the call.
 pub(crate) struct Upgrade {
     path: String,
     headers: HeaderMap,
     context: Context,
 }
 
-/// Whether a request asks for a WebSocket.
+/// Whether these request headers ask for an upgrade to a WebSocket.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     has_token(headers, header::CONNECTION, "upgrade") && has_token(headers, header::UPGRADE, "websocket")
 }
@@ -53,7 +58,8 @@ fn has_token(headers: &HeaderMap, name: header::HeaderName, wanted: &str) -> boo
     values.any(|value| value.split(',').any(|token| token.trim().eq_ignore_ascii_case(wanted)))
 }
 
-/// Answers a request for a WebSocket. If it is accepted, stores the upgrade in `slot`.
+/// Answers an upgrade request for the gateway path `path`. If the request is valid, stores an [`Upgrade`] in `slot` for
+/// the connection to pick up, and returns `101 Switching Protocols`. Otherwise returns an error response.
 pub(crate) fn accept(
     head: &request::Parts,
     path: String,
@@ -117,7 +123,8 @@ fn forwarded(asked: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Serves a WebSocket until either side closes it. `received` was already read from `io`.
+/// Serves the call of `upgrade` on the socket `io`, until the call ends or either side closes the WebSocket. `received`
+/// holds bytes that were already read from `io`.
 pub(crate) async fn run<D: Handler>(
     thread: &Rc<NetThread<D>>,
     upgrade: Upgrade,
@@ -153,7 +160,7 @@ pub(crate) async fn run<D: Handler>(
         }
     };
     let code = tokio::select! {
-        // First, because the call ends at the same moment.
+        // The order matters: when the member stops or the client closes, the call ends at the same moment.
         biased;
         () = stop_idle => CloseCode::Away,
         code = receive(&mut messages, sender, &has_request) => code,
@@ -213,7 +220,7 @@ async fn send_lines(
 ) -> Result<(), SocketError> {
     let mut lines = match body {
         ResponseBody::Whole(text) => stream::iter([text]).boxed_local(),
-        // The answer takes memory that others need.
+        // The response holds memory that other calls need, so the client must keep reading.
         ResponseBody::Answer { text, share: _share } => {
             return send_text(out, text, limits::ANSWER_CHECK_INTERVAL).await;
         }

@@ -1,5 +1,7 @@
-//! The certificate for `--auto-tls`. It is created at the first start, stored beside the data, and replaced only when
-//! it has expired. It is self-signed, so clients that verify it need the certificate itself.
+//! Creates the self-signed certificate for `--auto-tls` and `--peer-auto-tls`. The TLS setup calls [`certificate`] when
+//! the member starts, and then reads the two files like configured ones. The files are stored below the data directory
+//! and reused until the certificate has expired. A client that wants to verify the member needs a copy of the
+//! certificate.
 
 use std::fs;
 use std::io::Write;
@@ -14,8 +16,8 @@ use super::files::TlsError;
 
 const REMEDY: &str = "make the data directory writable for this user, or give --cert-file and --key-file";
 
-/// Returns the paths of the certificate and its key. Creates both files if one is missing or the certificate has
-/// expired.
+/// Returns the paths of the certificate and of its private key in `directory`, in this order. If a file is missing or
+/// the certificate has expired, first creates a new pair that is valid for `hosts`, which are names or IP addresses.
 pub(super) fn certificate(
     directory: &Path,
     hosts: &[String],

@@ -1,4 +1,6 @@
-//! Checks the certificates of clients and other members: their CA, their names and whether they are revoked.
+//! Decides which certificates this member accepts from the clients and members that connect to it. The TLS
+//! configuration of a listener gets its [`verifier`] from here. A certificate must be issued by a trusted CA, must not
+//! be revoked, and must have one of the allowed names, if any are configured.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +15,8 @@ use super::files::{TlsError, authorities};
 use super::own_certs;
 use crate::config::tls::TlsOptions;
 
-/// The verifier of client certificates; `None` if clients need none.
+/// Reads the trusted CAs and the revocation list, and builds the verifier of client certificates. Returns `None` if no
+/// CA file is configured; clients then need no certificate.
 pub(super) fn verifier(options: &TlsOptions) -> Result<Option<Verifier>, TlsError> {
     let Some(path) = &options.trusted_ca else { return Ok(None) };
     let authorities = authorities(path)?;
@@ -28,19 +31,22 @@ pub(super) fn verifier(options: &TlsOptions) -> Result<Option<Verifier>, TlsErro
     })))
 }
 
-/// A certificate must have one of these names. Without names, each certificate is allowed.
+/// The names of which a certificate must have at least one, from flags such as `--peer-cert-allowed-cn` and
+/// `--client-cert-allowed-hostname`. If no names are configured, every certificate is allowed.
 #[derive(Debug)]
 pub(crate) struct AllowedNames {
-    /// Hosts and addresses.
+    /// Host names and IP addresses, which are compared with the subject alternative names.
     hosts: Vec<String>,
     common_names: Vec<String>,
 }
 
 impl AllowedNames {
+    /// Takes the allowed names from `options`.
     pub fn of(options: &TlsOptions) -> Self {
         Self { hosts: options.allowed_hostnames.clone(), common_names: options.allowed_common_names.clone() }
     }
 
+    /// Fails unless the certificate has an allowed name, or no names are configured.
     pub fn check(&self, shown: &Certificate<'_>) -> Result<(), rustls::Error> {
         let is_allowed = self.hosts.is_empty() && self.common_names.is_empty()
             || self.hosts.iter().any(|host| shown.is_for(host))
@@ -80,6 +86,7 @@ impl Revocations {
     }
 }
 
+/// Returns the common name of the certificate's subject; `None` if it has none or the certificate is malformed.
 pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
     Certificate::read(certificate).ok()?.common_name().map(Arc::from)
 }

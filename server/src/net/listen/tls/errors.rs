@@ -1,13 +1,15 @@
-//! Explains TLS errors: who refused whose certificate, why, and what to do. The same cause always has the same text, so
-//! that it is logged only once.
+//! Rewrites the TLS errors of rustls into messages for the operator: which side refused which certificate, why, and
+//! what to do about it. The code that accepts and opens connections passes handshake errors through [`explain_client`]
+//! or [`explain_peer`] before they are logged. The same cause always yields the same text, so that repeated errors can
+//! be recognized and logged only once.
 
 use std::io;
 
 use daymark_tls::why_refused;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
-/// Explains why the handshake of a client has failed. If this member's certificate has expired, `expired` names its
-/// file and the time of expiry.
+/// Explains why the handshake with a client has failed. Errors without a known explanation are returned unchanged. If
+/// this member's own certificate has expired, `expired` is a text with its file and the time of expiry.
 pub(crate) fn explain_client(error: io::Error, expired: Option<String>) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let text = match inner {
@@ -45,7 +47,7 @@ fn is_about_certificates(alert: AlertDescription) -> bool {
     plain || matches!(alert, Alert::UnknownCA | Alert::UnsupportedCertificate | Alert::DecryptError)
 }
 
-/// Explains why the handshake with another member has failed. Returns other errors unchanged.
+/// Explains why TLS with another member has failed. Errors without a known explanation are returned unchanged.
 pub(crate) fn explain_peer(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let text = match inner {

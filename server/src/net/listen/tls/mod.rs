@@ -1,5 +1,6 @@
-//! The TLS configuration of the listeners for clients, read from files and reloaded when they change. Knows no
-//! connection.
+//! Builds the rustls configuration of the client listeners from the TLS flags. The member calls [`Tls::open`] at its
+//! start, and each handshake asks the result for the current configuration. Changed certificate files are reloaded
+//! without a restart. The TLS configuration for connections between members is built with the same functions.
 
 mod auto;
 pub(crate) mod client_certs;
@@ -22,7 +23,7 @@ use files::identity;
 use own_certs::OwnCertificate;
 use reload::Reloaded;
 
-/// TLS for clients.
+/// The TLS configuration of the client listeners, which follows changes of its files.
 #[derive(Debug)]
 pub struct Tls {
     current: Reloaded<Current>,
@@ -38,7 +39,8 @@ struct Current {
 }
 
 impl Tls {
-    /// Reads all files. Creates a certificate for `--auto-tls`.
+    /// Reads the certificate, key, CA and revocation files, and starts the thread that reloads them. With `--auto-tls`,
+    /// first creates a self-signed certificate if there is none.
     pub fn open(options: &TlsOptions) -> Result<Arc<Self>, TlsError> {
         let files = Files::of(options)?;
         let (paths, client_cert_auth, options) = (files.paths(options), options.client_cert_auth, options.clone());
@@ -55,22 +57,23 @@ impl Tls {
         Ok(Arc::new(Self { current, client_cert_auth }))
     }
 
-    /// The configuration for a new handshake. Reloads changed files.
+    /// Returns the configuration for a new handshake, after reloading the files if they have changed.
     pub(crate) async fn fresh(&self) -> Arc<ServerConfig> {
         self.current.fresh().await.config.clone()
     }
 
-    /// The certificate in use.
+    /// Describes the certificate that the member currently presents to clients.
     pub(crate) fn own_certificate(&self) -> OwnCertificate {
         self.current.current().own.clone()
     }
 
+    /// Whether the common name in a client's certificate identifies a user (`--client-cert-auth`).
     pub(crate) fn client_cert_auth(&self) -> bool {
         self.client_cert_auth
     }
 }
 
-/// A member's own certificate and its key.
+/// The paths of a member's own certificate and of its private key.
 #[derive(Clone, Debug)]
 pub(crate) struct Files {
     pub certificate: PathBuf,
@@ -78,6 +81,7 @@ pub(crate) struct Files {
 }
 
 impl Files {
+    /// Takes the paths from `options`. For a self-signed certificate, creates the files if necessary.
     pub fn of(options: &TlsOptions) -> Result<Self, TlsError> {
         let (certificate, key) = match &options.certificate {
             CertificateSource::Files { certificate, key } => (certificate.clone(), key.clone()),
@@ -88,18 +92,21 @@ impl Files {
         Ok(Self { certificate, key })
     }
 
-    /// The paths of the certificate, its key, the trusted authorities and the revocation list.
+    /// Returns all files whose change requires a reload: the certificate, its key, the trusted CAs and the revocation
+    /// list.
     pub fn paths(&self, options: &TlsOptions) -> Vec<PathBuf> {
         let others = options.trusted_ca.iter().chain(&options.revocations);
         [&self.certificate, &self.key].into_iter().chain(others).cloned().collect()
     }
 
+    /// Reads the certificate and its key.
     pub fn identity(&self) -> Result<Identity, TlsError> {
         identity(("cert-file", &self.certificate), ("key-file", &self.key))
     }
 }
 
-/// The configuration for accepting connections.
+/// Builds the configuration for accepting connections, on which the member presents `identity`. If `options` name a CA
+/// file, the other end must present a certificate too.
 pub(crate) fn server_config(identity: &Identity, options: &TlsOptions) -> Result<ServerConfig, TlsError> {
     let refused = |error: rustls::Error| TlsError::new(error.to_string(), "choose other versions or cipher suites");
     let builder = ServerConfig::builder_with_provider(Arc::new(provider(options)));
@@ -116,12 +123,14 @@ pub(crate) fn server_config(identity: &Identity, options: &TlsOptions) -> Result
     Ok(config)
 }
 
+/// Converts the enabled TLS versions to the list that rustls expects.
 pub(crate) fn versions(versions: Versions) -> Vec<&'static rustls::SupportedProtocolVersion> {
     let tls12 = versions.tls12.then_some(&rustls::version::TLS12);
     versions.tls13.then_some(&rustls::version::TLS13).into_iter().chain(tls12).collect()
 }
 
-/// The default algorithms, with the configured cipher suites of TLS 1.2.
+/// Returns the cryptographic algorithms for rustls, with the cipher suites of TLS 1.2 restricted to the configured
+/// ones. Those of TLS 1.3 are always enabled.
 pub(crate) fn provider(options: &TlsOptions) -> CryptoProvider {
     let mut provider = daymark_tls::provider();
     let wanted = |suite: &SupportedCipherSuite| match suite {

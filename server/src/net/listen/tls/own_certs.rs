@@ -1,5 +1,7 @@
-//! The certificates of this member. Their problems are logged when the files are read, before a client or member
-//! refuses them.
+//! Checks the certificates that this member presents to clients and other members. Whenever the files are loaded,
+//! `OwnCertificate::check` logs what would make the other end refuse them, so that the operator learns of it early. The
+//! resulting [`OwnCertificate`] lets the member export the time of expiry as a metric and repeat the warning as that
+//! time approaches.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,19 +12,21 @@ pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A warning is logged this long before a certificate expires.
 const NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// A certificate of this member.
+/// The purpose, file and expiry of one certificate of this member.
 #[derive(Clone, Debug)]
 pub struct OwnCertificate {
-    /// What the certificate is used for. This is a label in the metrics.
+    /// What the certificate is used for: `server`, `peer` or `peer-client`. The metrics use it as a label.
     pub usage: &'static str,
-    /// The last second in which it is valid, since 1970.
+    /// The last second in which the certificate is valid, as Unix time.
     pub expires: i64,
     flag: &'static str,
     path: PathBuf,
 }
 
 impl OwnCertificate {
-    /// Logs the problems of a certificate. `authorities` are those that clients or members trust, if they are known.
+    /// Logs the problems of the certificate in `identity`, and returns its description. The certificate was read from
+    /// `path`, which the flag named `flag` gave. `roles` are the sides of a connection on which it is presented.
+    /// `authorities` are the CAs that the other end trusts, if they are known.
     pub(crate) fn check(
         (usage, flag): (&'static str, &'static str),
         path: &Path,
@@ -58,7 +62,7 @@ impl OwnCertificate {
         this
     }
 
-    /// Logs if the certificate has expired or expires soon.
+    /// Logs an error if the certificate has expired, and a warning if it expires within 30 days.
     pub fn report_expiry(&self) {
         let left = self.left();
         let (file, end) = (format!("--{} {}", self.flag, self.path.display()), Time(self.expires).to_string());
@@ -73,7 +77,7 @@ impl OwnCertificate {
         }
     }
 
-    /// The seconds until it expires.
+    /// The number of seconds until the certificate expires; negative if it has expired.
     pub fn left(&self) -> i64 {
         self.expires - now()
     }
@@ -85,8 +89,8 @@ impl OwnCertificate {
     }
 }
 
-/// Warns of expired authorities. Members accept them, because a cluster must be able to elect a leader, but Go's
-/// clients do not.
+/// Logs a warning if all CA certificates in the file at `path` have expired. Members still trust an expired CA, so that
+/// the cluster can elect a leader, but Go's clients do not.
 pub(super) fn warn_of_expired_authorities(path: &Path, authorities: &Authorities) {
     if let Some(end) = authorities.expire().filter(|end| end.0 < now()) {
         let (file, end) = (path.display().to_string(), end.to_string());

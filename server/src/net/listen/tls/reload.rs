@@ -1,8 +1,10 @@
-//! Values that are read from files and reloaded when a file changes. This module does not know their content.
+//! Reloads a TLS configuration when its files change, so that certificates can be renewed without a restart. The
+//! configurations for clients and for other members are each kept in a [`Reloaded`].
 //!
-//! A thread of its own checks the files, so that a slow disk never blocks a net thread. Each handshake asks for a check
-//! and waits for a bounded time; waiting handshakes share one check. So a renewed certificate is used from the next
-//! handshake on, as in etcd. If the new files do not fit together, the old value stays in use.
+//! Each handshake asks for a check of the files and waits a limited time for it; handshakes that wait together share
+//! one check. So a renewed certificate is used from the next handshake on, as in etcd. A separate thread does the
+//! checking, so that a slow disk never blocks a thread that serves connections. If the new files cannot be used, for
+//! example because only the certificate has been replaced so far and not its key, the old configuration stays in use.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -20,7 +22,8 @@ const CHECKS_WAITING_MAX: usize = 4096;
 /// How long a handshake waits for a check before it continues with the old value.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A reloaded value. Its thread ends when this is dropped.
+/// A value that is built from files, and rebuilt when one of them changes. Dropping it ends the thread that checks the
+/// files.
 #[derive(Debug)]
 pub(crate) struct Reloaded<T> {
     current: Arc<ArcSwap<T>>,
@@ -28,7 +31,8 @@ pub(crate) struct Reloaded<T> {
 }
 
 impl<T: Send + Sync + 'static> Reloaded<T> {
-    /// Reads the value and starts the thread that checks `files`. `what` names the value in the log.
+    /// Builds the value with `read`, and starts the thread that calls `read` again when a check finds that one of
+    /// `files` has changed. `what` names the value in log lines.
     pub fn start(
         what: &'static str,
         files: Vec<PathBuf>,
@@ -44,7 +48,8 @@ impl<T: Send + Sync + 'static> Reloaded<T> {
         Ok(Self { current, checks })
     }
 
-    /// Returns the value of the current files, or the old one if the check takes too long.
+    /// Has the files checked for changes, and returns the up-to-date value. Returns the previous value if the check
+    /// takes too long or the new files cannot be used.
     pub async fn fresh(&self) -> Arc<T> {
         let (done, checked) = oneshot::channel();
         // A full queue means that the disk does not respond.
@@ -54,7 +59,7 @@ impl<T: Send + Sync + 'static> Reloaded<T> {
         self.current()
     }
 
-    /// The value in use.
+    /// Returns the value that was loaded last, without checking the files.
     pub fn current(&self) -> Arc<T> {
         self.current.load_full()
     }

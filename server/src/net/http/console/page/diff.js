@@ -1,4 +1,4 @@
-// Compares two lists of lines. Knows no page.
+// Compares two lists of lines. This file does not touch the DOM.
 
 /** With more edits, the search would block the page. All lines between the outer changes count as replaced then. */
 const EDITS_MAX = 1000;

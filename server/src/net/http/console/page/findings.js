@@ -1,4 +1,4 @@
-// Says in plain words what is wrong with a cluster, and what to do. Knows no page.
+// Says in plain words what is wrong with a cluster, and what to do. This file does not touch the DOM.
 // A finding is `{level, title, details}`, and has `member` if it is about one.
 
 import { count, duration, plural, size } from './format.js';

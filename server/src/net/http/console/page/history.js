@@ -1,4 +1,4 @@
-// Reads the changes of one key, the newest first. Knows no page.
+// Reads the changes of one key, the newest first. This file does not touch the DOM.
 
 import { range, watch } from './api.js';
 
