@@ -1,4 +1,6 @@
-//! Log lines in etcd's form, one JSON object or one line of text for each event. `sink.rs` writes them.
+//! The member's log output. The program logs with the macros of the `tracing` crate. [`init`], which `main` calls at
+//! the start, installs a subscriber that formats each event as etcd does: as one JSON object or one line of text. The
+//! lines go into a queue, from which a separate thread writes them to stderr, stdout or files (`sink.rs`).
 
 mod rotation;
 mod sink;
@@ -22,7 +24,7 @@ use sink::Sink;
 
 /// Each place in the code may log this many lines a second. Of further lines, every hundredth is logged, as in etcd.
 const SAMPLED_LINES: u64 = 100;
-/// How long the end of the process waits for the outputs. The line with its reason may take three times as long.
+/// How long an exiting process waits for its log lines to be written. [`fatal`] may wait up to three times as long.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The sink of the process, and whether it writes to stderr.
@@ -40,20 +42,22 @@ pub fn init(options: &LogOptions) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until all lines are written, but not for long, because the process is about to end.
+/// Waits until all queued lines are written, for at most two seconds. Call it before the process exits.
 pub fn flush() {
     if let Some((sink, _)) = SINK.get() {
         sink.flush(FLUSH_TIMEOUT);
     }
 }
 
-/// Lines that were dropped because the outputs were too slow, or because of the sampling.
+/// The number of lines that were dropped since the start, because the outputs were too slow or because one place in the
+/// code logged too often.
 pub fn dropped_lines() -> u64 {
     SINK.get().map_or(0, |(sink, _)| sink.dropped())
 }
 
-/// Writes one line of level `fatal` to the outputs, and to stderr in any case, even before logging
-/// has been started. Waits until it is written, but not for long: the process is about to end.
+/// Logs why the process is about to exit, as one JSON line of the level `fatal`. `error` has the details and `remedy`
+/// advice for the operator; either may be empty. The line goes to the configured outputs and always to stderr, even
+/// before [`init`]. The function waits a few seconds at most for the line to be written, and does not exit itself.
 pub fn fatal(message: &str, error: &str, remedy: &str) {
     let mut line = format!("{{\"level\":\"fatal\",\"ts\":\"{}\",\"msg\":", timestamp(SystemTime::now()));
     push_json(&mut line, message);
@@ -86,7 +90,7 @@ fn write_on_stderr(line: String) {
     }
 }
 
-/// `2006-01-02T15:04:05.000000Z`, in UTC.
+/// Formats a time as in log lines: in UTC, like `2006-01-02T15:04:05.000000Z`.
 pub fn timestamp(time: SystemTime) -> String {
     let time = time::OffsetDateTime::from(time);
     let (year, month, day) = time.to_calendar_date();

@@ -1,5 +1,7 @@
-//! A log file that starts anew when it is full: `etcd.log` becomes `etcd-2006-01-02T15-04-05.000.log`, and backups
-//! that are too old or too many are removed.
+//! Writes a log file and rotates it, for outputs in `--log-outputs` that are files. The thread that writes the log
+//! lines owns one [`LogFile`] for each. When a file reaches its maximum size, it is renamed, for example from
+//! `etcd.log` to `etcd-2006-01-02T15-04-05.000.log`, and a new file is begun. Renamed files ("backups") are removed
+//! when they are too old or too many.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,7 +13,7 @@ use crate::config::LogRotation;
 /// Length of the time in a backup's name.
 const TIME_CHARS: usize = "2006-01-02T15-04-05.000".len();
 
-/// The open log file.
+/// A log file that is open for appending.
 pub(super) struct LogFile {
     path: PathBuf,
     file: File,
@@ -20,6 +22,7 @@ pub(super) struct LogFile {
 }
 
 impl LogFile {
+    /// Opens or creates the file at `path`. If `rotation` is `None`, the file grows without limit.
     pub(super) fn open(path: PathBuf, rotation: Option<LogRotation>) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let file = append_to(&path).map_err(named)?;
@@ -27,6 +30,7 @@ impl LogFile {
         Ok(Self { path, file, bytes, rotation })
     }
 
+    /// Appends `text`. Rotates the file first if `text` would make it exceed its maximum size.
     pub(super) fn write(&mut self, text: &[u8]) -> io::Result<()> {
         let bytes = self.bytes + text.len() as u64;
         if self.bytes > 0 && self.rotation.as_ref().is_some_and(|rotation| bytes > rotation.file_bytes_max) {

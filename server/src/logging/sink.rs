@@ -1,5 +1,6 @@
-//! The queue of log lines and the thread "log", which writes them to stderr, stdout and files. So a slow disk, or a
-//! program that does not read the output, never delays a caller that logs.
+//! Writes log lines in the background. Any thread that logs pushes its formatted line into the queue of a [`Sink`], and
+//! the thread named "log" writes the lines to stderr, stdout or files. So a slow disk, or a pipe that nobody reads,
+//! never delays the code that logs. If the queue is full, lines are dropped and counted.
 
 use std::io::{self, Write};
 use std::iter;
@@ -42,7 +43,7 @@ struct Counters {
 }
 
 impl Sink {
-    /// Opens the outputs and starts the thread, which runs as long as the process.
+    /// Opens the outputs and starts the thread that writes to them. `rotation` applies to the outputs that are files.
     pub fn start(outputs: &[LogOutput], rotation: Option<&LogRotation>) -> io::Result<Self> {
         let mut outputs = open(outputs, rotation)?;
         let (sink, queue) = Self::with_queue();
@@ -56,7 +57,8 @@ impl Sink {
         (Self { queue, counters: Arc::default() }, entries)
     }
 
-    /// Adds a line, or drops and counts it if there is no room. Returns whether it was added.
+    /// Queues a line, which must end with a newline, and never blocks. Returns `false` if the queue is full; the line
+    /// is then dropped and counted.
     pub fn push(&self, line: String) -> bool {
         let (bytes, queued_bytes) = (line.len(), &self.counters.queued_bytes);
         let has_room = queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= QUEUE_BYTES_MAX;
@@ -69,19 +71,20 @@ impl Sink {
         false
     }
 
-    /// Counts a line that was not logged because the same place in the code has logged too many.
+    /// Counts a line as dropped. The caller uses this for lines that its rate limit suppresses.
     pub fn count_dropped(&self) {
         self.counters.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Adds the last line of the process and waits until it is written. If the queue is full, it is flushed first. Each
-    /// wait takes at most `limit`. Returns false if the line is not written.
+    /// Queues the final line of an exiting process and waits until it is written. If the queue is full, waits for it to
+    /// empty first. Each of the two waits takes at most `limit`. Returns whether the line was written in time.
     pub fn push_last(&self, line: &str, limit: Duration) -> bool {
         let is_added = self.push(line.to_owned()) || (self.flush(limit) && self.push(line.to_owned()));
         is_added && self.flush(limit)
     }
 
-    /// Waits until all earlier lines are written, at most `limit`. Returns false if they are not.
+    /// Waits at most `limit` until all lines that were queued so far are written. Returns whether they were written in
+    /// time.
     pub fn flush(&self, limit: Duration) -> bool {
         let end = Instant::now() + limit;
         let (done, written) = mpsc::sync_channel(1);
@@ -94,7 +97,7 @@ impl Sink {
         written.recv_timeout(end.saturating_duration_since(Instant::now())).is_ok()
     }
 
-    /// Lines dropped since the start.
+    /// The number of lines that were dropped since the start.
     pub fn dropped(&self) -> u64 {
         self.counters.dropped.load(Ordering::Relaxed)
     }

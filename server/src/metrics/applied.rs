@@ -1,4 +1,8 @@
-//! What apply counts, and rare failures of any thread.
+//! Three groups of counters, of which a member has one each. [`AppliedCounters`] counts the work of the apply thread,
+//! which executes the commands (the write requests) in committed Raft entries. [`FailureCounters`] counts failed
+//! proposals and read index requests, and [`PromotionCounters`] the attempts to promote a learner.
+//!
+//! For each request to `/metrics`, their `expose` methods write the values under etcd's metric names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,16 +16,16 @@ use crate::error::Error;
 
 macro_rules! operations {
     ($($variant:ident $name:literal;)*) => {
-        /// etcd's name of a command in metrics.
+        /// The kind of an applied command: the label `op` of `etcd_server_apply_duration_seconds`.
         #[derive(Copy, Clone, Debug, PartialEq, Eq)]
         #[allow(missing_docs)]
         pub enum Operation { $($variant,)* }
 
         impl Operation {
-            /// All operations in order of their numbers.
+            /// All operations, in the order of their discriminants.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// The label.
+            /// The value of the label, as etcd spells it.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -63,7 +67,7 @@ pub struct PromotionCounters {
     failed: [AtomicU64; PROMOTION_FAILURES.len()],
 }
 
-/// The last one stands for all other reasons.
+/// etcd's error texts for a failed promotion. The last entry stands for all other errors.
 const PROMOTION_FAILURES: [&str; 5] = [
     "etcdserver: can only promote a learner member which is in sync with leader",
     "etcdserver: can only promote a learner member",
@@ -86,7 +90,7 @@ impl PromotionCounters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Writes the counts. A reason appears once it has occurred.
+    /// Writes the counts to `out`. A reason for failure appears only after it has occurred.
     pub fn expose(&self, out: &mut Exposition) {
         let succeeded = self.succeeded.load(Ordering::Relaxed);
         out.counter("etcd_server_learner_promote_successes", "promoted learners", succeeded);
@@ -100,20 +104,24 @@ impl PromotionCounters {
     }
 }
 
-/// What apply has done since the start. Only the thread "apply" changes these counters.
+/// What the apply thread has done since the member started. Only that thread may change these counters.
 #[derive(Debug)]
 pub struct AppliedCounters {
+    /// Put operations, including those in transactions.
     pub puts: Counter,
+    /// Delete operations, including those in transactions, plus the keys that were deleted with their leases.
     pub deletes: Counter,
+    /// Range operations in applied transactions. Other reads do not pass through the apply thread.
     pub ranges: Counter,
-    /// Transactions of more than one operation.
+    /// Transactions that executed more than one operation.
     pub txns: Counter,
     pub leases_granted: Counter,
     /// Revoked leases, including expired ones.
     pub leases_revoked: Counter,
-    /// Bytes of keys and values.
+    /// The total size of the keys and values that were put.
     pub put_bytes: Counter,
-    /// Write batches that took longer than `--warning-apply-duration`.
+    /// Write batches (the changes that are written to the database together) that took longer than
+    /// `--warning-apply-duration`.
     pub slow: Counter,
     /// Time to live of granted leases.
     lease_ttls: Histogram,
@@ -148,29 +156,30 @@ impl Default for AppliedCounters {
 }
 
 impl AppliedCounters {
-    /// Counts one command.
+    /// Records that applying one command of this kind took the time `took`.
     pub fn applied(&self, operation: Operation, succeeded: bool, took: Duration) {
         self.operations[operation as usize][usize::from(succeeded)].observe_duration(took);
     }
 
-    /// Counts a write of a batch.
+    /// Records how long it took to write one batch of changes to the database.
     pub fn committed(&self, took: Duration) {
         self.commits.observe_duration(took);
     }
 
-    /// Counts a lease.
+    /// Counts a granted lease and records its TTL.
     pub fn granted(&self, ttl_secs: i64) {
         self.leases_granted.add(1);
         self.lease_ttls.observe(u64::try_from(ttl_secs).unwrap_or(0));
     }
 
-    /// Counts a compaction.
+    /// Records how long a compaction took, and the Unix time at which it happened.
     pub fn compacted(&self, took: Duration, unix_secs: u64) {
         self.compactions.observe_duration(took);
         self.last_compaction.store(unix_secs, Ordering::Relaxed);
     }
 
-    /// Writes these counts. The totals include the ranges and read-only transactions that net threads have served.
+    /// Writes the counts to `out`. The totals of ranges, transactions and slow requests also include the reads that
+    /// were served without the apply thread, which `metrics` has counted.
     pub fn expose(&self, metrics: &Metrics, out: &mut Exposition) {
         out.counter("etcd_mvcc_put_total", "puts", self.puts.value());
         out.counter("etcd_mvcc_delete_total", "deletes", self.deletes.value());
@@ -204,7 +213,7 @@ impl AppliedCounters {
     }
 }
 
-/// Rare failures. Any thread may count them.
+/// Counts failed proposals, and read index requests that failed or were slow. Any thread may count them.
 #[derive(Debug, Default)]
 pub struct FailureCounters {
     proposals: AtomicU64,
@@ -213,23 +222,24 @@ pub struct FailureCounters {
 }
 
 impl FailureCounters {
-    /// Counts a command that was not applied in time.
+    /// Counts a proposed command that was not applied in time.
     pub fn proposal(&self) {
         self.proposals.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a read barrier that no quorum confirmed. Every read that waited for the barrier calls this with the time
-    /// at which it began to wait, and the barrier is counted only once.
+    /// Counts a read index request that no quorum confirmed. Many linearizable reads share one request, and each of
+    /// them calls this with the time `begun` at which it began to wait. The request is counted only once.
     pub fn read_index(&self, begun: Instant) {
         self.read_indexes.count(begun);
     }
 
-    /// Counts a slow read barrier once, like `read_index`. Returns whether this caller is the first to report it.
+    /// Counts a slow read index request, only once as in [`Self::read_index`]. Returns `true` for the first caller that
+    /// reports the request.
     pub fn slow_read_index(&self, begun: Instant) -> bool {
         self.slow_read_indexes.count(begun)
     }
 
-    /// Writes the counts.
+    /// Writes the counts to `out`.
     pub fn expose(&self, out: &mut Exposition) {
         for (name, help, count) in [
             ("etcd_server_proposals_failed_total", "commands that were not applied in time", &self.proposals),

@@ -1,17 +1,20 @@
-//! Writes metrics in Prometheus' text format. Knows no metric.
+//! Writes metrics in Prometheus' text exposition format. Each request to `/metrics` creates one [`Exposition`] and
+//! passes it to every part of the member that has metrics. These parts supply the names, help texts and values; this
+//! file only formats them.
 
 use std::fmt::{Display, Write};
 
 use super::HistogramSample;
 
-/// Names and values of labels.
+/// The labels of one time series, as pairs of name and value.
 pub type Labels<'a> = &'a [(&'a str, &'a dyn Display)];
 
-/// The answer to one scrape.
+/// The body of one response to `/metrics`, while it is being written.
 #[derive(Default)]
 pub struct Exposition(String);
 
-/// Rows of one metric, which differ by their labels. Without a row the metric does not show.
+/// Writes a metric family: the time series ("rows") that share a name and differ in their labels. The `HELP` and `TYPE`
+/// lines are written with the first row, so a family without rows does not appear at all.
 pub struct Family<'a> {
     text: &'a mut String,
     name: &'a str,
@@ -21,32 +24,32 @@ pub struct Family<'a> {
 }
 
 impl Exposition {
-    /// A value that goes up and down.
+    /// Writes a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.gauges(name, help).row(&[], value);
     }
 
-    /// A count that only grows.
+    /// Writes a counter without labels.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.counters(name, help).row(&[], value);
     }
 
-    /// Observations in buckets.
+    /// Writes a histogram without labels.
     pub fn histogram(&mut self, name: &str, help: &str, sample: &HistogramSample) {
         self.histograms(name, help).histogram(&[], sample);
     }
 
-    /// Gauges with labels.
+    /// Begins a family of gauges. Add each with [`Family::row`].
     pub fn gauges<'a>(&'a mut self, name: &'a str, help: &'a str) -> Family<'a> {
         self.family(name, help, "gauge")
     }
 
-    /// Counters with labels.
+    /// Begins a family of counters. Add each with [`Family::row`].
     pub fn counters<'a>(&'a mut self, name: &'a str, help: &'a str) -> Family<'a> {
         self.family(name, help, "counter")
     }
 
-    /// Histograms with labels.
+    /// Begins a family of histograms. Add each with [`Family::histogram`].
     pub fn histograms<'a>(&'a mut self, name: &'a str, help: &'a str) -> Family<'a> {
         self.family(name, help, "histogram")
     }
@@ -62,12 +65,12 @@ impl Exposition {
 }
 
 impl Family<'_> {
-    /// Adds a gauge or a counter.
+    /// Writes the gauge or counter with these labels.
     pub fn row(&mut self, labels: Labels<'_>, value: impl Display) {
         self.line("", labels, None, &value);
     }
 
-    /// Adds a histogram.
+    /// Writes the buckets, the sum and the count of the histogram with these labels.
     pub fn histogram(&mut self, labels: Labels<'_>, sample: &HistogramSample) {
         for (bound, count) in &sample.cumulative {
             self.line("_bucket", labels, Some(bound), count);

@@ -1,4 +1,6 @@
-//! Histograms with etcd's buckets.
+//! Histograms for the member's Prometheus metrics, with the same buckets as etcd's. The measured code records values in
+//! a [`Histogram`], or in a [`SharedHistogram`] if several threads do so. A request to `/metrics` copies the counts
+//! into a [`HistogramSample`], which is then printed.
 
 use std::time::Duration;
 
@@ -20,20 +22,21 @@ const fn doubling<const N: usize>(first: u64) -> [u64; N] {
     bounds
 }
 
-/// The upper bounds of the buckets. The metric shows them, and the sum, divided by `unit`.
+/// The upper bounds of a histogram's buckets, in the unit in which values are recorded: nanoseconds for durations. For
+/// output, the bounds and the sum are divided by `unit`, which usually converts them to seconds.
 #[derive(Debug)]
 pub struct Bounds {
     ends: &'static [u64],
     unit: u64,
 }
 
-/// Requests, syncs and commits: 1 ms x 2^i.
+/// Buckets for requests and for writes to the database, doubling from 1 ms to about 8 s.
 pub static MILLIS: Bounds = Bounds { ends: &doubling::<14>(1_000_000), unit: SECOND };
-/// Reads and commands: 0.1 ms x 2^i.
+/// Buckets for reads and applied commands, doubling from a tenth of a millisecond to about 52 s.
 pub static TENTHS: Bounds = Bounds { ends: &doubling::<20>(100_000), unit: SECOND };
-/// Time to live in seconds: 1 s x 2^i.
+/// Buckets for the TTLs of leases, doubling from 1 s to about 97 days. Values are recorded in seconds.
 pub static TTLS: Bounds = Bounds { ends: &doubling::<24>(1), unit: 1 };
-/// Compactions, in milliseconds: 100 ms x 2^i.
+/// Buckets for compactions, doubling from 100 ms to about 14 minutes. They are printed in milliseconds.
 pub static COMPACTIONS: Bounds = Bounds { ends: &doubling::<14>(100_000_000), unit: SECOND / 1000 };
 /// Defragmentations: 100 ms x 2^i.
 static DEFRAGS: Bounds = Bounds { ends: &doubling::<13>(100_000_000), unit: SECOND };
@@ -41,7 +44,7 @@ static DEFRAGS: Bounds = Bounds { ends: &doubling::<13>(100_000_000), unit: SECO
 static HASHES: Bounds = Bounds { ends: &doubling::<15>(10_000_000), unit: SECOND };
 /// Snapshots: 10 ms x 2^i.
 static SNAPSHOTS: Bounds = Bounds { ends: &doubling::<17>(10_000_000), unit: SECOND };
-/// The default bounds of Prometheus' libraries.
+/// The default buckets of Prometheus' client libraries, from 5 ms to 10 s.
 pub static USUAL: Bounds = Bounds {
     ends: &[
         SECOND / 200,
@@ -59,7 +62,7 @@ pub static USUAL: Bounds = Bounds {
     unit: SECOND,
 };
 
-/// Observations that one thread writes and any thread reads.
+/// A histogram in which only one thread records values, and that any thread may read.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static Bounds,
@@ -75,7 +78,7 @@ impl Histogram {
         Self { bounds, buckets, count: Counter::default(), sum: Counter::default() }
     }
 
-    /// Counts a value in the unit of the bounds. Only one thread may call this.
+    /// Records a value, given in the unit of the histogram's [`Bounds`]. All calls must come from the same thread.
     pub fn observe(&self, value: u64) {
         let bucket = self.bounds.ends.partition_point(|end| *end < value);
         if let Some(bucket) = self.buckets.get(bucket) {
@@ -85,7 +88,7 @@ impl Histogram {
         self.sum.add(value);
     }
 
-    /// Counts a duration. Only one thread may call this.
+    /// Records a duration in nanoseconds. All calls must come from the same thread.
     pub fn observe_duration(&self, duration: Duration) {
         self.observe(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
@@ -101,7 +104,7 @@ impl Histogram {
     }
 }
 
-/// A histogram of rare events, which any thread may count.
+/// A histogram behind a mutex, so that any thread may record values. It is meant for rare events.
 #[derive(Debug)]
 pub struct SharedHistogram(Mutex<Histogram>);
 
@@ -110,7 +113,7 @@ impl SharedHistogram {
         Self(Mutex::new(Histogram::new(bounds)))
     }
 
-    /// Counts one duration.
+    /// Records a duration.
     pub fn observe(&self, duration: Duration) {
         self.0.lock().observe_duration(duration);
     }
@@ -121,14 +124,16 @@ impl SharedHistogram {
     }
 }
 
-/// The duration of maintenance.
+/// How long the member's maintenance operations took.
 #[derive(Debug)]
 pub struct MemberDurations {
+    /// Calls of `Defragment`.
     pub defrag: SharedHistogram,
-    /// Hashes of all data.
+    /// Calls of `Hash`, which hashes all stored data except history.
     pub hash: SharedHistogram,
-    /// Hashes of the keys at a revision.
+    /// Calls of `HashKV`, which hashes the keys at a revision.
     pub hash_rev: SharedHistogram,
+    /// Calls of `Snapshot`, until the client has been sent the whole snapshot.
     pub snapshot: SharedHistogram,
 }
 
@@ -139,16 +144,19 @@ impl Default for MemberDurations {
     }
 }
 
-/// The counts of a histogram at one moment: upper bounds with cumulative counts, in ascending order.
+/// The counts of a histogram at one moment, converted to the unit in which they are printed.
 #[derive(Clone, Debug, Default)]
 pub struct HistogramSample {
+    /// For each bucket in ascending order: its upper bound, and the number of values up to that bound.
     pub cumulative: Vec<(f64, u64)>,
+    /// The number of all values, including those above the last bound.
     pub count: u64,
+    /// The sum of all values.
     pub sum: f64,
 }
 
 impl HistogramSample {
-    /// The sum over several threads. All histograms have the same bounds.
+    /// Adds up histograms, such as those of several threads. They must all have the same bounds.
     pub fn sum<'a>(all: impl IntoIterator<Item = &'a Histogram>) -> Self {
         let all: Vec<&Histogram> = all.into_iter().collect();
         let Some(Bounds { ends, unit }) = all.first().map(|one| one.bounds) else { return Self::default() };

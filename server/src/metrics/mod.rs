@@ -1,5 +1,8 @@
-//! Metrics under etcd's names. The thread that sees an event counts it; a scrape adds the counts up.
-//! Each metric is written where its value is known: here and in the files below, or by the member.
+//! The Prometheus metrics of a member, under etcd's names. Each event is counted by the thread on which it happens. For
+//! a request to `/metrics` (a scrape), [`Metrics::text`] adds up the counts and prints them.
+//!
+//! This module holds the counters for requests, applied commands and health checks. Values that other parts own, such
+//! as the state of Raft or the size of the database, are written by a callback, [`MemberMetrics`].
 //!
 //! Metrics of etcd that have no meaning here are missing, because a zero would be misleading. `docs/compatibility.md`
 //! lists them.
@@ -20,13 +23,13 @@ use exposition::Exposition;
 pub use histogram::{HistogramSample, MemberDurations};
 pub use net::{CODE_NAMES, NetCounters};
 
-/// A count that one thread writes and any thread reads.
+/// A counter that only one thread increments, and that any thread may read.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds to the count. Only one thread may call this. It uses a load and a store, which are cheaper than an atomic
-    /// addition.
+    /// Adds `count`. All calls must come from the same thread, because this uses a load and a store, which are cheaper
+    /// than an atomic addition.
     pub fn add(&self, count: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
     }
@@ -37,7 +40,7 @@ impl Counter {
     }
 }
 
-/// Health checks by name.
+/// The names of the checks that `/livez` and `/readyz` can run.
 pub const CHECKS: [&str; 4] = ["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
 /// The results of one health check.
@@ -49,10 +52,12 @@ struct Check {
     is_good: AtomicBool,
 }
 
-/// Writes the metrics of raft, data, log and watchers. A net thread calls it for each scrape.
+/// A callback that writes the metrics which the rest of the member owns: those of Raft, its log, the data and the
+/// watchers. It is called for each scrape, on the thread that serves the request.
 pub type MemberMetrics = Arc<dyn Fn(&Metrics, &mut Exposition) + Send + Sync>;
 
-/// The metrics of one member. Its net threads share them; each writes only its own counters.
+/// The metrics of one member. All net threads (the threads that serve client connections) share this value, and each
+/// increments only its own [`NetCounters`].
 pub struct Metrics {
     net: Vec<Arc<NetCounters>>,
     member: MemberMetrics,
@@ -62,18 +67,19 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Creates the metrics of a member with this many net threads. With `is_extensive`, calls are timed by method.
+    /// Creates the metrics of a member with `net_threads` net threads. With `is_extensive` (`--metrics=extensive`),
+    /// each gRPC method also gets a histogram of its call durations.
     pub fn new(net_threads: usize, is_extensive: bool, member: MemberMetrics) -> Arc<Self> {
         let net = (0..net_threads).map(|_| NetCounters::new(is_extensive)).collect();
         Arc::new(Self { net, member, checks: Default::default(), start: SystemTime::now() })
     }
 
-    /// The counters of one net thread.
+    /// Returns the counters of the net thread with this number, counted from 0.
     pub fn net(&self, thread: usize) -> &Arc<NetCounters> {
         &self.net[thread]
     }
 
-    /// The sum of a count over all net threads.
+    /// Calls `count` with the counters of each net thread, and returns the sum.
     pub fn total(&self, count: fn(&NetCounters) -> u64) -> u64 {
         self.net.iter().map(|net| count(net)).sum()
     }
@@ -86,7 +92,7 @@ impl Metrics {
         check.is_good.store(succeeded, Ordering::Relaxed);
     }
 
-    /// The answer to a scrape, in Prometheus' text format.
+    /// Returns the current values of all metrics in Prometheus' text format: the body of `/metrics`.
     pub fn text(&self) -> String {
         let mut out = Exposition::default();
         (self.member)(self, &mut out);

@@ -1,5 +1,6 @@
-//! What net threads count about connections, calls and requests. Each thread writes its own counters, so
-//! that no cache line moves between cores; a scrape adds them up.
+//! Metrics of client traffic: connections, gRPC calls and the durations of requests. They are counted by the net
+//! threads, the threads that serve client connections. Each thread has its own [`NetCounters`], so that no cache line
+//! moves between cores. For a request to `/metrics`, `expose` adds up the counters of all threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +11,7 @@ use super::exposition::{Exposition, Labels};
 use super::histogram::{self, Histogram, HistogramSample};
 use crate::rpc::{Rpc, RpcKind};
 
-/// gRPC codes by number, as metrics spell them.
+/// The names of the gRPC status codes as the label `grpc_code` spells them, indexed by the number of the code.
 pub const CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -31,11 +32,14 @@ pub const CODE_NAMES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// The counters of one method on one thread.
+/// The counters of one gRPC method on one thread.
 #[derive(Debug, Default)]
 pub struct RpcCounters {
+    /// Calls that have begun.
     pub started: Counter,
+    /// Messages received from clients.
     pub received: Counter,
+    /// Messages sent to clients.
     pub sent: Counter,
     /// Calls that have ended, indexed by the number of their gRPC code.
     pub handled: [Counter; CODE_NAMES.len()],
@@ -82,9 +86,13 @@ pub struct NetCounters {
     rpcs: Vec<RpcCounters>,
     /// By unary or stream, and by client API version.
     client_requests: [[Counter; API_VERSIONS]; 2],
+    /// The total size of the gRPC messages received from clients.
     pub received_bytes: Counter,
+    /// The total size of the gRPC messages sent to clients.
     pub sent_bytes: Counter,
+    /// Requests to `/health` that found the member healthy.
     pub health_success: Counter,
+    /// Requests to `/health` that found the member unhealthy.
     pub health_failures: Counter,
     /// Requests by kind of [`REQUESTS`]: failed, succeeded.
     requests: Vec<[Histogram; 2]>,
@@ -97,15 +105,18 @@ pub struct NetCounters {
     handling: Option<Vec<Histogram>>,
     /// Reads that took longer than `--warning-apply-duration`.
     pub slow_reads: Counter,
+    /// Requests to `/metrics`.
     pub scrapes: Counter,
-    /// Open connections.
+    /// The connections that this thread currently has. This is an atomic, because the accepting thread increments it.
     pub connections: AtomicU64,
-    /// TLS handshakes of clients.
+    /// Successful TLS handshakes with clients.
     pub handshakes: Counter,
     pub handshake_failures: Counter,
 }
 
 impl NetCounters {
+    /// Creates counters that are all zero. With `is_extensive` (`--metrics=extensive`), each gRPC method also gets a
+    /// histogram of its call durations.
     pub(super) fn new(is_extensive: bool) -> Arc<Self> {
         let pair = |bounds| [Histogram::new(bounds), Histogram::new(bounds)];
         let calls = || Rpc::ALL.iter().map(|_| Histogram::new(&histogram::USUAL)).collect();
@@ -134,7 +145,8 @@ impl NetCounters {
         &self.rpcs[rpc as usize]
     }
 
-    /// Counts the duration of a request, if its method is timed.
+    /// Records the duration of a unary request for `etcd_server_request_duration_seconds`, and for a Range also for
+    /// `etcd_server_range_duration_seconds`. Does nothing for methods that these metrics do not cover.
     pub fn request(&self, rpc: Rpc, is_read_only_txn: bool, succeeded: bool, took: Duration) {
         let Some(kind) = REQUESTS.iter().position(|(timed, _)| *timed == rpc) else { return };
         let kind = if is_read_only_txn { REQUESTS.len() } else { kind };
@@ -144,25 +156,26 @@ impl NetCounters {
         }
     }
 
-    /// Counts a transaction that only reads, with its number of ranges. Apply counts the others.
+    /// Counts a read-only transaction with this number of range operations. Transactions that write are counted when
+    /// they are applied.
     pub fn read_only_txn(&self, ranges: usize) {
         self.txn_ranges.add(ranges as u64);
         self.txns.add(u64::from(ranges > 1));
     }
 
-    /// Whether calls are timed by method.
+    /// Whether [`Self::call`] records anything, which it does only with `--metrics=extensive`.
     pub fn times_calls(&self) -> bool {
         self.handling.is_some()
     }
 
-    /// Counts the duration of a call.
+    /// Records the duration of a call of any method for `grpc_server_handling_seconds`.
     pub fn call(&self, rpc: Rpc, took: Duration) {
         if let Some(handling) = &self.handling {
             handling[rpc as usize].observe_duration(took);
         }
     }
 
-    /// Counts a request by kind and by the client's API version.
+    /// Counts a call by whether it is unary or a stream, and by `version`, the client's metadata `client-api-version`.
     pub fn client_request(&self, kind: RpcKind, version: Option<&str>) {
         let known = version.and_then(|version| match version.as_bytes() {
             [b'3', b'.', minor @ b'0'..=b'9'] => Some(usize::from(minor - b'0')),
@@ -171,7 +184,8 @@ impl NetCounters {
         self.client_requests[usize::from(kind != RpcKind::Unary)][known.unwrap_or(API_VERSIONS - 1)].add(1);
     }
 
-    /// Ranges that were read outside of apply. As in etcd, each message of a range stream counts as one.
+    /// The number of range reads that this thread has served, including those in read-only transactions. As in etcd,
+    /// each message of a `RangeStream` counts as one.
     pub fn ranges(&self) -> u64 {
         self.rpc(Rpc::Range).handled[0].value() + self.rpc(Rpc::RangeStream).sent.value() + self.txn_ranges.value()
     }
@@ -182,7 +196,7 @@ impl NetCounters {
     }
 }
 
-/// Writes the metrics of all net threads.
+/// Adds up the counters of all net threads and writes the metrics to `out`.
 pub(super) fn expose(threads: &[Arc<NetCounters>], out: &mut Exposition) {
     let total = |count: fn(&NetCounters) -> &Counter| threads.iter().map(|net| count(net).value()).sum::<u64>();
     out.counter("etcd_server_health_success", "successful health checks", total(|net| &net.health_success));

@@ -1,4 +1,6 @@
-//! Metrics of the process, as the operating system reports them. A value that it does not report is 0.
+//! Reads the resource usage of the member's process from `/proc` and by system calls: memory, CPU time, threads, open
+//! files and network traffic. `/metrics` shows it as the standard `process_*` metrics of Prometheus, and `/debug/vars`
+//! shows a part of it. A value that the operating system does not report is 0.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,23 +9,27 @@ use super::exposition::Exposition;
 /// A directory with an entry for each open file.
 const OPEN_FILES: &str = "/proc/self/fd";
 
-/// What the process uses.
+/// The resource usage and the limits of this process at one moment.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
     pub resident_bytes: u64,
     pub virtual_bytes: u64,
-    /// Without a limit it is the largest number, as in Prometheus' libraries.
+    /// The limit of virtual memory. Without a limit it is `u64::MAX`, as in Prometheus' client libraries.
     pub virtual_bytes_max: f64,
+    /// The CPU time, user and system, since the process started.
     pub cpu_seconds: f64,
     pub threads: u64,
     pub open_files: u64,
+    /// The soft limit of open files.
     pub files_max: u64,
-    /// Of all processes in the network namespace, as in Prometheus' libraries.
+    /// The bytes that all processes in the network namespace have received, as in Prometheus' client libraries.
     pub received_bytes: u64,
+    /// The bytes that all processes in the network namespace have sent.
     pub sent_bytes: u64,
 }
 
 impl Process {
+    /// Asks the operating system for the current values.
     pub(crate) fn read() -> Self {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         // Lines like `VmRSS:      1234 kB`: see proc(5).

@@ -1,4 +1,6 @@
-//! Metrics of the traffic between members. Raft counts it.
+//! Writes the metrics of the traffic between members, mostly etcd's `etcd_network_*`: connections, bytes, failures,
+//! round-trip times and snapshots. The transport of the Raft crate does the counting. For each request to `/metrics`,
+//! the member fetches those counts and passes them to [`expose`].
 
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use daymark_raft::{PeerTraffic, SnapshotTraffic, round_trip_bounds, snapshot_bou
 use super::HistogramSample;
 use super::exposition::Exposition;
 
-/// Writes the traffic of `member_id` with the other members.
+/// Writes the metrics to `out`. `member_id` is the id of this member, and `peers` has the counts for each other member.
 pub fn expose(member_id: u64, peers: &[PeerTraffic], out: &mut Exposition) {
     let late = peers.iter().map(|peer| peer.late_heartbeats).sum::<u64>();
     out.counter("etcd_server_heartbeat_send_failures_total", "heartbeats that this leader sent late", late);

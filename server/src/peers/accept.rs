@@ -1,5 +1,9 @@
-//! Accepts connections of other members on `--listen-peer-urls` and gives them to raft. The runtime of raft's thread
-//! owns the sockets, and nothing here blocks it.
+//! Accepts connections on `--listen-peer-urls`, performs the TLS handshake if there is one, and hands the connections
+//! of other members to Raft. The sockets belong to the Tokio runtime of the Raft thread, so nothing here may block.
+//!
+//! An unencrypted port also receives two other kinds of connections, which are recognized by their first bytes. HTTP
+//! requests, such as `/version`, go to the threads that serve clients. Connections that another member opens for this
+//! one to use go to the module `offers`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,10 +31,11 @@ use crate::net::listen::rejections::RejectionLog;
 use crate::net::listen::socket::close_refused;
 use crate::net::listen::tls::errors::explain_peer;
 
-/// Gives the HTTP connections of the peer listener to the net threads, once these run.
+/// A slot for the function that passes an HTTP connection from the peer port to the threads that serve clients. The
+/// member fills the slot once those threads run. Until then, HTTP connections are closed.
 pub type HttpHandover = Arc<OnceLock<Box<dyn Fn(Accepted) + Send + Sync>>>;
 
-/// Accepts other members.
+/// Accepts the connections of other members and hands them to Raft.
 pub struct PeerAcceptor {
     own_id: u64,
     raft: Handle,
@@ -85,7 +90,8 @@ impl TryFrom<AcceptedSocket> for PeerSocket {
 }
 
 impl PeerAcceptor {
-    /// `own_id` is the id of this member, and `dialer` opens its connections.
+    /// Creates the acceptor of the member `own_id`. It shares the peer URLs, the TLS configuration and the offered
+    /// connections with `dialer`, which opens this member's outgoing connections.
     pub fn new(raft: Handle, dialer: &PeerDialer, own_id: u64, http: HttpHandover) -> Arc<Self> {
         let PeerDialer { addresses, tls, offers } = dialer;
         let (addresses, tls, offers) = (addresses.clone(), tls.clone(), offers.clone());
@@ -94,7 +100,8 @@ impl PeerAcceptor {
         Arc::new(Self { own_id, raft, tls, http, addresses, offers, pending, rejections })
     }
 
-    /// Accepts until raft ends.
+    /// Spawns tasks on the Raft thread that accept connections on these listeners until Raft stops. Also spawns the
+    /// task that opens connections for members that cannot connect to this one (see the module `offers`).
     pub fn listen(self: &Arc<Self>, bound: Vec<BoundListener>) {
         let is_secure = bound.iter().any(BoundListener::is_secure);
         let offering = offers::run(self.own_id, is_secure, self.addresses.clone(), self.raft.clone());
@@ -170,7 +177,7 @@ impl PeerAcceptor {
         let first = timeout(FIRST_BYTES_TIMEOUT, first_bytes(&stream)).await;
         match first.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it sent nothing"))?? {
             [TLS_HANDSHAKE, ..] if security == Security::Either => self.decrypt(stream, remote).await.map(Some),
-            // A greeting begins with its length, which is short. Text looks different.
+            // A member's first message begins with its length, a small little-endian `u32`. Text has no zero bytes.
             [_, _, 0, 0] => Ok(Some(Box::new(stream))),
             first if first == offers::MAGIC[..4] => self.offers.keep(stream, &self.addresses).await.map(|()| None),
             _ => {

@@ -1,5 +1,7 @@
-//! Asks peers which members their cluster has, before this member belongs to one. Each question has
-//! its own connection, which is closed after the answer.
+//! Asks the member at a peer URL for the id and the member list of its cluster. The asking process need not be a
+//! member. A starting member uses this to join an existing cluster ([`cluster_info`]), or to check that no other
+//! cluster exists before it bootstraps a new one ([`founders`]). Each request opens its own connection and closes it
+//! after the answer.
 
 use std::sync::Arc;
 use std::thread;
@@ -15,8 +17,11 @@ use crate::bootstrap::cluster_mismatch::{self, ClusterInfo};
 use crate::config::Config;
 use crate::limits;
 
-/// Asks these peers for their cluster, and returns the first answer, or `None` if no peer answers. If `members` is
-/// given, this asks again for a while until the answer lists that many members.
+/// Asks the peers at `urls` one after the other, and returns the first answer, or `None` if no peer answers. Blocks the
+/// calling thread.
+///
+/// `members` is the number of members that the caller expects. If the answer lists another number, the function asks
+/// again for a few seconds, because the peer may not have applied the latest membership change yet.
 pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) -> Option<ClusterInfo> {
     let (runtime, tls) = means(config)?;
     let first_answer = || {
@@ -36,9 +41,12 @@ pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) ->
     }
 }
 
-/// Asks all of these peers for their cluster, before this member founds the cluster `cluster_id`. Returns the URL and
-/// the answer of each peer that answers. If some belong to another cluster that has not formed yet, this asks again for
-/// a while: founders start at the same time, and one of them may have other flags.
+/// Asks all peers at `urls` for their cluster, before this member bootstraps the new cluster `cluster_id` together with
+/// them. The initial members of a cluster are called its founders. Returns the URL and the answer of each peer that
+/// answers. Blocks the calling thread.
+///
+/// If a peer names another cluster id and no answer shows a running cluster, the function asks again for a few seconds:
+/// founders start at the same time, and one of them may have been given different flags.
 pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(String, ClusterInfo)> {
     let Some((runtime, tls)) = means(config) else { return Vec::new() };
     let begun = Instant::now();
@@ -62,7 +70,8 @@ pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(Strin
     }
 }
 
-/// The runtime and TLS for the connections. If they fail, the start itself meets the same error next and explains it.
+/// Creates the runtime and the TLS configuration for the connections. If that fails, logs the error and returns `None`.
+/// The start of the member then runs into the same error and explains it.
 fn means(config: &Config) -> Option<(Runtime, Option<Arc<PeerTls>>)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.inspect_err(|error| tracing::error!(%error, "no peer can be asked")).ok()?;
@@ -91,7 +100,8 @@ fn until_known(
     }
 }
 
-/// The answer of one peer. This needs a runtime with sockets and timers.
+/// Asks the peer at `url` for its cluster. `timeout` applies to connecting and to the answer separately. The error is a
+/// text for the log. Must run on a Tokio runtime with I/O and timers enabled.
 pub async fn ask(url: &str, tls: Option<&PeerTls>, timeout: Duration) -> Result<ClusterInfo, String> {
     let dialed = tokio::time::timeout(timeout, dial_url(url, tls)).await;
     let stream = dialed.map_err(|_| "it took too long to connect".to_owned())?.map_err(|error| error.to_string())?;

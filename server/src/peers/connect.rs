@@ -1,4 +1,6 @@
-//! Opens connections to other members by their peer URLs, encrypted if the URL begins with `https`.
+//! Opens one connection to a peer URL, over TCP or a unix socket, and performs the TLS handshake if the URL's scheme
+//! asks for it. Raft's connections (module `dial`) and the requests of a member that is joining (module `ask`) are
+//! opened with [`dial_url`].
 
 use std::io;
 use std::sync::Arc;
@@ -17,17 +19,20 @@ use crate::net::listen::handshake::{HANDSHAKE_TIMEOUT, took_too_long};
 use crate::net::listen::listener::set_options;
 use crate::net::listen::tls::errors::explain_peer;
 
-/// How long a connection may take to be opened. Raft gives up after twice the election timeout anyway.
+/// The timeout for opening a connection, not counting the TLS handshake. Raft gives up after twice the election timeout
+/// anyway.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The silence after which the system probes the other machine, and the interval of the probes. Raft itself sends more
-/// often.
+/// How long a connection between members may be idle before the system sends TCP keepalive probes. Raft's own messages
+/// are more frequent than that.
 pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
+/// The interval between TCP keepalive probes.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the ids and peer URLs of all members.
+/// A callback that returns the id and the peer URLs of every member that is currently known.
 pub type Addresses = Arc<dyn Fn() -> Vec<(u64, Vec<String>)> + Send + Sync>;
 
-/// Opens a connection to a peer URL. This needs a runtime with sockets and timers.
+/// Opens a connection to a peer URL. Fails if the URL requires TLS and `tls` is `None`. Must run on a Tokio runtime
+/// with I/O and timers enabled.
 pub async fn dial_url(url: &str, tls: Option<&PeerTls>) -> io::Result<PeerStream> {
     let url = values::parse_url(url).map_err(io::Error::other)?;
     let connecting = timeout(CONNECT_TIMEOUT, connect(&url)).await;
@@ -45,7 +50,7 @@ pub async fn dial_url(url: &str, tls: Option<&PeerTls>) -> io::Result<PeerStream
     Ok(Box::new(Secure::new(secure, explain_peer)))
 }
 
-/// Opens an unencrypted connection.
+/// Opens a connection to the address of `url`, without TLS whatever the scheme, and without a timeout.
 pub(super) async fn connect(url: &Url) -> io::Result<PeerStream> {
     match url.host_and_port() {
         None => Ok(Box::new(UnixStream::connect(&url.address).await?)),

@@ -1,4 +1,6 @@
-//! Opens the connections of raft. A member with several peer URLs is tried at each.
+//! Opens Raft's outgoing connections. The Raft crate knows other members only by their ids, and calls its [`Dialer`]
+//! when it needs a connection. [`PeerDialer`] implements that trait: it looks up the member's peer URLs and tries them
+//! one after the other.
 
 use std::io;
 use std::sync::Arc;
@@ -10,10 +12,14 @@ use super::offers::Offers;
 use super::tls::PeerTls;
 use crate::config::values;
 
-/// Dials members by their ids.
+/// Opens connections to other members, given their ids.
 pub struct PeerDialer {
+    /// Looks up the peer URLs of the members.
     pub(super) addresses: Addresses,
+    /// `None` if this member has no certificates for connections between members.
     pub(super) tls: Option<Arc<PeerTls>>,
+    /// Connections that other members have opened for this one to use. They stand in for dialing when a URL requires
+    /// TLS and `tls` is `None`.
     pub(super) offers: Arc<Offers>,
 }
 

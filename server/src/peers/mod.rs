@@ -1,9 +1,13 @@
-//! Connections between members, and what members ask each other beside raft: a follower forwards what only the leader
-//! can do, and a new member asks who belongs to the cluster. This module knows no services: the function that answers
-//! is passed to [`serve`]. The bytes are frozen, see `docs/formats/peer-calls.md`.
+//! Communication between the members of a cluster. This module opens and accepts the connections that Raft uses. It
+//! also defines the requests that members send each other outside the Raft protocol: for example, a follower forwards a
+//! lease renewal to the leader, and a new member asks who belongs to the cluster.
 //!
-//! Reading order: this file (questions and answers), `wire` (their bytes), `serve`, `ask` (members that do not know
-//! each other yet). Connections are in `connect`, `dial`, `accept`, `tls` and `offers`.
+//! A member sends a [`PeerRequest`] with [`ask_member`]. The other member receives it in [`serve`], has its services
+//! answer, and sends back a [`PeerReply`]. The encoding must stay compatible between versions; see
+//! `docs/formats/peer-calls.md`.
+//!
+//! Reading order: this file, `wire` (the encoding), `serve`, `ask` (asking before one is a member). Connections are in
+//! `connect`, `dial`, `accept`, `tls` and `offers`.
 
 pub mod accept;
 pub mod ask;
@@ -21,72 +25,86 @@ use crate::command::Identity;
 use crate::error::Error;
 use crate::limits;
 
-/// A question to another member.
+/// A request to another member of the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerRequest {
-    /// Renew a lease.
+    /// Asks the leader to renew the lease `id`.
     LeaseRenew { id: i64 },
-    /// The remaining time of a lease.
+    /// Asks the leader for the remaining time of the lease `id`.
     LeaseTimeToLive { id: i64 },
-    /// Make a change of members, unless the rules forbid it. There is no caller while authentication is disabled.
+    /// Asks the leader to check and make a membership change. `caller` is the user who requested the change, or `None`
+    /// while authentication is disabled.
     Change { caller: Option<Identity>, change: Change },
-    /// The hash of the keyspace at a revision. The member waits for the revision for a moment.
+    /// Asks for the hash of the member's keys at `revision`, where 0 means the newest. A member that has not reached
+    /// the revision yet waits briefly for it.
     Hash { revision: i64, source: HashSource },
-    /// Whether the asked member has disk space for all writes.
+    /// Asks whether the member has enough disk space to accept all writes.
     DiskSpace,
-    /// The newest format of the keyspace that the asked member can write. Members before format 2 do not answer.
+    /// Asks for the newest version of the data format that the member can write. Members that support only version 1 do
+    /// not answer.
     Format,
-    /// The state of the asked member, for the console. Members before version 0.2.0 do not answer.
+    /// Asks for the state of the member, which the web console shows. Members older than Daymark 0.2.0 do not answer.
     Report,
 }
 
-/// A change of members as an operator asks for it.
+/// A membership change that an operator has requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
+    /// Adds a member with these peer URLs, as a learner or as a voter.
     Add { peer_urls: Vec<String>, is_learner: bool },
+    /// Makes the learner `id` a voter.
     Promote { id: u64 },
+    /// Removes the member `id`.
     Remove { id: u64 },
 }
 
-/// How to get the hash of the keyspace.
+/// How a member obtains the hash of its keys.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum HashSource {
-    /// Take the hash that every change keeps up to date.
+    /// Use the running hash that every write updates. This is cheap.
     Kept,
-    /// Read all records.
+    /// Compute the hash anew by reading all records from the database.
     Records,
 }
 
 /// The answer to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerReply {
-    /// The error for the client.
+    /// The request has failed. The asking member passes this error on to its client.
     Refused(Error),
-    /// The TTL; 0 if there is no such lease.
+    /// Answers [`PeerRequest::LeaseRenew`].
     LeaseRenewed {
+        /// The TTL of the renewed lease; 0 if there is no such lease.
         ttl_secs: i64,
     },
-    /// The remaining time; below 0 if there is no such lease.
+    /// Answers [`PeerRequest::LeaseTimeToLive`].
     LeaseTime {
+        /// The remaining time; negative if there is no such lease.
         ttl_secs: i64,
+        /// The TTL with which the lease was granted.
         granted_secs: i64,
     },
+    /// Answers [`PeerRequest::Change`].
     Changed(Changed),
+    /// Answers [`PeerRequest::Hash`].
     Hash(MemberHash),
+    /// Answers [`PeerRequest::DiskSpace`].
     DiskSpace {
+        /// Whether there is enough space for all writes.
         is_ok: bool,
     },
+    /// Answers [`PeerRequest::Format`] with the version of the format.
     Format(u64),
-    /// A JSON object.
+    /// Answers [`PeerRequest::Report`] with a JSON object.
     Report(String),
 }
 
 /// The result of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed {
-    /// The changed member.
+    /// The id of the member that was added, promoted or removed.
     pub id: u64,
-    /// The log entry with the new membership.
+    /// The index of the Raft log entry with the new membership.
     pub index: u64,
 }
 
@@ -97,20 +115,26 @@ pub struct MemberHash {
     pub revision: i64,
     /// The newest revision of the member after hashing.
     pub current_revision: i64,
+    /// The revision up to which the member has compacted its history.
     pub compact_revision: i64,
+    /// The hash value.
     pub sum: u128,
 }
 
 impl PeerReply {
-    /// The error for an answer that does not belong to the question.
+    /// Logs that this reply is of the wrong kind for its request, and returns the error for the client. That error is a
+    /// timeout, because the outcome of the request is unknown.
     pub fn unexpected(self) -> Error {
         tracing::error!(reply = ?self, "a member answered something else than it was asked");
         Error::TimedOut
     }
 }
 
-/// Asks another member, which answers by [`serve`]. [`Error::NotLeader`] means that nothing was
-/// done, so another member may be asked.
+/// Sends `request` to the member `member_id` over Raft's transport, and waits for the reply until `deadline`. A
+/// [`PeerReply::Refused`] is returned as its error.
+///
+/// [`Error::NotLeader`] means that the request was certainly not carried out, for example because the member is
+/// unreachable. The caller may then ask again, or ask another member.
 pub async fn ask_member(
     raft: &Handle,
     member_id: u64,
@@ -134,7 +158,8 @@ pub async fn ask_member(
     }
 }
 
-/// Waits until this member knows a leader, which may be itself.
+/// Waits until this member knows a leader, and returns the leader's id, which may be its own. Fails with
+/// [`Error::NoLeader`] at `deadline`.
 pub async fn wait_leader(raft: &Handle, deadline: Instant) -> Result<u64, Error> {
     loop {
         if let Some(leader) = raft.status().leader {

@@ -1,9 +1,10 @@
-//! Lets members change from http to https one by one. A member without certificates cannot connect to a member that
-//! requires them. Instead, the member that requires them connects to the other one and offers this connection. The
-//! other member uses it as if it had opened it. In etcd, too, the connections of one side are enough for both.
+//! Keeps a cluster connected while its peer URLs change from `http` to `https`, one member at a time. A member without
+//! certificates cannot connect to a member that already requires TLS. So the TLS member opens an unencrypted connection
+//! to the other one and "offers" it. The other member keeps it in [`Offers`], and uses it as if it had opened the
+//! connection itself. In etcd, too, it is enough if one of two members can connect.
 //!
-//! An offer is 16 bytes: `DAYMOFFR` and the id of the member. The other member accepts the offer with one byte, and
-//! then sends its greeting.
+//! An offer is 16 bytes: `DAYMOFFR` and the id of the offering member. The other member takes the offer by sending one
+//! byte, and then begins the usual protocol between members.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,9 +20,9 @@ use tokio::sync::Notify;
 use super::connect::{Addresses, CONNECT_TIMEOUT, connect};
 use crate::config::values::{self, Url};
 
-/// How long a connection may take to send its first bytes.
+/// How long an incoming connection on the peer port may take to send its first bytes.
 pub(super) const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first bytes of an offer. No greeting and no HTTP request begins with them.
+/// The first bytes of an offer. Neither the usual protocol between members nor HTTP begins with them.
 pub(super) const MAGIC: &[u8; 8] = b"DAYMOFFR";
 const TAKEN: u8 = 1;
 /// The pause between two checks of which members need offers, and after an offer that failed.
@@ -33,7 +34,8 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 /// Most offers of one member that are kept. A member makes one after the other.
 const OFFERS_MAX: usize = 4;
 
-/// Connections that other members have offered.
+/// The connections that other members have offered to this one and that are not in use yet. The peer listener adds
+/// them, and Raft's dialer takes them.
 #[derive(Default)]
 pub struct Offers {
     waiting: Mutex<BTreeMap<u64, Vec<TcpStream>>>,
@@ -41,7 +43,8 @@ pub struct Offers {
 }
 
 impl Offers {
-    /// Reads the offer from `stream`, and keeps the connection for later use. Fails if the offer names no known member.
+    /// Reads the offer from `stream`, and stores the connection for [`Self::take`]. Fails if the offering member is not
+    /// among `addresses`, the known members.
     pub(super) async fn keep(&self, mut stream: TcpStream, addresses: &Addresses) -> io::Result<()> {
         let mut offer = [0; 16];
         tokio::time::timeout(FIRST_BYTES_TIMEOUT, stream.read_exact(&mut offer)).await??;
@@ -63,7 +66,9 @@ impl Offers {
         Ok(())
     }
 
-    /// Takes a connection that the member `member_id` has offered. If there is none, this waits for one for a while.
+    /// Takes a connection that the member `member_id` has offered. If there is none, waits briefly for one and then
+    /// fails. Before waiting, it connects to the member's peer URL `url`, so that a member that is down yields the
+    /// usual "connection refused".
     pub(super) async fn take(&self, member_id: u64, url: &Url) -> io::Result<PeerStream> {
         let taking = async {
             let mut has_looked = false;
@@ -99,8 +104,9 @@ fn is_open(stream: &TcpStream) -> bool {
     matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Offers connections to all members that may be unable to connect to this one. `is_secure` says whether this member
-/// listens with TLS.
+/// Runs the offering side, for as long as Raft runs: keeps one offer open to each member that may be unable to connect
+/// to this one, and hands each connection that is taken to `raft`. `is_secure` says whether this member listens with
+/// TLS.
 pub(super) async fn run(own_id: u64, is_secure: bool, addresses: Addresses, raft: Handle) {
     let mut offering = BTreeMap::<u64, Arc<()>>::new();
     loop {

@@ -1,6 +1,7 @@
-//! Receives questions from other members on the thread "raft", which must not wait, and passes them
-//! to the first net thread, which answers them like requests of clients. Only the question for the
-//! members of the cluster is answered here.
+//! Serves the requests ("questions") that other members send outside the Raft protocol, such as forwarded lease
+//! renewals. Raft's transport delivers them to [`PeerCalls`] on the Raft thread, which must never wait. So they go
+//! through a queue to [`run`], on the first of the threads that serve clients, where the member's services answer them.
+//! Only the request for the member list is answered directly on the Raft thread.
 
 use std::sync::Arc;
 
@@ -16,22 +17,27 @@ use crate::limits;
 use crate::published::{DiskSpace, Published};
 use crate::query::contains_write;
 
-/// Receives questions on the thread "raft".
+/// The server's callbacks for Raft's transport. They receive the questions of other members, and tell the transport
+/// about member names, removed members and free disk space.
 pub struct PeerCalls {
     published: Arc<Published>,
-    /// Whether this member founds the cluster. A founder names the members before there is a list.
+    /// Whether this member is one of the initial members of a new cluster. Such a member can name the others before
+    /// Raft has applied a member list.
     is_founder: bool,
     questions: mpsc::Sender<Question>,
 }
 
-/// A question on its way to a net thread.
+/// A decoded request of another member with the handle for its reply, as it waits in the queue for [`run`].
 pub struct Question {
     request: PeerRequest,
     reply: CallReply,
 }
 
-/// Returns both ends of the queue of questions from the thread "raft" to the first net thread. Questions that do not
-/// fit are refused. `is_founder` says whether this member founds the cluster.
+/// Creates the callbacks for Raft's transport, and the receiving end of their queue, which is for [`run`]. If the queue
+/// is full, a question is dropped, and its sender learns that it was not served.
+///
+/// `published` is the member's shared state, with the member list and the disk space. `is_founder` says whether this
+/// member is one of the initial members of a cluster that is being bootstrapped.
 pub fn calls(published: Arc<Published>, is_founder: bool) -> (Arc<PeerCalls>, mpsc::Receiver<Question>) {
     let (questions, asked) = mpsc::channel(limits::PEER_QUESTIONS_MAX);
     (Arc::new(PeerCalls { published, is_founder, questions }), asked)
@@ -91,7 +97,8 @@ fn accepts_forwarded(commands: Bytes, space: DiskSpace) -> bool {
     space != DiskSpace::Exhausted || !command::commands(commands).flatten().any(|(_, command)| writes(&command))
 }
 
-/// Answers questions with `answer` until raft has ended. One net thread runs it.
+/// Takes the questions from `asked` and replies to each with the result of `answer`, until Raft has stopped. Each
+/// question runs as a local task of the calling thread. If too many are in progress, further ones are dropped.
 pub async fn run<F>(answer: impl Fn(PeerRequest) -> F, mut asked: mpsc::Receiver<Question>)
 where
     F: Future<Output = Result<PeerReply, Error>> + 'static,

@@ -1,5 +1,7 @@
-//! The TLS configuration for connections between members, as client and as server, and the check that a certificate
-//! names the address it comes from. Opens no connection.
+//! The TLS configuration for connections between members, built from the `--peer-*` flags. A member both accepts and
+//! opens such connections, so [`PeerTls`] has a server and a client configuration; the modules `accept` and `connect`
+//! fetch them for each handshake. This file also checks that the certificate of a connecting member names the address
+//! that the connection comes from.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,21 +24,24 @@ use crate::net::listen::tls::{self, Files};
 /// names the certificate.
 const ADDRESS_NAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The configuration of new handshakes.
+/// The rustls configurations that were built from the current certificate files.
 pub(crate) struct Current {
+    /// For connections that this member accepts.
     pub server: Arc<ServerConfig>,
+    /// For connections that this member opens.
     pub client: Arc<ClientConfig>,
     own: Vec<OwnCertificate>,
 }
 
-/// TLS between members.
+/// The TLS configuration for connections between members, which follows changes of its files.
 pub struct PeerTls {
     current: Reloaded<Current>,
     skip_origin_check: bool,
 }
 
 impl PeerTls {
-    /// Reads all files. Creates a certificate for `--peer-auto-tls`.
+    /// Reads the certificate, key, CA and revocation files, and starts the thread that reloads them. With
+    /// `--peer-auto-tls`, first creates a self-signed certificate if there is none.
     pub fn open(options: &PeerTlsOptions) -> Result<Arc<Self>, TlsError> {
         let files = Files::of(&options.server).map_err(TlsError::of_peers)?;
         let mut paths = files.paths(&options.server);
@@ -49,19 +54,21 @@ impl PeerTls {
         Ok(Arc::new(Self { current, skip_origin_check }))
     }
 
-    /// The configuration for a new handshake. Reloads changed files.
+    /// Returns the configurations for a new handshake, after reloading the files if they have changed.
     pub(crate) async fn fresh(&self) -> Arc<Current> {
         self.current.fresh().await
     }
 
-    /// The certificates in use.
+    /// Describes the certificates that this member presents to other members: one, or two with
+    /// `--peer-client-cert-file`.
     pub(crate) fn own_certificates(&self) -> Vec<OwnCertificate> {
         self.current.current().own.clone()
     }
 
-    /// As in etcd, a certificate with addresses or hosts must name the address of its connection, unless that check is
-    /// disabled. A host fits if it resolves to the address. A wildcard fits if a reverse lookup of the address finds a
-    /// matching name.
+    /// Checks that the certificate of a connecting member names `remote`, the address that it connects from, as etcd
+    /// does. A host name matches if it resolves to the address, and a wildcard if it covers a name that a reverse
+    /// lookup of the address finds. A certificate without any host names or addresses passes, and so does every
+    /// certificate with `--peer-skip-client-san-verification`.
     pub(super) async fn check_origin(&self, certificate: &CertificateDer<'_>, remote: IpAddr) -> std::io::Result<()> {
         if self.skip_origin_check {
             return Ok(());

@@ -1,4 +1,10 @@
-//! The encoding of questions and answers between members. It is frozen; a new field needs a new tag.
+//! Encodes and decodes the requests ("questions") and replies ("answers") that members exchange outside the Raft
+//! protocol. Raft's transport carries them as opaque bytes. There are two protocols, each with its own tags:
+//! [`PeerRequest`] and [`PeerReply`] between members of one cluster, and the request for the member list, which any
+//! process may send.
+//!
+//! Members of different versions must understand each other, so an existing message never changes: a new field needs a
+//! new tag. `docs/formats/peer-calls.md` lists all messages.
 //!
 //! ```text
 //! question, answer = format (u8 = 1), tag (u8), fields
@@ -41,6 +47,7 @@ const REPORT_REPLY: u8 = 8;
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
 
+/// The tag of the request for the member list, and of its answer.
 const CLUSTER: u8 = 1;
 
 /// The reason why bytes cannot be decoded.
@@ -69,6 +76,7 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
     out.freeze()
 }
 
+/// Decodes a request. Fails, with a reason for the log, if it is malformed or its tag is unknown.
 pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
     let from = &mut bytes;
     let request = match take_tag(from)? {
@@ -148,12 +156,14 @@ pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
     out.freeze()
 }
 
+/// Decodes a reply. Fails, with a reason for the log, if it is malformed or its tag is unknown.
 pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
     let from = &mut bytes;
     let reply = match take_tag(from)? {
         REFUSED => {
             let text = take_text(from)?;
-            // Only internal errors have no text of their own. That member stops.
+            // Only internal errors cannot be recognized by their text. A member that has one stops, so the outcome is
+            // unknown.
             PeerReply::Refused(Error::of_text(&text).unwrap_or(Error::TimedOut))
         }
         LEASE_RENEWED => PeerReply::LeaseRenewed { ttl_secs: take(from)? as i64 },
@@ -176,17 +186,19 @@ pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
     end(from, reply)
 }
 
-/// Asks for the members of the cluster. Any process may ask.
+/// Encodes the request for the cluster's id and member list.
 pub(crate) fn encode_cluster_question() -> Bytes {
     let mut out = begin();
     out.put_u8(CLUSTER);
     out.freeze()
 }
 
+/// Whether `bytes` are the request that [`encode_cluster_question`] produces.
 pub(super) fn is_cluster_question(mut bytes: Bytes) -> bool {
     take_tag(&mut bytes) == Ok(CLUSTER) && bytes.is_empty()
 }
 
+/// Encodes the answer to the request for the member list.
 pub(super) fn encode_cluster(cluster: &ClusterInfo) -> Bytes {
     let mut out = begin();
     let ClusterInfo { cluster_id, members, removed } = cluster;
@@ -203,6 +215,7 @@ pub(super) fn encode_cluster(cluster: &ClusterInfo) -> Bytes {
     out.freeze()
 }
 
+/// Decodes the answer to the request for the member list.
 pub(crate) fn decode_cluster(mut bytes: Bytes) -> Result<ClusterInfo, Unreadable> {
     let from = &mut bytes;
     if take_tag(from)? != CLUSTER {
