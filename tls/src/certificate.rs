@@ -1,5 +1,6 @@
-//! Reads one certificate as Go reads it: versions 1 to 3, with the extensions that are needed for chains, names and
-//! messages. `chain` decides whether the certificate is trusted.
+//! Parses an X.509 certificate of version 1 to 3 from DER, and accepts what Go's `crypto/x509` accepts. Only the fields
+//! and extensions that Daymark uses are kept. A parsed [`Certificate`] is not trusted yet: the module `chain` verifies
+//! it. The server also reads user names and expiry times from it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,26 +12,28 @@ use crate::key::SignatureAlgorithm;
 use crate::policy::PolicyRules;
 use crate::time::Time;
 
-/// A certificate, which borrows its encoded bytes.
+/// A parsed X.509 certificate. It borrows from its DER encoding.
 #[derive(Debug)]
 pub struct Certificate<'a> {
-    /// The whole certificate, encoded.
+    /// The whole certificate in DER.
     pub(crate) der: &'a [u8],
-    /// The part that the issuer has signed.
+    /// The part that the issuer has signed (`TBSCertificate`), in DER.
     pub(crate) signed: &'a [u8],
+    /// The issuer's signature of `signed`.
     pub(crate) signature: &'a [u8],
-    /// `None` if the algorithm is not supported.
+    /// The algorithm of `signature`; `None` if it is not supported.
     pub(crate) algorithm: Option<SignatureAlgorithm>,
-    /// 1 to 3.
+    /// The X.509 version, 1 to 3.
     pub(crate) version: u64,
     serial: &'a [u8],
-    /// Distinguished names, encoded.
+    /// The distinguished name of the issuer, in DER.
     pub(crate) issuer: &'a [u8],
+    /// The distinguished name of the subject, in DER.
     pub(crate) subject: &'a [u8],
     common_name: Option<String>,
     pub(crate) not_before: Time,
     pub(crate) not_after: Time,
-    /// The public key with its algorithm.
+    /// The subject's public key with its algorithm (`SubjectPublicKeyInfo`), in DER.
     pub(crate) key: &'a [u8],
     pub(crate) extensions: Extensions<'a>,
 }
@@ -38,21 +41,26 @@ pub struct Certificate<'a> {
 /// The contents of the extensions. Fields of absent extensions have their defaults.
 #[derive(Debug, Default)]
 pub(crate) struct Extensions<'a> {
-    /// The basic constraints: whether this is an authority, and how many other authorities may stand between it and the
-    /// leaf certificate.
+    /// The basic constraints: whether this is a certificate authority (CA), and the maximum number of intermediate CAs
+    /// between it and a leaf certificate, if there is one.
     pub authority: Option<(bool, Option<u64>)>,
     /// Whether the key may sign certificates; `None` if the key usage does not restrict it.
     pub signs_certificates: Option<bool>,
     /// Object identifiers of the extended key usage.
     pub usages: Vec<&'a [u8]>,
+    /// The subject alternative names.
     pub names: Names<'a>,
-    /// The subject alternative names, encoded.
+    /// The extension with the subject alternative names, in DER.
     pub names_der: Option<&'a [u8]>,
+    /// The name constraints, by which a CA restricts the names in the certificates below it.
     pub constraints: Option<Constraints<'a>>,
+    /// The certificate policies and the related constraints.
     pub policies: PolicyRules<'a>,
+    /// The subject key identifier.
     pub subject_key: &'a [u8],
+    /// The authority key identifier, which should equal the `subject_key` of the issuer.
     pub issuer_key: &'a [u8],
-    /// There is a critical extension that is not supported. Such a certificate must be refused.
+    /// Whether a critical extension is not supported. Such a certificate must be refused.
     pub has_unknown_critical: bool,
 }
 
@@ -78,7 +86,7 @@ impl Names<'_> {
 }
 
 impl<'a> Certificate<'a> {
-    /// Reads an encoded certificate.
+    /// Parses a certificate in DER. This checks neither its signature nor its validity period.
     ///
     /// # Errors
     /// The encoding is malformed.
@@ -145,7 +153,7 @@ impl<'a> Certificate<'a> {
         self.common_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// The serial number without leading zeros.
+    /// The serial number, as big-endian bytes without leading zeros.
     pub fn serial(&self) -> &'a [u8] {
         number(self.serial)
     }
@@ -166,7 +174,7 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// Removes the leading zeros of a number.
+/// Removes the leading zero bytes of a big-endian integer.
 pub(crate) fn number(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     &bytes[zeros..]
@@ -321,7 +329,7 @@ impl<'a> Names<'a> {
     }
 }
 
-/// A name, which must consist of ASCII characters.
+/// Returns the bytes of a name as a string. Fails if they are not all ASCII.
 pub(crate) fn ascii(bytes: &[u8]) -> Result<&str, Error> {
     let text = str::from_utf8(bytes).ok().filter(|text| text.is_ascii());
     text.ok_or(Error::Malformed("a name that is not in ASCII"))

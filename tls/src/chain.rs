@@ -1,6 +1,7 @@
-//! Verifies certificate chains by the rules of Go's `crypto/x509`: a trusted authority must have issued the
-//! certificate, directly or through intermediates that the peer has sent. Does not check host names, addresses or
-//! revocation.
+//! Verifies certificate chains by the rules of Go's `crypto/x509`. During a handshake, the `Verifier` calls
+//! [`Authorities::verify`] with the certificates that the other end has sent. A trusted certificate authority (CA) must
+//! have issued the leaf certificate, directly or through intermediates. Checking the host name and revocation is left
+//! to the caller.
 
 use std::fmt;
 use std::path::Path;
@@ -27,7 +28,7 @@ pub enum Role {
     Server,
 }
 
-/// Trusted certificates.
+/// A set of trusted root certificates, such as those of `--trusted-ca-file`.
 #[derive(Clone, Debug)]
 pub struct Authorities {
     /// Each with its subject.
@@ -63,24 +64,26 @@ impl Authorities {
         Self::new(certificates_of(pem)?).map_err(|error| error.to_string())
     }
 
-    /// When the last of them expires.
+    /// Returns the latest expiry time among the certificates, or `None` if the set is empty.
     pub fn expire(&self) -> Option<Time> {
         self.certificates.iter().filter_map(|(_, der)| Some(Certificate::read(der).ok()?.not_after)).max()
     }
 
-    /// Their subjects. Clients use them to choose the certificate that they send.
+    /// Returns the subjects of the certificates. A server sends them to its clients, which choose their certificate by
+    /// them.
     pub fn subjects(&self) -> Vec<DistinguishedName> {
         self.certificates.iter().map(|(subject, _)| subject.clone()).collect()
     }
 
-    /// Verifies that a trusted authority has issued the peer's certificate `last` for this role, directly or through
-    /// intermediates among `shown`. A certificate that is itself trusted needs no issuer.
+    /// Verifies that `leaf`, the certificate of the other end, is valid at the time `now`, may be used in this `role`,
+    /// and was issued by a trusted authority, directly or through some of `intermediates`. A certificate that is itself
+    /// in the trusted set needs no issuer.
     ///
-    /// Unlike in Go, an expired authority stays trusted, so that its cluster can still elect a leader. The certificates
-    /// that it has issued expire by themselves.
+    /// Unlike in Go, an expired root stays trusted, so that a cluster can still elect a leader. The certificates that
+    /// the root has issued still expire at their own times.
     ///
     /// # Errors
-    /// Why the certificate is refused.
+    /// Returns the reason why the certificate is refused.
     pub fn verify(
         &self,
         last: &Certificate<'_>,
@@ -233,7 +236,7 @@ impl Certificate<'_> {
     /// Checks that the extended key usage allows this role. Without that extension every role is allowed.
     ///
     /// # Errors
-    /// If it allows only others.
+    /// If the extension allows only other uses.
     pub fn check_role(&self, role: Role) -> Result<(), Error> {
         is_for(&[self], role)
     }

@@ -1,5 +1,7 @@
-//! Checks whether a certificate is valid for a host, and whether the name constraints of its authorities allow its
-//! names.
+//! Two checks of the names in X.509 certificates. [`Certificate::is_for`] tells whether a certificate is valid for a
+//! host, such as the one that a client has connected to. [`check`] is a step in verifying a chain: it enforces name
+//! constraints (RFC 5280, section 4.2.1.10), by which a certificate authority restricts the names in the certificates
+//! below it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -28,7 +30,7 @@ impl Certificate<'_> {
     }
 }
 
-/// The name constraints of an authority.
+/// The name constraints extension of a certificate authority: the names that it permits, and those that it excludes.
 #[derive(Debug)]
 pub(crate) struct Constraints<'a> {
     permitted: Subtrees<'a>,
@@ -46,7 +48,8 @@ struct Subtrees<'a> {
 }
 
 impl<'a> Constraints<'a> {
-    /// Reads name constraints. Also returns whether all kinds of names in them are supported.
+    /// Parses the DER value of the extension. The returned flag is `false` if a constraint is on a kind of name that is
+    /// not supported. Host names, IP addresses, e-mail addresses and URIs are supported.
     pub fn read(value: &'a [u8]) -> Result<(Self, bool), Error> {
         const WHAT: &str = "the name constraints";
         let mut input = Reader::new(value);

@@ -1,4 +1,6 @@
-//! Reads and writes DER, element by element. This module does not know what the elements mean.
+//! A minimal reader and writer of ASN.1 DER, the encoding of certificates, keys and revocation lists. DER is a sequence
+//! of elements, each with a tag, a length and a value, which may hold further elements. The parsers of this crate walk
+//! through them with a [`Reader`], and interpret the values themselves.
 
 use crate::Error;
 
@@ -13,26 +15,29 @@ pub(crate) const GENERALIZED_TIME: u8 = 0x18;
 pub(crate) const SEQUENCE: u8 = 0x30;
 pub(crate) const SET: u8 = 0x31;
 
-/// The tag of a numbered field that holds a value without a tag of its own.
+/// Returns the tag of the context-specific field `[number]` with a primitive value, as `IMPLICIT` tagging produces.
 pub(crate) const fn implicit(number: u8) -> u8 {
     0x80 | number
 }
 
-/// The tag of a numbered field that holds further elements.
+/// Returns the tag of the context-specific field `[number]` that holds further elements, as `EXPLICIT` tagging
+/// produces.
 pub(crate) const fn explicit(number: u8) -> u8 {
     0xa0 | number
 }
 
-/// One value with its tag.
+/// One element, which borrows from the input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Element<'a> {
     pub tag: u8,
+    /// The contents, without tag and length.
     pub value: &'a [u8],
-    /// The value with its tag and length.
+    /// The complete encoding: tag, length and contents.
     pub whole: &'a [u8],
 }
 
-/// Reads one element after the other. Errors say what was expected.
+/// Reads consecutive elements from a byte slice. The argument `what` of its methods names the expected element, such as
+/// "the issuer". If the element is missing or malformed, they fail with [`Error::Malformed`] and that name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a>(&'a [u8]);
 
@@ -41,33 +46,34 @@ impl<'a> Reader<'a> {
         Self(bytes)
     }
 
+    /// Whether all input has been read.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The next element, with any tag.
+    /// Reads the next element, whatever its tag.
     pub fn any(&mut self, what: &'static str) -> Result<Element<'a>, Error> {
         let (element, rest) = split(self.0).ok_or(Error::Malformed(what))?;
         self.0 = rest;
         Ok(element)
     }
 
-    /// The next element, which must have this tag.
+    /// Reads the next element, which must have this tag.
     pub fn element(&mut self, tag: u8, what: &'static str) -> Result<Element<'a>, Error> {
         self.optional(tag, what)?.ok_or(Error::Malformed(what))
     }
 
-    /// The value of the next element, which must have this tag.
+    /// Reads the next element, which must have this tag, and returns its contents.
     pub fn value(&mut self, tag: u8, what: &'static str) -> Result<&'a [u8], Error> {
         Ok(self.element(tag, what)?.value)
     }
 
-    /// A reader of the next element, which must be a sequence.
+    /// Reads the next element, which must be a `SEQUENCE`, and returns a reader of the elements in it.
     pub fn sequence(&mut self, what: &'static str) -> Result<Self, Error> {
         Ok(Self(self.value(SEQUENCE, what)?))
     }
 
-    /// The next element if it has this tag.
+    /// Reads the next element if it has this tag. Otherwise returns `None` and reads nothing.
     pub fn optional(&mut self, tag: u8, what: &'static str) -> Result<Option<Element<'a>>, Error> {
         if self.0.first() == Some(&tag) { self.any(what).map(Some) } else { Ok(None) }
     }
@@ -98,7 +104,7 @@ fn split(bytes: &[u8]) -> Option<(Element<'_>, &[u8])> {
     Some((Element { tag, value: &whole[head..], whole }, rest))
 }
 
-/// Encodes an element whose value consists of `parts`.
+/// Encodes an element with this tag. Its contents are the concatenation of `parts`.
 pub(crate) fn write(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let digits = length.to_be_bytes();
@@ -115,7 +121,7 @@ pub(crate) fn write(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a boolean.
+/// Decodes the contents of a `BOOLEAN`; `None` if they are malformed.
 pub(crate) fn boolean(value: &[u8]) -> Option<bool> {
     match value {
         [0] => Some(false),
@@ -124,7 +130,7 @@ pub(crate) fn boolean(value: &[u8]) -> Option<bool> {
     }
 }
 
-/// Decodes a number that is not negative and fits into 64 bits.
+/// Decodes the contents of an `INTEGER`; `None` if it is malformed, negative or larger than 64 bits.
 pub(crate) fn unsigned(value: &[u8]) -> Option<u64> {
     match value {
         [] | [0x80..=0xff, ..] | [0, 0..=0x7f, ..] => None,
@@ -135,7 +141,7 @@ pub(crate) fn unsigned(value: &[u8]) -> Option<u64> {
     }
 }
 
-/// The bytes of a bit string. Unused bits at the end must be zero.
+/// Decodes the contents of a `BIT STRING` into its bytes; `None` if it is malformed or its padding bits are not zero.
 pub(crate) fn bits(value: &[u8]) -> Option<&[u8]> {
     let (unused, bits) = value.split_first()?;
     let padding = match bits.last() {

@@ -1,4 +1,6 @@
-//! The reasons to refuse a certificate. Their texts can end a sentence about the certificate.
+//! The reasons why this crate refuses a certificate. Parsing and chain verification return an [`Error`]. During a
+//! handshake it is converted to an error of rustls, and [`why_refused`] turns that back into a text for the user. The
+//! texts are clauses such as "it expired on ...", meant to follow words like "invalid certificate: ".
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,10 +11,10 @@ use rustls::{CertificateError, OtherError};
 use crate::chain::Role;
 use crate::time::Time;
 
-/// Why a certificate is refused.
+/// Why a certificate is refused. An "authority" is a certificate authority (CA) in its chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// This part of the certificate is malformed.
+    /// The named part of the certificate or revocation list cannot be parsed.
     Malformed(&'static str),
     /// The certificate is valid only from this time on.
     NotYetValid(Time),
@@ -28,18 +30,18 @@ pub enum Error {
     Policies,
     /// There are too many names or authorities to check.
     TooMuchToCheck,
-    /// No trusted authority has issued the certificate. If one has the issuer's name, this says why it is not the
-    /// issuer.
+    /// No trusted authority has issued the certificate. If an authority with the issuer's name was found, the inner
+    /// error says why it was rejected. The variants below occur as such inner errors.
     UnknownAuthority(Option<Box<Self>>),
     /// The authority may not sign certificates.
     NoAuthority,
-    /// The authority allows fewer authorities below it.
+    /// The chain has more intermediates than the authority's path length constraint allows.
     ChainTooLong,
     /// The signature was not made with the authority's key.
     BadSignature,
     /// The signature's algorithm is not supported.
     UnsupportedSignature,
-    /// The kind of key is not supported.
+    /// The type or size of the authority's key is not supported.
     UnsupportedKey,
 }
 
@@ -72,7 +74,8 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 impl Error {
-    /// Converts the error for rustls, which informs the other end by an alert.
+    /// Converts the error to one of rustls, which sends the other end a matching TLS alert. `now` is the time of the
+    /// verification, which rustls includes in errors about the validity period.
     pub(crate) fn at(self, now: UnixTime) -> rustls::Error {
         let time =
             |time: Time| UnixTime::since_unix_epoch(std::time::Duration::from_secs(time.0.max(0).unsigned_abs()));
@@ -88,8 +91,8 @@ impl Error {
     }
 }
 
-/// Why a [`Verifier`](crate::Verifier) has refused a certificate. The text can end a sentence about the certificate,
-/// and does not change between attempts.
+/// Describes why a [`Verifier`](crate::Verifier) has refused a certificate, in a clause such as "it is revoked". Unlike
+/// some texts of rustls, the clause does not contain the current time, so it is the same for each attempt.
 pub fn why_refused(error: &CertificateError) -> String {
     let time = |time: &UnixTime| Time(time.as_secs().cast_signed());
     match error {

@@ -1,4 +1,6 @@
-//! Reads certificates and keys from PEM files. Errors name the file and what is wrong with it.
+//! Reads certificates and keys in PEM format, from files or from memory. Members and clients load their TLS
+//! certificates with these functions, and the server also loads the keys that sign JSON web tokens. The errors are
+//! written for the user: they name the file and say what is wrong with it.
 
 use std::fmt;
 use std::fs;
@@ -10,7 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use crate::certificate::Certificate;
 use crate::key::{PrivateKey, PublicKey};
 
-/// A file that cannot be used.
+/// A certificate, key or revocation file cannot be read, or its contents cannot be used.
 #[derive(Debug)]
 pub struct FileError {
     pub path: PathBuf,
@@ -32,16 +34,16 @@ impl fmt::Display for FileError {
 
 impl std::error::Error for FileError {}
 
-/// Reads all certificates of a file. There must be at least one, and none may be malformed.
+/// Reads all certificates of a PEM file, and returns them in DER.
 ///
 /// # Errors
-/// The file or one of its certificates cannot be read.
+/// The file cannot be read, has no certificate, or has a malformed one.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let bytes = fs::read(path).map_err(|error| FileError::new(path, error))?;
     certificates_of(&bytes).map_err(|cause| FileError::new(path, cause))
 }
 
-/// All certificates in a PEM text. There must be at least one, and none may be malformed.
+/// Like [`certificates`], for PEM text in memory. The error is a text for the user.
 pub(crate) fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
     if all.is_empty() {
@@ -54,7 +56,7 @@ pub(crate) fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>
     Ok(all)
 }
 
-/// The private key in a file.
+/// Reads the first private key of a PEM file.
 ///
 /// # Errors
 /// The file cannot be read, or the key cannot be used.
@@ -63,7 +65,7 @@ pub fn private_key(path: &Path) -> Result<PrivateKey, FileError> {
     private_key_of(&bytes).map_err(|cause| FileError::new(path, cause))
 }
 
-/// The private key in a PEM text.
+/// Like [`private_key`], for PEM text in memory.
 ///
 /// # Errors
 /// The text contains no key that can be used.
@@ -82,7 +84,8 @@ pub fn private_key_of(pem: &[u8]) -> Result<PrivateKey, String> {
     PrivateKey::read(key.secret_der()).ok_or_else(|| unfit.to_owned())
 }
 
-/// The public key in a PEM text, alone or within a certificate.
+/// Reads a public key from PEM text that holds either a certificate or a bare public key. Returns `None` if there is no
+/// valid key of a supported kind.
 pub fn public_key_of(pem: &[u8]) -> Option<PublicKey> {
     if let Ok(certificate) = CertificateDer::from_pem_slice(pem) {
         return PublicKey::read(Certificate::read(&certificate).ok()?.key);

@@ -1,6 +1,8 @@
-//! Public and private keys, and their signatures. Supports the keys that Go accepts in certificates: RSA from 1024 bits
-//! on, ECDSA on P-224 to P-521 with any of the hashes, and Ed25519. `aws-lc-rs` lacks some of them, so this file calls
-//! AWS-LC's C functions. No other file does.
+//! Public and private keys, which check and create the signatures of certificates, TLS handshakes and JSON web tokens.
+//!
+//! The supported keys are those that Go accepts in certificates: RSA with at least 1024 bits, ECDSA on P-224 to P-521
+//! with any of the three hashes, and Ed25519. The safe wrapper `aws-lc-rs` lacks some of them, so this file, and no
+//! other, calls the C functions of the cryptographic library AWS-LC directly.
 
 use std::ffi::{c_int, c_long};
 use std::fmt;
@@ -13,8 +15,8 @@ use crate::der::{self, Reader};
 
 /// Smaller keys can be broken. Go refuses them, too.
 const RSA_BITS_MIN: u32 = 1024;
-/// Limit for intermediate authorities, which the peer chooses: signatures of larger keys are expensive to check. As in
-/// Go.
+/// The largest RSA key of an intermediate certificate, as in Go. The other end of a connection chooses these
+/// certificates, and signatures of larger keys are expensive to check.
 pub(crate) const RSA_BITS_MAX: u32 = 8192;
 
 /// How a message is hashed before it is signed.
@@ -42,7 +44,8 @@ pub enum SignatureAlgorithm {
 }
 
 impl SignatureAlgorithm {
-    /// Reads an `AlgorithmIdentifier`. `None` if it is unknown or unsafe, such as MD5 and SHA-1.
+    /// Parses the contents of an X.509 `AlgorithmIdentifier`. Returns `None` if the algorithm is unknown or insecure,
+    /// such as those with MD5 or SHA-1.
     pub(crate) fn read(identifier: &[u8]) -> Option<Self> {
         let mut fields = Reader::new(identifier);
         let id = fields.value(der::OBJECT_IDENTIFIER, "").ok()?;
@@ -202,7 +205,7 @@ impl PublicKey {
         (!matches!(kind, KeyKind::Rsa(..RSA_BITS_MIN))).then_some(Self { key, kind })
     }
 
-    /// Its algorithm and size.
+    /// Returns the algorithm and size of the key.
     pub fn kind(&self) -> KeyKind {
         self.kind
     }
@@ -268,23 +271,24 @@ impl PrivateKey {
         PublicKey::new(key, kind).map(Self)
     }
 
-    /// Its public key.
+    /// Returns the public key of this key pair.
     pub fn public(&self) -> &PublicKey {
         &self.0
     }
 
-    /// Its public key as a `SubjectPublicKeyInfo` in DER.
+    /// Encodes the public key as a `SubjectPublicKeyInfo` in DER. Returns `None` if AWS-LC fails to encode it.
     pub fn public_der(&self) -> Option<Vec<u8>> {
         public_der(&self.0.key)
     }
 
-    /// Whether `other` is its public key.
+    /// Whether `other` is the public key that belongs to this private key.
     pub fn matches(&self, other: &PublicKey) -> bool {
         // SAFETY: both keys are valid, and the function does not change them.
         unsafe { lc::EVP_PKEY_cmp(self.0.key.0.as_ptr(), other.key.0.as_ptr()) == 1 }
     }
 
-    /// Signs a message. `None` if the algorithm does not fit the key, or needs a larger one.
+    /// Hashes and signs `message`, and returns the signature. Returns `None` if the algorithm is for another kind of
+    /// key, or needs a larger key.
     pub fn sign(&self, algorithm: SignatureAlgorithm, message: &[u8]) -> Option<Vec<u8>> {
         let context = self.0.begin(algorithm, lc::EVP_DigestSignInit)?;
         // SAFETY: the key is valid.
@@ -318,8 +322,8 @@ fn public_der(key: &Key) -> Option<Vec<u8>> {
     (usize::try_from(written) == Ok(length)).then_some(bytes)
 }
 
-/// Converts an ECDSA signature from DER to the form of JSON web tokens: its two numbers, each as long as the `bits` of
-/// the curve.
+/// Converts an ECDSA signature from DER to the form that JSON web tokens use: `r` followed by `s`, each padded to the
+/// size of the curve. `bits` is that size, such as 256. Returns `None` if the signature is malformed.
 pub fn ecdsa_der_to_raw(signature: &[u8], bits: u32) -> Option<Vec<u8>> {
     let length = bits.div_ceil(8) as usize;
     let (mut fields, mut fixed) = (Reader::new(signature).sequence("").ok()?, Vec::with_capacity(2 * length));
@@ -331,7 +335,7 @@ pub fn ecdsa_der_to_raw(signature: &[u8], bits: u32) -> Option<Vec<u8>> {
     Some(fixed)
 }
 
-/// Converts an ECDSA signature from the form of JSON web tokens to DER. `None` if the length is wrong.
+/// The inverse of [`ecdsa_der_to_raw`]. Returns `None` if the length of `fixed` does not fit a curve of this size.
 pub fn ecdsa_raw_to_der(fixed: &[u8], bits: u32) -> Option<Vec<u8>> {
     let length = bits.div_ceil(8) as usize;
     let (one, other) = fixed.split_at_checked(length).filter(|(_, other)| other.len() == length)?;

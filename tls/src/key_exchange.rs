@@ -1,4 +1,6 @@
-//! ECDH on P-521, which Go supports and rustls does not. Some clients are configured to use only this curve.
+//! Adds the TLS key exchange ECDH on the curve P-521 to rustls. Go, and therefore etcd, supports this curve, and some
+//! clients are configured to use no other. The crate's function `provider` appends [`P521`] to rustls' default groups,
+//! and rustls calls it in each handshake that negotiates the curve.
 
 use aws_lc_rs::agreement::{ECDH_P521, EphemeralPrivateKey, PublicKey, UnparsedPublicKey, agree_ephemeral};
 use aws_lc_rs::rand::SystemRandom;
@@ -6,7 +8,7 @@ use rustls::crypto::{ActiveKeyExchange, GetRandomFailed, SharedSecret, Supported
 use rustls::ffdhe_groups::FfdheGroup;
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 
-/// The group `secp521r1`.
+/// The key exchange group `secp521r1`, in the form of rustls' trait [`SupportedKxGroup`].
 #[derive(Debug)]
 pub(crate) struct P521;
 

@@ -1,8 +1,10 @@
-//! TLS for both ends of a connection. Certificates are verified as in Go's `crypto/x509` and `crypto/tls`, because
-//! whatever works with etcd has to work here. Members, the client library and the tools share it.
+//! The TLS support that Daymark's members, client library and tools share. Certificates are verified as in Go's
+//! `crypto/x509` and `crypto/tls`, because every certificate that works with etcd has to work here.
 //!
-//! rustls speaks the protocol. Its own verifier is made for the web, and refuses by design what private authorities
-//! issue: certificates of version 1, members' certificates that are marked as authorities, critical policies.
+//! rustls implements the protocol. To configure it, use the algorithms of [`provider`], an [`Identity`] for the own
+//! certificate, and a [`Verifier`] for that of the other end. rustls' own verifier is made for the web, and by design
+//! refuses what private certificate authorities often issue: X.509 version 1, leaf certificates that are marked as
+//! authorities, and critical policy extensions.
 //!
 //! | module | has |
 //! |---|---|
@@ -40,7 +42,8 @@ pub use stream::Secure;
 pub use time::Time;
 pub use verifier::Verifier;
 
-/// Ciphers, key exchanges and randomness for a configuration of rustls.
+/// Returns the cryptographic algorithms for a rustls configuration: rustls' defaults from AWS-LC, plus key exchange on
+/// the curve P-521.
 pub fn provider() -> rustls::crypto::CryptoProvider {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups.push(&key_exchange::P521);

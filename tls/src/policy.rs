@@ -1,5 +1,9 @@
-//! Certificate policies, by RFC 5280, section 6.1, as corrected by RFC 9618. Daymark requires no particular policy. But
-//! an authority may require that some policy is valid for the whole chain below it, and may forbid policy mappings.
+//! Checks X.509 certificate policies, by RFC 5280, section 6.1, as updated by RFC 9618. Parsing a certificate collects
+//! its policy extensions in [`PolicyRules`], and chain verification calls [`satisfies_policies`] for each complete
+//! chain.
+//!
+//! Daymark itself requires no particular policy. But a certificate authority may require that some policy is valid for
+//! the whole chain below it, and may forbid policy mappings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +17,7 @@ type Policy<'a> = &'a [u8];
 /// `anyPolicy`, 2.5.29.32.0, which stands for every policy.
 const ANY: Policy<'static> = &[0x55, 0x1d, 32, 0];
 
-/// What one certificate says about policies.
+/// The contents of the policy extensions of one certificate.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyRules<'a> {
     policies: BTreeSet<Policy<'a>>,
@@ -27,7 +31,8 @@ pub(crate) struct PolicyRules<'a> {
 }
 
 impl<'a> PolicyRules<'a> {
-    /// Reads one of the extensions 2.5.29.32 (policies), 33 (mappings), 36 (constraints) and 54 (`inhibitAnyPolicy`).
+    /// Parses the DER `value` of one extension into these rules. `extension` is the last number of its object
+    /// identifier 2.5.29.x: 32 (policies), 33 (mappings), 36 (constraints) or 54 (`inhibitAnyPolicy`).
     pub fn add(&mut self, extension: u8, value: &'a [u8]) -> Result<(), Error> {
         const WHAT: &str = "the certificate policies";
         let number = |bytes| der::unsigned(bytes).ok_or(Error::Malformed(WHAT));
@@ -56,11 +61,11 @@ impl<'a> PolicyRules<'a> {
     }
 }
 
-/// Whether a chain satisfies the policy rules of its authorities. The chain begins with the peer's certificate and ends
-/// with a trusted one.
+/// Whether a chain satisfies the policy rules of its authorities. The chain begins with the leaf certificate and ends
+/// with a trusted root.
 ///
-/// The loop begins below the trusted certificate. `valid` has the policies that are valid so far, each with its names
-/// in the next certificate. Once it is empty, it stays empty.
+/// The check walks from the certificate below the root down to the leaf. It tracks the policies that are valid so far,
+/// each with the identifiers that it is mapped to in the next certificate. Once that set is empty, it stays empty.
 pub(crate) fn satisfies_policies(chain: &[&Certificate<'_>]) -> bool {
     let below = &chain[..chain.len() - 1];
     // Larger than any chain: nothing is required yet.

@@ -1,4 +1,6 @@
-//! Lists of revoked certificates. As in etcd the file is trusted: its signature, issuer and age are not checked.
+//! Parses certificate revocation lists (CRLs). The server reads the files of `--client-crl-file` and `--peer-crl-file`
+//! with [`revoked_serials`], and refuses certificates with those serial numbers. As in etcd, the list is trusted as it
+//! is: its signature, issuer and age are not checked.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +8,8 @@ use crate::Error;
 use crate::certificate::number;
 use crate::der::{self, Reader};
 
-/// The serial numbers in a revocation list (`CertificateList`), in the form of [`crate::Certificate::serial`].
+/// Returns the serial numbers of the revoked certificates in `list`, a CRL in DER. They can be compared with
+/// [`crate::Certificate::serial`].
 ///
 /// # Errors
 /// The encoding is malformed.

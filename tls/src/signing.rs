@@ -1,4 +1,6 @@
-//! The identity of one end of a connection: a certificate and its private key, which signs handshakes for rustls.
+//! The certificate and private key with which a member or client proves its identity in a TLS handshake. The caller
+//! loads an [`Identity`] from PEM and puts its [`Identity::resolver`] into the rustls configuration. The rest of this
+//! file implements rustls' signing traits with this crate's own key type, which supports the same keys as Go.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +19,8 @@ use crate::verifier::SCHEMES;
 pub struct Identity(Arc<CertifiedKey>);
 
 impl Identity {
-    /// Reads an identity from two files.
+    /// Reads an identity from two PEM files. The file `certificate` has the own certificate first, followed by any
+    /// intermediate certificates.
     ///
     /// # Errors
     /// One of the files cannot be used, or the key does not match the certificate.
@@ -27,7 +30,7 @@ impl Identity {
         })
     }
 
-    /// Reads an identity from two PEM texts.
+    /// Like [`Identity::read`], for PEM text in memory.
     ///
     /// # Errors
     /// One of the texts cannot be used, or the key does not match the certificate.
@@ -49,7 +52,7 @@ impl Identity {
         self.0.cert.iter().filter_map(|certificate| Certificate::read(certificate).ok()).collect()
     }
 
-    /// The identity as rustls expects it in the configuration of a client or a server.
+    /// Returns a certificate resolver for a rustls client or server configuration that always presents this identity.
     pub fn resolver(&self) -> Arc<SingleCertAndKey> {
         Arc::new(self.0.clone().into())
     }

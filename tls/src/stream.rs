@@ -1,4 +1,5 @@
-//! The stream of an encrypted connection. Its users need not know how TLS ends or fails.
+//! A wrapper for an established TLS stream, so that the code above it can treat it like an unencrypted socket. The
+//! client library and the connections between members wrap their streams in [`Secure`] after the handshake.
 
 use std::io;
 use std::pin::Pin;
@@ -6,19 +7,22 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// An encrypted stream that ends like any other stream, and whose errors are explained.
+/// Wraps the TLS stream `S`, reports an abrupt close as a normal end of the stream, and rewrites TLS errors into
+/// helpful messages.
 ///
-/// Many processes close the socket without TLS's `close_notify`. That counts as a normal end, because HTTP and the
-/// protocol between members show by themselves whether a message is complete.
+/// Many programs close their socket without sending TLS's `close_notify`. It is safe to ignore that, because HTTP and
+/// the protocol between members can tell by themselves whether a message is complete.
 ///
-/// With TLS 1.3 a client learns only from its first read that its certificate was refused.
+/// Errors need rewriting even after the handshake, because with TLS 1.3 a client learns only from its first read that
+/// its certificate was refused.
 pub struct Secure<S> {
     stream: S,
     explain: fn(io::Error) -> io::Error,
 }
 
 impl<S> Secure<S> {
-    /// Wraps a stream after its handshake.
+    /// Wraps a stream after its handshake. Errors from reading, writing and flushing are passed through `explain`,
+    /// which may replace them with more helpful ones.
     pub fn new(stream: S, explain: fn(io::Error) -> io::Error) -> Self {
         Self { stream, explain }
     }

@@ -1,15 +1,18 @@
-//! Times in certificates, in whole seconds. This module does not read the clock.
+//! The timestamps of X.509 certificates, which mark the beginning and the end of their validity. [`Time`] is parsed
+//! from DER, compared with the current time during verification, and printed as a date in messages. The current time
+//! always comes from the caller.
 
 use std::fmt;
 
 use crate::der::{Element, GENERALIZED_TIME, UTC_TIME};
 
-/// Seconds since 1970, in UTC.
+/// A point in time, as whole seconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub i64);
 
 impl Time {
-    /// Reads `YYMMDDhhmm[ss]` or `YYYYMMDDhhmmss`, followed by `Z` or the offset from UTC.
+    /// Parses a `UTCTime` (`YYMMDDhhmm[ss]`) or a `GeneralizedTime` (`YYYYMMDDhhmmss`), followed by `Z` or the offset
+    /// from UTC. Returns `None` if the element is anything else, or not a valid date.
     pub(crate) fn read(element: Element<'_>) -> Option<Self> {
         let text = str::from_utf8(element.value).ok()?;
         let place = text.find(['Z', '+', '-'])?;

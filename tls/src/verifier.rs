@@ -1,4 +1,6 @@
-//! Verifies the certificate of the other end of a connection, client or server, for rustls.
+//! Plugs this crate's certificate verification into rustls. A [`Verifier`] goes into the rustls configuration of a
+//! client or a server, and rustls calls it during each handshake. It checks the certificate chain of the other end, the
+//! host name if that end is a server, and the handshake signature that proves possession of the private key.
 
 use std::fmt;
 
@@ -12,7 +14,8 @@ use crate::chain::{Authorities, Role};
 use crate::key::{Hash, PublicKey, SignatureAlgorithm};
 use crate::{Error, Time};
 
-/// Signature schemes for handshakes, the preferred one first. In TLS 1.2 an ECDSA scheme is not tied to a curve.
+/// The supported signature schemes for handshakes, each with the algorithm that implements it, in the order of
+/// preference. In TLS 1.2, an ECDSA scheme is not tied to a curve.
 pub(crate) static SCHEMES: [(SignatureScheme, SignatureAlgorithm); 10] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, SignatureAlgorithm::Ecdsa(Hash::Sha256)),
     (SignatureScheme::ED25519, SignatureAlgorithm::Ed25519),
@@ -38,19 +41,22 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// Accepts certificates that one of these authorities has issued, directly or through others. A server's
-    /// certificate must also be valid for the name that the client connects to.
+    /// Creates a verifier that accepts certificates which one of these certificate authorities has issued, directly or
+    /// through intermediates. A server's certificate must also be valid for the name that the client connects to.
     pub fn new(authorities: Authorities) -> Self {
         let subjects = authorities.subjects();
         Self { authorities: Some(authorities), subjects, demand: Box::new(|_, _| Ok(())) }
     }
 
-    /// Accepts every certificate.
+    /// Creates a verifier that accepts every certificate. The connection is then encrypted, but the other end may be
+    /// anybody.
     pub fn accepting_any() -> Self {
         Self { authorities: None, subjects: Vec::new(), demand: Box::new(|_, _| Ok(())) }
     }
 
-    /// Adds a check of certificates that are otherwise accepted.
+    /// Sets an additional check, such as for revocation, and replaces any earlier one. `demand` is called with the leaf
+    /// certificate and the intermediates after the other checks have passed, and refuses them by returning an error. A
+    /// verifier from [`Verifier::accepting_any`] never calls it.
     #[must_use]
     pub fn demanding<D>(self, demand: D) -> Self
     where
