@@ -86,26 +86,27 @@ impl Authorities {
     /// Returns the reason why the certificate is refused.
     pub fn verify(
         &self,
-        last: &Certificate<'_>,
-        shown: &[Certificate<'_>],
+        leaf: &Certificate<'_>,
+        intermediates: &[Certificate<'_>],
         role: Role,
         now: Time,
     ) -> Result<(), Error> {
-        is_current(last, now)?;
-        if last.extensions.has_unknown_critical {
+        is_current(leaf, now)?;
+        if leaf.extensions.has_unknown_critical {
             return Err(Error::UnknownExtension);
         }
-        if self.certificates.iter().any(|(_, trusted)| **trusted == *last.der) {
-            return is_for(&[last], role);
+        if self.certificates.iter().any(|(_, trusted)| **trusted == *leaf.der) {
+            return is_for(&[leaf], role);
         }
         let is_issuer = |name: &DistinguishedName| {
-            let mut below = std::iter::once(last).chain(shown);
+            let mut below = std::iter::once(leaf).chain(intermediates);
             below.any(|below| below.issuer == name.as_ref())
         };
         let trusted = self.certificates.iter().filter(|(subject, _)| is_issuer(subject));
         let trusted: Vec<_> = trusted.filter_map(|(_, der)| Certificate::read(der).ok()).collect();
-        let mut search = Search { trusted: &trusted, shown, role, now, steps: 0, refusal: None, obstacle: None };
-        if search.extend(&mut vec![last]) {
+        let mut search =
+            Search { trusted: &trusted, intermediates, role, now, steps: 0, refusal: None, obstacle: None };
+        if search.extend(&mut vec![leaf]) {
             return Ok(());
         }
         Err(search.refusal.unwrap_or(Error::UnknownAuthority(search.obstacle.map(Box::new))))
@@ -115,7 +116,7 @@ impl Authorities {
 /// The depth-first search for a chain.
 struct Search<'a> {
     trusted: &'a [Certificate<'a>],
-    shown: &'a [Certificate<'a>],
+    intermediates: &'a [Certificate<'a>],
     role: Role,
     now: Time,
     steps: usize,
@@ -129,7 +130,7 @@ impl<'a> Search<'a> {
     /// Extends `chain` up to a trusted certificate. Returns false if there is no valid way.
     fn extend(&mut self, chain: &mut Vec<&'a Certificate<'a>>) -> bool {
         let Some(&last) = chain.last() else { return false };
-        for (all, is_trusted) in [(self.trusted, true), (self.shown, false)] {
+        for (all, is_trusted) in [(self.trusted, true), (self.intermediates, false)] {
             for authority in issuers(last, all) {
                 self.steps += 1;
                 if self.steps > STEPS_MAX {

@@ -116,7 +116,7 @@ impl NetThreads {
     /// members uses it for the HTTP connections that arrive on its port.
     pub fn taker(&self) -> impl Fn(Accepted) + Send + Sync + use<> {
         let distributor = self.distributor.clone();
-        move |accepted| distributor.give_now(accepted)
+        move |accepted| distributor.try_assign(accepted)
     }
 
     /// Stops accepting connections, gives running calls [`NetOptions::grace`] to finish, and waits for the threads to

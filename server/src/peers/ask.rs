@@ -23,7 +23,7 @@ use crate::limits;
 /// `members` is the number of members that the caller expects. If the answer lists another number, the function asks
 /// again for a few seconds, because the peer may not have applied the latest membership change yet.
 pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) -> Option<ClusterInfo> {
-    let (runtime, tls) = means(config)?;
+    let (runtime, tls) = runtime_and_tls(config)?;
     let first_answer = || {
         runtime.block_on(async {
             for url in urls {
@@ -48,7 +48,7 @@ pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) ->
 /// If a peer names another cluster id and no answer shows a running cluster, the function asks again for a few seconds:
 /// founders start at the same time, and one of them may have been given different flags.
 pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(String, ClusterInfo)> {
-    let Some((runtime, tls)) = means(config) else { return Vec::new() };
+    let Some((runtime, tls)) = runtime_and_tls(config) else { return Vec::new() };
     let begun = Instant::now();
     loop {
         let asked = urls.iter().map(async |url| (url, ask(url, tls.as_deref(), limits::ASK_TIMEOUT_OF_FOUNDERS).await));
@@ -72,7 +72,7 @@ pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(Strin
 
 /// Creates the runtime and the TLS configuration for the connections. If that fails, logs the error and returns `None`.
 /// The start of the member then runs into the same error and explains it.
-fn means(config: &Config) -> Option<(Runtime, Option<Arc<PeerTls>>)> {
+fn runtime_and_tls(config: &Config) -> Option<(Runtime, Option<Arc<PeerTls>>)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.inspect_err(|error| tracing::error!(%error, "no peer can be asked")).ok()?;
     let tls = config.peer_tls.as_ref().map(PeerTls::open).transpose();

@@ -133,7 +133,7 @@ async fn route<D: Handler>(
             path: &path,
             headers: &head.headers,
             context,
-            is_framed: false,
+            is_duplex: false,
         };
         return gateway::serve(thread, request, body).await;
     }

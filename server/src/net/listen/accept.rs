@@ -111,7 +111,7 @@ impl Distributor {
 
     /// Gives a connection to the net thread with the fewest connections, without waiting and without checking the limit
     /// of open connections. Closes the connection if the queue of that thread is full.
-    pub fn give_now(&self, accepted: Accepted) {
+    pub fn try_assign(&self, accepted: Accepted) {
         let thread = self.count_connection();
         if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted)).is_err() {
             self.metrics.net(thread).connections.fetch_sub(1, Ordering::Relaxed);

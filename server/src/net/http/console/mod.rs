@@ -144,9 +144,9 @@ async fn call<D: Handler>(
             document(source.space(prefix, from).await?)
         }
         (_, Some(rpc)) if READS.contains(&rpc) || console.allows_writes && WRITES.contains(&rpc) => {
-            let is_framed = rpc == Rpc::Watch;
-            let body = if is_framed { body.chain(progress_requests()).boxed_local() } else { body };
-            let request = GatewayRequest { method: &head.method, path, headers: &head.headers, context, is_framed };
+            let is_duplex = rpc == Rpc::Watch;
+            let body = if is_duplex { body.chain(progress_requests()).boxed_local() } else { body };
+            let request = GatewayRequest { method: &head.method, path, headers: &head.headers, context, is_duplex };
             Ok(gateway::serve(thread, request, body).await)
         }
         (_, Some(rpc)) if WRITES.contains(&rpc) => {

@@ -64,7 +64,7 @@ pub(crate) struct GatewayRequest<'a> {
     pub context: Context,
     /// Whether the body stays open until the response has ended, as on a WebSocket. If so, a call with one request
     /// message begins without waiting for the end of the body.
-    pub is_framed: bool,
+    pub is_duplex: bool,
 }
 
 /// Serves one request on `thread`, the thread of its connection, and returns the HTTP response. Errors become
@@ -96,7 +96,7 @@ pub(crate) async fn serve<D: Handler>(
     };
     let response = method.output();
     let (bytes_max, all) = (thread.options.transport.message_bytes_max, thread.partial_requests.clone());
-    let reader = Reader::new(body, method.input(), bytes_max, all, !request.is_framed);
+    let reader = Reader::new(body, method.input(), bytes_max, all, !request.is_duplex);
     let open =
         |metadata: Metadata| Call::open(thread, rpc, Rc::new(metadata.context), metadata.timeout, Instant::now());
     match rpc.kind() {

@@ -146,7 +146,7 @@ pub(crate) async fn run<D: Handler>(
         });
         let Upgrade { path, headers, context } = upgrade;
         let request =
-            GatewayRequest { method: &Method::POST, path: &path, headers: &headers, context, is_framed: true };
+            GatewayRequest { method: &Method::POST, path: &path, headers: &headers, context, is_duplex: true };
         let response = super::serve(thread, request, body.boxed_local()).await;
         // This fails if the client has disconnected.
         let _ = send_lines(&mut out, response.into_body()).await;
