@@ -41,8 +41,8 @@ pub struct Certificate<'a> {
 /// The contents of the extensions. Fields of absent extensions have their defaults.
 #[derive(Debug, Default)]
 pub(crate) struct Extensions<'a> {
-    /// The basic constraints: whether this is a certificate authority (CA), and the maximum number of intermediate CAs
-    /// between it and a leaf certificate, if there is one.
+    /// The basic constraints: whether this is a certificate authority (CA), and its path length limit, if it has one.
+    /// That limit is the maximum number of intermediate CAs between this one and a leaf certificate.
     pub authority: Option<(bool, Option<u64>)>,
     /// Whether the key may sign certificates; `None` if the key usage does not restrict it.
     pub signs_certificates: Option<bool>,

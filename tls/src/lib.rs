@@ -1,7 +1,7 @@
 //! The TLS support that Daymark's members, client library and tools share. Certificates are verified as in Go's
 //! `crypto/x509` and `crypto/tls`, because every certificate that works with etcd has to work here.
 //!
-//! rustls implements the protocol. To configure it, use the algorithms of [`provider`], an [`Identity`] for the own
+//! rustls implements the protocol. To configure it, use the algorithms of [`provider`], an [`Identity`] for this end's
 //! certificate, and a [`Verifier`] for that of the other end. rustls' own verifier is made for the web, and by design
 //! refuses what private certificate authorities often issue: X.509 version 1, leaf certificates that are marked as
 //! authorities, and critical policy extensions.

@@ -19,7 +19,7 @@ use crate::verifier::SCHEMES;
 pub struct Identity(Arc<CertifiedKey>);
 
 impl Identity {
-    /// Reads an identity from two PEM files. The file `certificate` has the own certificate first, followed by any
+    /// Reads an identity from two PEM files. The file `certificate` has the leaf certificate first, followed by any
     /// intermediate certificates.
     ///
     /// # Errors
