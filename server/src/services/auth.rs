@@ -1,6 +1,8 @@
-//! The Auth service: users, roles and login. Everything that needs a clock, random numbers or much
-//! time happens before a command is proposed: passwords are hashed and tokens are chosen here. So
-//! the log has no passwords, and apply is deterministic.
+//! etcd's Auth service: logins, and the management of users and roles. The front end authorizes a request and passes it
+//! to [`Auth::answer`]. Queries are answered from this member's table of users, and changes are proposed to Raft.
+//!
+//! Passwords are hashed and tokens are chosen here, before a command is proposed. So the log contains no passwords, and
+//! applying a command needs no clock, no random numbers and little time.
 
 use std::rc::Rc;
 use std::time::SystemTime;
@@ -16,7 +18,7 @@ use crate::propose::Proposer;
 use crate::read::Reader;
 use crate::request::{Reply, Request};
 
-/// The Auth service of one net thread.
+/// The Auth service. Each net thread (a thread that serves client connections) has its own instance.
 pub struct Auth {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
@@ -24,7 +26,7 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Answers a request of the Auth service. The caller was authorized.
+    /// Answers any request of the Auth service. `who` is the caller, whom the front end has already authorized.
     pub async fn answer(&self, who: Option<Identity>, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate(request) => self.authenticate(request).await.map(Reply::Authenticate),

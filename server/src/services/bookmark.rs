@@ -1,5 +1,9 @@
-//! Creates and lists named bookmarks. Advance and Delete are plain commands, and Watch is in
-//! [`bookmark_watch`](super::bookmark_watch).
+//! The `Create` and `List` methods of the Bookmarks service, which is Daymark's extension of etcd's API. A bookmark is
+//! a named, replicated position in the events of a key range. The cluster keeps the events after it in spite of
+//! compactions, so a client can always resume its watch there, unless it exceeds the bookmark's maximum lag.
+//!
+//! The front end calls [`Bookmarks`] after it has authorized a request, and proposes `Advance` and `Delete` to Raft
+//! itself. `Watch` is in [`bookmark_watch`](super::bookmark_watch).
 
 use std::rc::Rc;
 
@@ -19,17 +23,18 @@ use crate::propose::Proposer;
 use crate::read::Reader;
 use crate::request::Reply;
 
-/// The maximum lag of a bookmark that names none: an hour of a hundred changes of 700 bytes a second.
+/// The maximum lag in bytes if the request gives none: an hour of events at 100 changes of 700 bytes per second.
 const LAG_BYTES_DEFAULT: i64 = 256 << 20;
 
-/// The Bookmarks service of one net thread.
+/// Creates and lists bookmarks. Each net thread (a thread that serves client connections) has its own instance.
 pub struct Bookmarks {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
 }
 
 impl Bookmarks {
-    /// Creates a bookmark, or updates the existing one.
+    /// Creates a bookmark, or updates the existing one of that name. The first bookmark of a cluster is refused unless
+    /// all members are running in a version that supports bookmarks.
     pub async fn create(&self, identity: Option<Identity>, mut request: pb::CreateRequest) -> Result<Reply, Error> {
         let max_lag = request.max_lag.get_or_insert_default();
         if max_lag.bytes == 0 {
@@ -57,7 +62,8 @@ impl Bookmarks {
         if answers.into_iter().all(knows) { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
     }
 
-    /// One bookmark, or all that the caller may use. The front end has waited for a read barrier.
+    /// Returns the bookmark that the request names or, without a name, all bookmarks that the caller may use. The front
+    /// end has already waited for a read barrier, so the result is linearizable.
     pub async fn list(&self, caller: Option<&Identity>, request: &pb::ListRequest) -> Result<pb::ListResponse, Error> {
         let mut bookmarks = Vec::new();
         if request.name.is_empty() {

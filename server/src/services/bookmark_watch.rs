@@ -1,12 +1,17 @@
-//! Watch of the Bookmarks service: sends the events of a bookmark, and advances it as the client acknowledges them.
+//! The `Watch` method of the Bookmarks service, Daymark's extension of etcd's API. A bookmark is a named, replicated
+//! position in the events of a key range. A call sends the events after that position, and advances the bookmark as the
+//! client acknowledges them. The front end passes each call to [`BookmarkWatches::serve`].
+//!
+//! Past events come, a page at a time, from the bookmark's journal: a stored copy of the events of its range, which
+//! compactions do not touch. Live events come from the watch [`Engine`], which also serves ordinary watches.
 //!
 //! ```text
-//!   pages of the journal, on the pool  ->  the last page, on this thread  ->  live events from the engine
+//!   journal pages, on the thread pool  ->  the last page, on this thread  ->  live events from the engine
 //!               ^                                                                       |
 //!               `------------------------- the client has fallen behind ----------------'
 //! ```
 //!
-//! The last page is read without a pause after the engine has taken the watcher, so no event comes between them.
+//! The call registers with the engine and then reads the last page without yielding, so it misses no event in between.
 
 use std::cell::RefCell;
 use std::future::pending;
@@ -39,7 +44,7 @@ const READS_MAX: usize = 2;
 /// The acknowledgements that a stream receives in this time become one command.
 const ADVANCE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Serves the watches of bookmarks on one net thread.
+/// Serves the bookmark watches of one net thread (a thread that serves client connections).
 pub struct BookmarkWatches {
     reader: Rc<Reader>,
     engine: Rc<RefCell<Engine>>,
@@ -57,12 +62,14 @@ struct Position {
 }
 
 impl BookmarkWatches {
-    /// `pool` reads journals.
+    /// Creates the service. Live events come from `engine`, and large pages of journals are read on `pool`.
     pub fn new(reader: Rc<Reader>, engine: Rc<RefCell<Engine>>, pool: Rc<dyn BlockingPool>) -> Self {
         Self { reader, engine, pool, reads: Semaphore::new(READS_MAX) }
     }
 
-    /// Serves a call, also after the client has sent its last request. `executor` checks the rights of the client.
+    /// Serves one call: reads the start request and the acknowledgements from `requests`, and pushes events into
+    /// `sink`. It keeps sending after the client has closed its side of the stream. It looks up and advances the
+    /// bookmark through `executor`, which checks the client's permissions.
     pub async fn serve(
         &self,
         executor: &dyn Execute,

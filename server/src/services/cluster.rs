@@ -1,5 +1,9 @@
-//! The Cluster service. The leader makes changes of members, whichever member is asked; the answer is sent after the
-//! asked member has applied the change. A change of peer URLs is a command like any other.
+//! etcd's Cluster service: lists, adds, removes, promotes and updates members. The front end calls [`Cluster`] after it
+//! has authorized a request.
+//!
+//! Any member accepts a request to add, remove or promote a member, and forwards it to the leader, whose side is in
+//! [`reconfigure`](super::reconfigure). The member answers after it has applied the change itself. An update of peer
+//! URLs is proposed to Raft like an ordinary write.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,15 +21,17 @@ use crate::published::members::MemberList;
 use crate::read::{Reader, header};
 use crate::request::Reply;
 
-/// The Cluster service of one net thread.
+/// The Cluster service. Each net thread (a thread that serves client connections) has its own instance.
 pub struct Cluster {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
-    /// Lets this member, as leader, make one change at a time. Shared with the other net threads.
+    /// The lock that the leader holds during a membership change, so that it makes one at a time. All net threads share
+    /// it.
     pub changes: Arc<Mutex<()>>,
 }
 
 impl Cluster {
+    /// Lists the members. The list may be stale unless the request is linearizable.
     pub async fn member_list(&self, request: &pb::MemberListRequest) -> Result<pb::MemberListResponse, Error> {
         if request.linearizable {
             self.reader.read_barrier().await?;
@@ -35,7 +41,7 @@ impl Cluster {
         Ok(pb::MemberListResponse { header: header(0), members })
     }
 
-    /// Adds a member. Its peer URLs were already checked. As in etcd, they are stored in sorted order.
+    /// Adds a voter or a learner. The front end has validated the peer URLs. As in etcd, they are stored sorted.
     pub async fn member_add(&self, caller: Option<&Identity>, request: pb::MemberAddRequest) -> Result<Reply, Error> {
         let mut peer_urls: Vec<String> = request.peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
         peer_urls.sort();
@@ -46,6 +52,7 @@ impl Cluster {
         Ok(Reply::MemberAdd(pb::MemberAddResponse { header: header(0), member, members: list.members.clone() }))
     }
 
+    /// Removes a member, and answers with the remaining ones.
     pub async fn member_remove(
         &self,
         caller: Option<&Identity>,
@@ -55,6 +62,7 @@ impl Cluster {
         Ok(Reply::MemberRemove(pb::MemberRemoveResponse { header: header(0), members: list.members.clone() }))
     }
 
+    /// Promotes a learner to a voter.
     pub async fn member_promote(
         &self,
         caller: Option<&Identity>,
@@ -81,8 +89,8 @@ impl Cluster {
         self.proposer.propose(Kind::MemberUpdate, identity, &MemberPeerUrls { id: request.id, peer_urls }).await
     }
 
-    /// Waits a moment until this member has applied the change. Returns `None` if that does not
-    /// happen. It always does so for an added member, because the leader chooses its id.
+    /// Waits a moment for the change to appear in this member's list, after the leader's answer was lost. Returns
+    /// `None` if it does not appear. An addition always gives `None`, because only the leader knows the new id.
     async fn has_been_made(&self, change: &Change) -> Option<Changed> {
         let deadline = Instant::now() + limits::CHANGE_SEEN_TIMEOUT;
         loop {
@@ -102,8 +110,8 @@ impl Cluster {
         }
     }
 
-    /// The leader that makes a change. Without a leader, a change that endangers the quorum is refused early: members
-    /// of etcd do so at once, and etcdctl does not wait as long as a request may take.
+    /// Waits for a leader and returns its id. If none appears soon, a change that endangers the quorum is refused
+    /// without further waiting: etcd refuses it at once, and etcdctl gives up before the request timeout.
     async fn leader_for(&self, change: &Change, deadline: Instant) -> Result<u64, Error> {
         let raft = &self.reader.raft;
         let soon = Instant::now() + 2 * self.reader.settings.election;

@@ -1,5 +1,8 @@
-//! Hashes of the keyspace for corruption checks, and the check before a member serves.
-//! [`crate::background::corruption`] decides when to compare hashes and which member is corrupt.
+//! The member's side of corruption checks, which compare hashes of the keyspace between members. This file computes
+//! this member's hash on request, runs the check at startup (feature gate `InitialCorruptCheck`), and connects the
+//! leader's periodic checks to the running member through [`CheckedCluster`].
+//!
+//! [`crate::background::corruption`] schedules the periodic checks and decides which member is corrupt.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,8 +25,9 @@ use crate::limits;
 use crate::peers::{HashSource, MemberHash, PeerReply, PeerRequest, ask_member};
 
 impl Maintenance {
-    /// The hash of this member at a revision; 0 is the newest one. If the revision is in the
-    /// future, this waits for it for a moment.
+    /// Returns the hash of this member's keyspace at `revision`; 0 means the current one. `source` selects the hash
+    /// that every write keeps up to date, or one that is computed from all records. If this member has not reached the
+    /// revision yet, it waits a moment for it.
     pub(crate) async fn member_hash(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error> {
         let keyspace = self.reader.published.keyspace.clone();
         let give_up = Instant::now() + limits::HASH_WAIT;
@@ -52,18 +56,20 @@ impl Maintenance {
     }
 }
 
-/// Verifies the records of this member and returns their hash. It reads everything at one revision, so nothing may be
-/// applied meanwhile: a compaction could remove records that are still to be read.
+/// Hashes all records of this member, checks the result against the stored hash, and returns it. The error is a text
+/// for the operator. No log entry may be applied meanwhile: a compaction could remove records that are still to be
+/// read.
 pub(crate) fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, String> {
     hash::verify(keyspace, 0).map_err(|error| format!("this member's records cannot be read: {error}"))
 }
 
-/// Compares the hash that this member had at its start with the hashes of the others at that revision, before it serves
-/// clients. The member may serve if no other member differs, or if it agrees with a majority.
+/// Compares `own`, the result of [`hash_at_start`], with the hashes of the other members at the same revision. The
+/// member may serve clients if no other member differs, or if a majority agrees with it. Otherwise the error explains
+/// the mismatch to the operator. `timeout` limits each round of questions.
 ///
-/// If one member differs, others that agree may still be reading their records and not answer yet. So this member
-/// repeats its questions for longer than reading takes, and answers the others in the meantime. Each member answers for
-/// longer than it is silent. So members that agree find each other, even if they give up and are restarted.
+/// If a member differs, others that would agree may still be hashing their records and unable to answer. So this member
+/// keeps asking for longer than hashing takes, and answers the others meanwhile. Members that agree thus find each
+/// other, even if some of them give up and are restarted.
 pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: Duration) -> Result<(), String> {
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
     let status = raft.status();
@@ -144,7 +150,7 @@ impl Drop for SetOnDrop {
     }
 }
 
-/// The cluster, as seen by the member whose first net thread runs the checks.
+/// Implements [`Cluster`], the interface of the periodic corruption checks, with this member's Maintenance service.
 pub struct CheckedCluster(pub Rc<Maintenance>);
 
 impl Cluster for CheckedCluster {

@@ -1,6 +1,9 @@
-//! The Election service: the first candidate in the queue of a name leads, with a value that it may change. As in etcd,
-//! it is a client of the other services: each step is a request with the identity of the caller, and an error of such a
-//! request reaches the caller with the code `Unknown`.
+//! etcd's Election service: `Campaign`, `Proclaim`, `Resign`, `Leader` and `Observe`. It elects a leader among clients,
+//! and has nothing to do with Raft's elections. Each candidate is a key under the name of the election, see [`queue`].
+//! The candidate with the oldest key is the leader, and may change the value of that key.
+//!
+//! As in etcd, the service is a client of the KV and Lease services: each step is a request with the caller's identity.
+//! If such a request fails, the caller gets its error with the code `Unknown`.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
@@ -19,8 +22,8 @@ use crate::error::Error;
 use crate::request::{Context, Sink};
 
 impl Queues {
-    /// Waits for leadership as long as the caller does. If the caller goes away, its candidate
-    /// leaves the queue, except in the cases that `Withdrawal` lists.
+    /// Adds the caller as a candidate and waits, without a timeout, until it is the leader. If the caller disconnects
+    /// first, its key is deleted, except in the cases that [`queue::Withdrawal`] lists.
     pub async fn campaign(&self, context: &Context, request: CampaignRequest) -> Result<CampaignResponse, Error> {
         let CampaignRequest { name, lease, value } = request;
         let lease = self.session(context, lease).await?;
@@ -36,6 +39,7 @@ impl Queues {
         Ok(CampaignResponse { header: Some(entered.header), leader: Some(leader) })
     }
 
+    /// Changes the leader's value. Fails with [`Error::ElectionNotLeader`] if its key was deleted or replaced.
     pub async fn proclaim(&self, context: &Context, request: ProclaimRequest) -> Result<ProclaimResponse, Error> {
         let leader = request.leader.ok_or(Error::LeaderMissing)?;
         let lease = self.session(context, leader.lease).await?;
@@ -43,13 +47,15 @@ impl Queues {
         Ok(ProclaimResponse { header })
     }
 
-    /// Ends the leadership. This also succeeds if it has already ended.
+    /// Gives up the leadership by deleting the leader's key. This also succeeds if the key is already gone.
     pub async fn resign(&self, context: &Context, request: ResignRequest) -> Result<ResignResponse, Error> {
         let leader = request.leader.ok_or(Error::LeaderMissing)?;
         let (_, header) = self.execute_txn(context, queue::leave(&leader.key, leader.rev)).await?;
         Ok(ResignResponse { header })
     }
 
+    /// Returns the key and value of the current leader. Fails with [`Error::ElectionNoLeader`] if there is no
+    /// candidate.
     pub async fn leader(&self, context: &Context, request: LeaderRequest) -> Result<LeaderResponse, Error> {
         let mut range = self.ask_range(context, queue::first(&queue::prefix(&request.name))).await?;
         let kv = range.kvs.pop().ok_or(Error::ElectionNoLeader)?;
@@ -132,7 +138,7 @@ impl Queues {
     }
 }
 
-/// Queues an answer as soon as the stream has credit.
+/// Sends one `Observe` response, as soon as the sink has room for it.
 async fn tell(sink: &Sink, header: pb::ResponseHeader, kv: mvccpb::KeyValue) {
     sink.wait_for_credit().await;
     let response = LeaderResponse { header: Some(header), kv: Some(kv) };

@@ -1,6 +1,8 @@
-//! A watch for other services of the same thread, with decoded responses. It uses a stream of the
-//! engine like a client, so that delivery, catching up and compaction have one implementation. It
-//! checks no permissions, because the caller was just allowed to read the range.
+//! A watch that the server opens for its own use. The Lock and Election services use it to wait for changes of keys.
+//!
+//! It opens a stream in the thread's watch [`Engine`] just as a client would, and decodes the responses. So delivery,
+//! catching up and compaction have only one implementation. It checks no permissions: the service must have checked
+//! that its client may read the range.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -17,7 +19,7 @@ use crate::limits;
 use crate::request::{NextMessage, Sink};
 use crate::watch::{Engine, StreamId};
 
-/// A stream with one watcher. Dropping it closes the stream.
+/// A watch stream with a single watcher. Dropping it closes the stream.
 pub struct InnerWatch {
     engine: Rc<RefCell<Engine>>,
     stream: StreamId,
@@ -25,7 +27,7 @@ pub struct InnerWatch {
 }
 
 impl InnerWatch {
-    /// Creates the watcher.
+    /// Opens a stream in `engine` and creates the watcher that `create` describes.
     pub fn open(engine: Rc<RefCell<Engine>>, create: pb::WatchCreateRequest) -> Self {
         let sink = Sink::new(limits::INNER_WATCH_BYTES_MAX);
         let stream = engine.borrow_mut().open(sink.clone());
@@ -34,8 +36,9 @@ impl InnerWatch {
         Self { engine, stream, sink }
     }
 
-    /// The next response with events. `None` after the watch has ended, for example because its history was compacted.
-    /// Fails if the watch was refused, because the next one would be refused, too.
+    /// Waits for the next response that has events. Returns `None` after the watch has ended, for example because its
+    /// history was compacted; the caller may then open a new one. Fails with [`Error::TooManyWatchers`] if the engine
+    /// refused to create the watcher.
     pub async fn next(&self) -> Result<Option<pb::WatchResponse>, Error> {
         while let Some(response) = self.take().await.and_then(|message| pb::WatchResponse::decode(message).ok()) {
             if response.canceled {

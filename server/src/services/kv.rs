@@ -1,5 +1,9 @@
-//! The KV service. Reads are answered from the published state, see [`crate::read`]. Before a write is proposed, it is
-//! checked, and its memory and disk space are reserved: every member has to be able to apply a committed command.
+//! etcd's KV service: `Range`, `Put`, `DeleteRange`, `Txn` and `Compact`. The front end calls [`Kv`] after it has
+//! validated and authorized a request.
+//!
+//! Reads are answered from this member's data, see [`crate::read`]. Writes are proposed to Raft and answered once they
+//! are applied. Every member must be able to apply a committed write. So before a write is proposed, the service checks
+//! that its reads are short enough, and reserves memory and disk space for what it deletes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,18 +22,19 @@ use crate::query::{self, LongReads};
 use crate::read::{Reader, scan};
 use crate::request::{Reply, Request};
 
-/// The KV service of one net thread.
+/// The KV service. Each net thread (a thread that serves client connections) has its own instance.
 pub struct Kv {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
     pub access: Rc<Access>,
+    /// Reserves the memory and disk space that large deletes need.
     pub deletes: Rc<Deletes>,
-    /// The queue of long work that removes history from the disk, for compactions with `physical`.
+    /// Runs the jobs that remove history from the disk, one at a time, for compactions with `physical` set.
     pub compactions: LongWork,
 }
 
 impl Kv {
-    /// Answers a Range. The front end has already waited for a read barrier if the request needs one.
+    /// Answers a `Range`. If it is linearizable, the front end has already waited for a read barrier (ReadIndex).
     pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
         let response = self.reader.range(request).await?;
         self.access.confirm(caller.as_ref())?;
@@ -43,7 +48,8 @@ impl Kv {
         Ok(Reply::Txn(response))
     }
 
-    /// Replicates a Put, a DeleteRange or a transaction that writes, and returns the answer of apply.
+    /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns its reply once this member has
+    /// applied it. Panics for any other request.
     pub async fn write(&self, identity: Option<Identity>, request: Request) -> Result<Reply, Error> {
         if let Request::Txn(txn) = &request {
             let reads = LongReads::of(txn);

@@ -1,4 +1,9 @@
-//! The Lease service. The table of leases is replicated. The lessor on the leader decides when a lease expires.
+//! etcd's Lease service: grants, revokes, renews and lists leases. The front end passes authorized requests to
+//! [`Leases`].
+//!
+//! Grants and revocations go through Raft, so every member knows which leases exist. Renewals do not: only the leader
+//! tracks deadlines, in its [`Lessor`]. Other members therefore forward renewals and `TimeToLive` requests to the
+//! leader.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -24,21 +29,23 @@ use crate::propose::deletes::{Deleted, Deletes};
 use crate::read::Reader;
 use crate::request::{Context, Reply, Sink};
 
-/// How often a renewal of an expired lease checks whether its end was applied.
+/// How often a renewal of an expired lease checks whether the revocation was applied. It is also the pause before a
+/// request to the leader is repeated.
 const OVER_POLL: Duration = Duration::from_millis(50);
 
-/// The Lease service of one net thread.
+/// The Lease service. Each net thread (a thread that serves client connections) has its own instance.
 pub struct Leases {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
     pub access: Rc<Access>,
+    /// Reserves the memory and disk space for deleting the keys of a lease.
     pub deletes: Rc<Deletes>,
     pub lessor: Arc<Lessor>,
 }
 
 impl Leases {
-    /// Grants a lease. Before it proposes the command, this chooses an id if there is none, and raises the TTL to the
-    /// minimum: apply has no random numbers and no configuration.
+    /// Grants a lease. It chooses a random id if the request has none, and raises the TTL to the minimum. Both happen
+    /// before the command is proposed, because applying it must not depend on random numbers or settings.
     pub async fn grant(&self, identity: Option<Identity>, mut request: pb::LeaseGrantRequest) -> Result<Reply, Error> {
         while request.id == 0 {
             request.id = (rand::random::<u64>() >> 1) as i64;
@@ -69,6 +76,7 @@ impl Leases {
         self.proposer.answer(submitted).await
     }
 
+    /// Answers `LeaseTimeToLive` with the remaining time according to the leader. The TTL is -1 for an unknown lease.
     pub async fn time_to_live(
         &self,
         caller: Option<&Identity>,
@@ -86,7 +94,8 @@ impl Leases {
         Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: ttl_secs, granted_ttl: granted_secs, keys })
     }
 
-    /// The remaining time of a lease. Must be called on the leader.
+    /// The leader's part of [`Leases::time_to_live`]: returns [`PeerReply::LeaseTime`] for lease `id`, with a TTL of -1
+    /// if it does not exist. Fails if this member is not the leader.
     pub async fn remaining(&self, id: i64) -> Result<PeerReply, Error> {
         let term = self.reader.confirm_leadership().await?;
         Ok(match self.lessor.remaining(id, term)? {
@@ -95,6 +104,7 @@ impl Leases {
         })
     }
 
+    /// Answers `LeaseLeases` with the ids of all leases that this member knows.
     pub async fn list(&self, caller: Option<&Identity>) -> Result<pb::LeaseLeasesResponse, Error> {
         self.access.permit_list_of_leases(caller).await?;
         // This runs on the pool, because there may be a million leases to sort.
@@ -162,8 +172,11 @@ impl Leases {
         self.access.permit_renewal(caller.as_ref(), id).await
     }
 
-    /// Renews a lease on the leader. A known lease is renewed before anything is awaited, because
-    /// it could expire meanwhile.
+    /// The leader's part of [`Leases::keep_alive`]: renews lease `id` and returns [`PeerReply::LeaseRenewed`].
+    /// `context` is `None` if another member has forwarded the renewal and has already checked the caller's
+    /// permissions.
+    ///
+    /// If possible, the lease is renewed without waiting for a quorum, because it could expire during that wait.
     pub async fn renew(&self, context: Option<&Context>, id: i64) -> Result<PeerReply, Error> {
         let (raft, published) = (&self.reader.raft, &self.reader.published);
         // If the permission is missing here, an entry that is not applied yet may still grant it. The second check,
@@ -186,7 +199,8 @@ impl Leases {
         self.answer_renewal(id, term, renewal).await
     }
 
-    /// The answer to a renewal by the leader of `term`. It waits until the answer is true for every later leader.
+    /// Builds the answer to a renewal by the leader of `term`. It first waits until no later leader can contradict the
+    /// answer: an older checkpoint must be reset, and an expired lease must be revoked.
     async fn answer_renewal(&self, id: i64, term: u64, mut renewal: Renewal) -> Result<PeerReply, Error> {
         let lessor = &self.lessor;
         if matches!(renewal, Renewal::Renewed { .. })
@@ -263,7 +277,8 @@ impl Leases {
         raft.read_barrier_now().is_some() || raft.status().is_leader
     }
 
-    /// Ends expired leases while this member leads. Returns only if the backend fails.
+    /// Runs the loop that revokes expired leases and writes checkpoints while this member leads. It returns only if the
+    /// storage fails. One net thread of each member runs it.
     pub async fn run_lessor(&self) -> daymark_storage::StorageError {
         let propose = async |proposal: Proposal| match proposal {
             Proposal::Expire(expire) => self.expire(expire).await,
@@ -283,7 +298,7 @@ impl Leases {
         let mut without_space = Vec::new();
         while !expire.ids.is_empty() {
             let (portion, reserved) = self.deletes.measure_expired(expire.clone()).await?;
-            // A lease that ends in parts loses one part per turn, so that it does not delay the others.
+            // A lease that is revoked in parts loses one part in each call, so that it does not delay the others.
             let handled = portion.expire.ids.len() + portion.without_space.len();
             expire.ids.drain(..handled);
             expire.grants.drain(..handled);

@@ -1,6 +1,8 @@
-//! The Lock service: the first candidate in the queue of a name has the lock. As in etcd, it is a
-//! client of the other services: each step is a request with the identity of the caller, and an
-//! error of such a request reaches the caller with the code `Unknown`.
+//! etcd's Lock service: `Lock` and `Unlock`. Each client that wants a lock puts a key, its candidate, under the name of
+//! the lock, see [`queue`](super::queue). The candidate with the oldest key holds the lock.
+//!
+//! As in etcd, the service is a client of the KV and Lease services: each step is a request with the caller's identity.
+//! If such a request fails, the caller gets its error with the code `Unknown`.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -10,8 +12,8 @@ use crate::error::Error;
 use crate::request::{Context, Reply, Request};
 
 impl Queues {
-    /// Waits for the lock as long as the caller does. If the caller goes away, its candidate leaves
-    /// the queue, except in the cases that `Withdrawal` lists.
+    /// Adds the caller as a candidate and waits, without a timeout, until it holds the lock. If the caller disconnects
+    /// first, its key is deleted, except in the cases that [`Withdrawal`](super::queue::Withdrawal) lists.
     pub async fn lock(&self, context: &Context, request: LockRequest) -> Result<LockResponse, Error> {
         let lease = self.session(context, request.lease).await?;
         let candidate = Candidate::new(&request.name, lease);
@@ -29,6 +31,7 @@ impl Queues {
         }
     }
 
+    /// Releases a lock by deleting the key that [`Queues::lock`] returned.
     pub async fn unlock(&self, context: &Context, request: UnlockRequest) -> Result<UnlockResponse, Error> {
         let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
         match self.execute(context, Request::DeleteRange(delete)).await? {

@@ -1,5 +1,6 @@
-//! The Maintenance service: status, alarms, defragmentation, hashes, leadership and downgrades.
-//! Snapshots are in `snapshot`.
+//! etcd's Maintenance service: status, alarms, defragmentation, hashes, leadership transfer and downgrades. The front
+//! end calls [`Maintenance`] after it has authorized a request. The `Snapshot` method is in
+//! [`snapshot`](super::snapshot).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,19 +21,21 @@ use crate::read::{Reader, header};
 use crate::request::Reply;
 use crate::{CLUSTER_VERSION, ETCD_VERSION};
 
-/// The Maintenance service of one net thread.
+/// The Maintenance service. Each net thread (a thread that serves client connections) has its own instance, but all of
+/// them share `snapshots` and the two job queues.
 pub struct Maintenance {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
-    /// Shared with the other net threads, like the fields below.
+    /// The settings and limits for `Snapshot` calls.
     pub snapshots: Arc<Snapshots>,
-    /// The queue of long work that runs defragmentations.
+    /// Runs defragmentations, one at a time.
     pub defragmentations: LongWork,
-    /// The queue of long work that reads the whole state, for snapshots and hashes of all records.
+    /// Runs the jobs that read the whole state, one at a time: preparing a snapshot, and hashing all records.
     pub exports: LongWork,
 }
 
 impl Maintenance {
+    /// Answers `Status` from this member's own state, without asking the leader.
     pub fn status(&self) -> pb::StatusResponse {
         let (published, raft) = (&self.reader.published, self.reader.raft.status());
         let mut errors: Vec<String> = Vec::new();
@@ -58,7 +61,7 @@ impl Maintenance {
         }
     }
 
-    /// Lists, activates or deactivates alarms. Listing needs a read barrier and no log entry.
+    /// Lists, activates or deactivates alarms. Changes go through Raft; listing is a linearizable read.
     pub async fn alarm(&self, identity: Option<Identity>, request: pb::AlarmRequest) -> Result<Reply, Error> {
         if request.action != AlarmAction::Get as i32 {
             return self.proposer.propose(Kind::Alarm, identity, &request).await;
@@ -68,8 +71,9 @@ impl Maintenance {
         Ok(Reply::Alarm(pb::AlarmResponse { header: self.reader.current_header(), alarms }))
     }
 
-    /// Frees the space of compacted and overwritten data without blocking anybody. The space is also freed
-    /// automatically, but later than an operator may want. As in etcd, the answer has no header.
+    /// Rewrites RocksDB's files to free the space of compacted and overwritten data. Unlike in etcd, this blocks no
+    /// requests. The space is also freed automatically, but later than an operator may want. As in etcd, the response
+    /// has no header.
     pub async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
         let published = self.reader.published.clone();
         let begun = Instant::now();
@@ -90,7 +94,7 @@ impl Maintenance {
         Ok(pb::DefragmentResponse { header: None })
     }
 
-    /// Hashes all stored data except history. This reads all of that data.
+    /// Answers `Hash` with a checksum of all stored data except the history of keys. It reads all of that data.
     pub async fn hash_all(&self) -> Result<pb::HashResponse, Error> {
         let begun = Instant::now();
         let revision = self.reader.keyspace().current_revision();
@@ -100,8 +104,8 @@ impl Maintenance {
         Ok(pb::HashResponse { header: header(revision), hash: hashed.ok_or(Error::Canceled)? })
     }
 
-    /// The hash of the keys at a revision. The writer maintains it, so this reads only what has
-    /// changed since that revision.
+    /// Answers `HashKV` with the hash of the keys at a revision. Every write keeps the current hash up to date, so this
+    /// reads only what has changed since that revision.
     pub async fn hash_kv(&self, request: &pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
         let begun = Instant::now();
         let revision = request.revision;
@@ -130,7 +134,8 @@ impl Maintenance {
         Ok(pb::MoveLeaderResponse { header: None })
     }
 
-    /// Checks a downgrade, but never begins one: no earlier version of Daymark reads this data.
+    /// Answers `Downgrade`. It validates the target version as etcd does, but refuses to enable a downgrade, because no
+    /// earlier version of Daymark can read this data.
     pub async fn downgrade(&self, request: &pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownAction)?;
         let (cluster_major, cluster_minor) = major_minor(CLUSTER_VERSION).ok_or(Error::ClusterVersionUnavailable)?;

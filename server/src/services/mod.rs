@@ -1,6 +1,9 @@
-//! The services of the API, one file each. A service answers a request that the front end has checked and
-//! authorized. It reads through a [`Reader`](crate::read::Reader), writes through a
-//! [`Proposer`](crate::propose::Proposer), and knows no transport.
+//! The gRPC services of the API: etcd's KV, Watch, Lease, Cluster, Maintenance, Auth, Lock and Election, and Daymark's
+//! Bookmarks. Some files hold a part of a service, or code that several services use.
+//!
+//! The front end validates and authorizes each request, and then calls a service with the decoded message. A service
+//! reads through a [`Reader`](crate::read::Reader), and writes through a [`Proposer`](crate::propose::Proposer), which
+//! sends commands to Raft. It does not depend on whether the request came by gRPC or as JSON.
 
 pub mod auth;
 pub mod bookmark;

@@ -1,7 +1,10 @@
-//! The queues behind locks and elections. A queue is a set of ordinary keys under a name, one for each lease, ordered
-//! by create revision. The first candidate holds the lock or leads. Each other candidate waits until the key before its
-//! own is deleted, so a deletion wakes only one waiter. Clients that write such keys themselves take part like all
-//! others.
+//! The waiting queues on which the Lock and Election services are built. `lock.rs` and `election.rs` add the methods of
+//! those services to [`Queues`].
+//!
+//! As in etcd, a queue consists of ordinary keys `<name>/<lease id>`, ordered by create revision. Each key is a
+//! candidate, and the first candidate holds the lock or is the leader. Every other candidate waits until the key before
+//! its own is deleted, so a deletion wakes only one waiter. Clients that write such keys themselves take part in the
+//! same queue.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -33,12 +36,14 @@ use crate::watch::Engine;
 /// As in etcd, the TTL of the lease that is granted to a caller without one. It is not renewed.
 const SESSION_TTL_SECS: i64 = 60;
 
-/// A key in a queue.
+/// The key that represents one client in a queue.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     /// The prefix of all keys of the queue.
     pub prefix: Bytes,
+    /// The full key: `prefix` followed by the lease id.
     pub key: Bytes,
+    /// The id of the lease to which the key is attached.
     pub lease: i64,
 }
 
@@ -71,10 +76,11 @@ pub fn first(prefix: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest { limit: 1, sort_order, sort_target, ..all(prefix) }
 }
 
-/// A candidate that is in its queue.
+/// The result of [`Queues::enter`]: a candidate whose key exists in its queue.
 pub struct Entered {
+    /// The header of the transaction that created or found the key.
     pub header: pb::ResponseHeader,
-    /// Determines the position in the queue.
+    /// The create revision of the key, which determines its position in the queue.
     pub create_revision: i64,
     /// Removes the candidate if its caller goes away.
     pub withdrawal: Withdrawal,
@@ -129,13 +135,14 @@ impl Drop for WaitingEntry<'_> {
     }
 }
 
-/// Removes a candidate from its queue when the waiting call is dropped, because its caller has gone. The key stays in
-/// two cases:
+/// A guard that deletes a candidate's key when it is dropped, which happens when the client of a waiting call
+/// disconnects. The key stays in two cases:
 ///
-/// - The same lease has called again meanwhile and waits with the same key. A lost connection may be noticed late. The
-///   later call has written the key again, so the mod revision shows to which call it belongs.
-/// - No other candidate is before it. Its client may have got the lock or the leadership through another call, and may
-///   rely on it. Then the key stays until the lease ends, as in etcd.
+/// - The client has called again with the same lease, and now waits with the same key. This can happen because a lost
+///   connection may be noticed late. The later call has rewritten the key, so the mod revision shows which call owns
+///   it.
+/// - The candidate is the first in its queue. Its client may have got the lock or the leadership through another call,
+///   and may rely on it. The key then stays until the lease ends, as in etcd.
 pub struct Withdrawal {
     queues: Weak<Queues>,
     context: Context,
@@ -145,7 +152,7 @@ pub struct Withdrawal {
 }
 
 impl Withdrawal {
-    /// Keeps the candidate in its queue.
+    /// Disarms the guard, so that the candidate stays in its queue.
     pub fn cancel(mut self) {
         self.candidate = None;
     }
@@ -236,16 +243,18 @@ fn is_temporary(error: &Error) -> bool {
     )
 }
 
-/// Executes the requests that a service makes for a client. Each request runs with the rights of that client.
+/// Lets a service make requests to other services on behalf of a client. The front end implements it.
 pub trait Execute {
+    /// Validates, authorizes and answers `request` as if the client that `context` describes had sent it.
     fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>>;
 }
 
-/// The queues of one net thread, for the Lock service and the Election service.
+/// The Lock and Election services. Each net thread (a thread that serves client connections) has its own instance. The
+/// queues themselves are in the replicated keyspace.
 pub struct Queues {
     reader: Rc<Reader>,
     access: Rc<Access>,
-    /// Watches for deletions.
+    /// The watch engine of this thread, with which candidates wait for changes of keys.
     pub(super) engine: Rc<RefCell<Engine>>,
     /// The front end, which owns this.
     requests: Weak<dyn Execute>,
@@ -256,7 +265,7 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// Queues without candidates.
+    /// Creates the services. They make their KV and Lease requests through `requests`.
     pub fn new(
         reader: Rc<Reader>,
         access: Rc<Access>,
@@ -280,7 +289,7 @@ impl Queues {
         requests.execute(context, request).await
     }
 
-    /// The lease of a candidate: `lease`, or a new one if it is 0.
+    /// Returns the lease for a candidate: `lease` itself or, if that is 0, a newly granted lease of 60 seconds.
     pub async fn session(&self, context: &Context, lease: i64) -> Result<i64, Error> {
         if lease != 0 {
             return Ok(lease);
@@ -292,8 +301,8 @@ impl Queues {
         Ok(granted.id)
     }
 
-    /// Adds a candidate to its queue, or finds it there, and sets its value if there is one. Fails if the caller may
-    /// not read the queue.
+    /// Creates the candidate's key, or reuses the key if it exists. `value`, if given, becomes the value of the key.
+    /// Fails if the caller may not read the queue.
     pub async fn enter(
         &self,
         context: &Context,
@@ -498,6 +507,7 @@ impl Queues {
         watch.next().await.map(drop)
     }
 
+    /// Executes a `Range` request with the identity of the caller.
     pub async fn ask_range(&self, context: &Context, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         match self.execute(context, Request::Range(request)).await? {
             Reply::Range(range) => Ok(range),

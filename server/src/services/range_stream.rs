@@ -1,6 +1,9 @@
-//! RangeStream: answers a Range in pieces of one revision, so that neither side needs memory for the whole answer. Keys
-//! come in order, and none is left out. With a sort target but no order, an answer of one piece is sorted, as in etcd.
-//! If there are several pieces, etcd sorts each of them and loses keys. Daymark does not sort them.
+//! The `RangeStream` method of the KV service. It answers a `Range` request with a stream of responses, called pieces
+//! here, so that neither side needs memory for the whole result. All pieces are read at the same revision.
+//!
+//! Keys come in ascending order. The exception is a request with a sort target but no sort order: as in etcd, its
+//! result is sorted if it fits into one piece. With several pieces, etcd sorts each one and loses keys; Daymark keeps
+//! the key order and returns all keys.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
@@ -31,8 +34,9 @@ struct Progress {
 }
 
 impl Kv {
-    /// Sends the answer. Only the last piece has the header, the count and `more`. The front end
-    /// has already waited for a read barrier if the request needs one.
+    /// Pushes the result of `request` into `sink`, a piece at a time and no faster than the client reads. Only the last
+    /// piece has the header, the count and `more`. If the request is linearizable, the front end has already waited for
+    /// a read barrier.
     pub async fn range_stream(
         &self,
         caller: Option<Identity>,

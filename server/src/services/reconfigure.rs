@@ -1,5 +1,8 @@
-//! Changes the members, on the leader. It first checks etcd's rules about which changes are allowed, in etcd's order.
-//! The rules use the member list of the last membership. If another change is made first, they are checked again.
+//! The leader's side of adding, removing and promoting members. The Cluster service of any member sends such a
+//! [`Change`] to the leader, which runs [`Cluster::lead_change`].
+//!
+//! The leader checks the change against etcd's [`Rules`], in etcd's order, and proposes it to Raft. If another change
+//! is committed first, the rules are checked again with the new member list.
 
 use std::time::Duration;
 
@@ -17,16 +20,21 @@ use crate::machine::unix_secs;
 use crate::peers::{Change, Changed};
 use crate::published::members::MemberList;
 
-/// Everything that the rules depend on.
+/// etcd's rules for membership changes, with the facts about the cluster on which they depend.
 pub struct Rules<'a> {
+    /// The current members.
     pub list: &'a MemberList,
+    /// The id of the member that checks the rules, normally the leader.
     pub member_id: u64,
+    /// The most learners that the cluster may have (`--max-learners`).
     pub learners_max: usize,
     /// Whether changes that endanger the quorum are refused (`--strict-reconfig-check`).
     pub strict: bool,
-    /// The current voters. A member that was added as a voter gets its vote after it has caught up.
+    /// The ids of the members that vote in Raft now. This can be fewer than the voters in `list`, because a member that
+    /// was added as a voter gets its vote only after it has caught up.
     pub votes: &'a [u64],
-    /// How long a member has answered the leader without interruption; `None` if it does not answer.
+    /// Returns how long the member with this id has answered the leader without interruption, or `None` if it does not
+    /// answer.
     pub answering_for: &'a dyn Fn(u64) -> Option<Duration>,
 }
 
@@ -86,8 +94,8 @@ impl Rules<'_> {
         if self.list.get(id).is_none() { Err(Error::MemberNotFound) } else { Ok(()) }
     }
 
-    /// Checks whether a learner may be promoted. `matched` is the last log index of the learner, and `last` is the last
-    /// log index of the leader.
+    /// Checks whether a learner may be promoted. `matched` is the last log index that it is known to have, or `None` if
+    /// the leader does not know the member. `last` is the leader's last log index.
     pub fn promote(&self, id: u64, matched: Option<u64>, last: u64) -> Result<(), Error> {
         let Some(matched) = matched else { return Err(Error::MemberNotFound) };
         // etcd considers a learner in sync if it has nine tenths of the log.
@@ -130,7 +138,9 @@ fn quorum(members: usize) -> usize {
 }
 
 impl Cluster {
-    /// Makes a change as leader. [`Error::NotLeader`] means that nothing was proposed.
+    /// Checks and makes a membership change as the leader, and waits until it is applied here. Returns the id of the
+    /// affected member and the log index of the change. [`Error::NotLeader`] means that nothing was proposed, so the
+    /// caller may ask another member.
     pub async fn lead_change(&self, caller: Option<&Identity>, change: &Change) -> Result<Changed, Error> {
         let (raft, published) = (&self.reader.raft, &self.reader.published);
         let _turn = self.changes.lock().await;
@@ -203,7 +213,7 @@ impl Cluster {
         }
     }
 
-    /// The change for raft, or the rule that forbids it.
+    /// Checks the rules. Returns the id of the affected member and the change to propose to Raft.
     fn allow(&self, change: &Change, list: &MemberList) -> Result<(u64, MemberChange), Error> {
         let raft = &self.reader.raft;
         let settings = &self.reader.settings;

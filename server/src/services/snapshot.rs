@@ -1,5 +1,8 @@
-//! The snapshot stream: the whole state as a database file of etcd, followed by its checksum. It is
-//! produced on separate threads, as fast as the client reads it, and never stored as a whole.
+//! The `Snapshot` method of the Maintenance service. It streams the whole state as a database file in etcd's format,
+//! followed by its SHA-256 checksum.
+//!
+//! The file is generated on separate threads, as fast as the client reads it, and is never stored as a whole. Only its
+//! preparation may write temporary files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,11 +28,12 @@ use crate::version::CLUSTER_VERSION;
 /// The size of one message, as in etcd.
 const PIECE_BYTES: usize = 32 * 1024;
 
-/// Where temporary files of snapshots go, and how many snapshots run at a time. Shared by all net threads.
+/// The settings and limits for `Snapshot` calls, including how many run at a time. A member has one instance.
 pub struct Snapshots {
     pub disk: Arc<dyn Disk>,
+    /// The directory for temporary files.
     pub dir: PathBuf,
-    /// Free space that snapshots leave on the volume.
+    /// The free space that temporary files must leave on the volume of `dir`.
     pub free_bytes_min: u64,
     /// How long there may be too little disk space before a running snapshot is ended.
     pub low_space_max: Duration,
@@ -45,6 +49,8 @@ impl Snapshots {
 }
 
 impl Maintenance {
+    /// Pushes a snapshot into `sink`. It first waits if too many snapshots are running. Fails with
+    /// [`Error::NoSpaceForSnapshot`] if the disk is too full.
     pub async fn snapshot(&self, sink: &Sink) -> Result<(), Error> {
         // Held to the end of the stream, because a snapshot keeps history and may use disk space until then.
         let _turn = self.snapshots.turns.acquire().await.map_err(|_| Error::Stopped)?;
@@ -80,8 +86,9 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Returns when disk space has been low for too long. A snapshot has to end then, because it
-    /// keeps compactions from freeing space. Merges of files use space only for moments.
+    /// Completes once disk space has been low for [`Snapshots::low_space_max`]. A snapshot or another long read must
+    /// then be aborted, because it keeps compactions from freeing space. Shorter periods are tolerated, because RocksDB
+    /// briefly needs extra space whenever it merges files.
     pub async fn disk_space_stays_low(&self) {
         let low_space_max = self.snapshots.low_space_max;
         let mut ample = Instant::now();
