@@ -1,10 +1,11 @@
-//! Only this file decides whether a caller may do what it asks for. Every request and every command has a rule, or
-//! the code does not compile. Each rule depends on the auth table, the caller's identity and the message only, and
-//! returns etcd's error.
+//! The authorization rules: which user may make which request. The front end checks each incoming call with [`request`]
+//! or [`stream`], and every member checks a write again with [`command`] when it applies it. Each function takes the
+//! [`AuthTable`] of users and roles and the caller's identity, and returns `Ok` or etcd's error. A caller of `None` has
+//! not authenticated. The matches are exhaustive, so a new request does not compile until it has a rule.
 //!
-//! Three checks need more than that, so the code that serves a request makes them with functions of this file: whether
-//! the caller may access the keys attached to a lease ([`leases_of`], [`write_key`], [`read_key`]), whether it may use a
-//! [`bookmark`], and whether the auth revision is still the same after a read ([`confirm`]).
+//! Three checks need more than the message, so the code that serves a request makes them with other functions of this
+//! file: whether the caller may access the keys attached to a lease ([`leases_of`], [`write_key`], [`read_key`]),
+//! whether it may use a [`bookmark`], and whether the auth revision is still the same after a read ([`confirm`]).
 
 use daymark_api::daymark::v1::Bookmark;
 use daymark_api::etcdserverpb as pb;
@@ -17,11 +18,12 @@ use crate::command::{AuthCommand, BookmarkCommand, Command, Identity};
 use crate::error::Error;
 use crate::request::{Request, StreamRequest};
 
-/// The start of a stream, or a message on it.
+/// What [`stream`] authorizes: the start of a streaming call, or one message on it.
 #[derive(Copy, Clone, Debug)]
 pub enum Streaming<'a> {
+    /// A request to create a watch.
     Watch(&'a pb::WatchCreateRequest),
-    /// The service also checks the keys of the lease.
+    /// A lease renewal. The Lease service also checks the caller's permissions for the keys of the lease.
     LeaseKeepAlive,
     /// A call with one request and a stream of responses.
     Call(&'a StreamRequest),
@@ -34,8 +36,8 @@ impl Streaming<'_> {
     }
 }
 
-/// Whether the caller may send `request`. Apply checks replicated requests again with [`command`], because
-/// the permissions may have changed.
+/// Checks that the caller may send a unary request. Replicated requests are checked again with [`command`] when they
+/// are applied, because the permissions may have changed by then.
 pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) -> Result<(), Error> {
     if !table.is_enabled() {
         return Ok(());
@@ -72,7 +74,7 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
     }
 }
 
-/// Whether the caller may open a stream, or send a message on it.
+/// Checks that the caller may open a stream, or send a message on it.
 pub fn stream(table: &AuthTable, caller: Option<&Identity>, stream: Streaming<'_>) -> Result<(), Error> {
     if !table.is_enabled() {
         return Ok(());
@@ -90,8 +92,8 @@ pub fn stream(table: &AuthTable, caller: Option<&Identity>, stream: Streaming<'_
     }
 }
 
-/// Whether the caller may execute `command`. Apply also checks the keys of the leases that [`leases_of`] returns.
-/// Commands that only members create need no identity.
+/// Checks a committed command before it is applied. The applying code must also check the keys of the leases that
+/// [`leases_of`] returns. Commands that members propose by themselves need no identity.
 pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) -> Result<(), Error> {
     if !table.is_enabled() {
         return Ok(());
@@ -116,9 +118,10 @@ pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) 
     }
 }
 
-/// Whether the caller may see, watch, change or delete a bookmark: it is root, or it owns the bookmark and may read its
-/// range. Another reader of the range could otherwise make the consumer skip events. A bookmark that was created
-/// without authentication belongs to every reader of its range.
+/// Checks that the caller may see, watch, change or delete a bookmark (a named position from which a watch resumes).
+/// The caller must be root, or own the bookmark and have read permission for its range. Otherwise another user could
+/// advance the bookmark and make its owner miss events. A bookmark that was created without authentication belongs to
+/// every user who may read its range.
 pub fn bookmark(table: &AuthTable, caller: Option<&Identity>, bookmark: &Bookmark) -> Result<(), Error> {
     if is_root(table, caller) {
         return Ok(());
@@ -129,13 +132,14 @@ pub fn bookmark(table: &AuthTable, caller: Option<&Identity>, bookmark: &Bookmar
     if is_owner { Ok(()) } else { Err(Error::PermissionDenied) }
 }
 
-/// Whether the caller may add, remove or promote members. The leader checks it, because the member that got
+/// Checks that the caller may add, remove or promote members. The leader calls this, because the member that received
 /// the request may not know the newest permissions yet.
 pub fn change_of_members(table: &AuthTable, caller: Option<&Identity>) -> Result<(), Error> {
     if table.is_enabled() { Rules { table, caller }.root() } else { Ok(()) }
 }
 
-/// The leases of a command. The command takes effect only if the caller may write all keys attached to them.
+/// Returns the ids of the leases that a command revokes or attaches something to. The command takes effect only if the
+/// caller may write all keys that are attached to these leases.
 pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
     let mut leases = SmallVec::new();
     match command {
@@ -179,17 +183,18 @@ pub fn needs_identity(request: &Request) -> bool {
     )
 }
 
-/// Whether the caller may access every key. As in etcd, this holds even if its identity has an old auth revision.
+/// Whether the caller has the root role, or authentication is disabled. As in etcd, root may access every key even if
+/// its identity has an old auth revision.
 pub fn is_root(table: &AuthTable, caller: Option<&Identity>) -> bool {
     !table.is_enabled() || Rules { table, caller }.root().is_ok()
 }
 
-/// Whether the caller may write one key.
+/// Checks that the caller may write `key`. Call this only while authentication is enabled.
 pub fn write_key(table: &AuthTable, caller: Option<&Identity>, key: &[u8]) -> Result<(), Error> {
     Rules { table, caller }.write(key, &[])
 }
 
-/// Whether the caller may read one key.
+/// Checks that the caller may read `key`. Call this only while authentication is enabled.
 pub fn read_key(table: &AuthTable, caller: Option<&Identity>, key: &[u8]) -> Result<(), Error> {
     Rules { table, caller }.read(key, &[])
 }

@@ -1,4 +1,9 @@
-//! Sets of keys, built from the ranges of permissions and checked for every request.
+//! A set of keys, stored as sorted intervals. Each user in the auth table has two such sets, the keys that it may read
+//! and those that it may write, built from the permissions of its roles. Authorizing a request then takes one binary
+//! search for each key range, with [`Intervals::covers`].
+//!
+//! Ranges are given in etcd's notation: an empty `range_end` means the single key, and a `range_end` of one zero byte
+//! means all keys from the key on.
 
 use bytes::Bytes;
 
@@ -46,8 +51,9 @@ impl Interval {
 }
 
 impl Intervals {
-    /// The union of ranges, each a key and a range end. Ranges that touch are merged, because a request may
-    /// span both. As in etcd, a range without a key is empty; old versions of etcd accept such permissions.
+    /// Builds the union of `ranges`, each a pair of key and range end. Adjacent ranges are merged, because a request
+    /// may span both. As in etcd, a range with an empty key covers nothing; old versions of etcd accept such
+    /// permissions.
     pub fn union<'a>(ranges: impl IntoIterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
         let mut single: Vec<_> = ranges.into_iter().map(|(key, end)| Interval::from_wire(key, end)).collect();
         single.retain(|interval| !interval.start.is_empty() && !interval.is_empty());

@@ -1,5 +1,6 @@
-//! JSON web tokens with etcd's claims, and the options of `--auth-token=jwt`. Keys and signatures are in
-//! [`super::keys`].
+//! Signs and verifies JSON web tokens with etcd's claims (`username`, `revision`, `exp`), and parses the options of
+//! `--auth-token=jwt`. [`Tokens`](super::token::Tokens) uses a [`Jwt`] to issue a token at a login, and to identify the
+//! caller of each later request. The cryptography is in [`super::keys`].
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -30,7 +31,9 @@ pub struct Jwt {
 /// The claims of a token with a valid signature.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Claims {
+    /// The name of the user.
     pub user: Bytes,
+    /// The revision of the users and roles at the time of the login.
     pub auth_revision: u64,
     /// Seconds since 1970. `None` means that the token never expires. Only other signers create such tokens.
     expires_at_secs: Option<u64>,
@@ -93,7 +96,7 @@ impl Jwt {
         Self { options: "test".to_owned(), method, keys: Keys::from_secret(method, secret), ttl }
     }
 
-    /// The known options of `--auth-token`. They name the key files, but hold no secret.
+    /// The options that [`Jwt::parse`] recognised, separated by commas. They name the key files, but hold no secret.
     pub fn options(&self) -> &str {
         &self.options
     }

@@ -1,4 +1,6 @@
-//! Keys of JSON web tokens: reads them from PEM files, signs bytes and verifies signatures with each of etcd's methods.
+//! The cryptography of JSON web tokens. [`Keys`] reads the key files that `--auth-token=jwt` names, and signs and
+//! verifies bytes with any [`Method`] that etcd supports: RSA, RSA-PSS, ECDSA, Ed25519 or HMAC. [`super::jwt`] builds
+//! and parses the tokens themselves.
 
 use std::fs;
 
@@ -14,7 +16,7 @@ use crate::error::Error;
 /// Largest key file. Ordinary ones have a few kilobytes.
 const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A signing method with its name in the header of a token.
+/// A signing method for tokens, such as `RS256`.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Method {
     name: &'static str,
@@ -49,7 +51,7 @@ const METHODS: [Method; 13] = [
 ];
 
 impl Method {
-    /// The method of a `sign-method` option.
+    /// Finds the method that the option `sign-method` names. The error lists the known names.
     pub fn by_name(name: &str) -> Result<Self, TokenSpecError> {
         METHODS.iter().find(|method| method.name == name).copied().ok_or_else(|| {
             let known: Vec<_> = METHODS.iter().map(|method| method.name).collect();
@@ -57,7 +59,7 @@ impl Method {
         })
     }
 
-    /// The name in the header of a token.
+    /// The name of the method, as it appears in the `alg` field of a token's header.
     pub fn name(self) -> &'static str {
         self.name
     }
@@ -65,16 +67,18 @@ impl Method {
 
 /// The key with which a member signs or verifies tokens.
 pub enum Keys {
-    /// Signs and verifies.
+    /// A shared HMAC secret, which signs and verifies.
     Secret(hmac::Key),
-    /// Signs and verifies.
+    /// A private key, which signs and verifies.
     Private(PrivateKey),
-    /// Only verifies.
+    /// A public key, which only verifies.
     Public(PublicKey),
 }
 
 impl Keys {
-    /// Reads the key files. Without a private key, the member can only verify tokens.
+    /// Reads the files at the paths `public` and `private` (the options `pub-key` and `priv-key`), and checks that the
+    /// keys suit `method` and each other. For an HMAC method, `private` holds the secret. With only a public key, the
+    /// member can verify tokens but not issue them.
     pub fn read(method: Method, public: Option<&str>, private: Option<&str>) -> Result<Self, TokenSpecError> {
         let Scheme::Key(algorithm) = method.scheme else {
             let path = private.ok_or_else(|| {
@@ -118,7 +122,7 @@ impl Keys {
         }
     }
 
-    /// The key from a shared secret.
+    /// Makes an HMAC key from a shared secret, with the hash function of `method`.
     pub fn from_secret(method: Method, secret: &[u8]) -> Self {
         let algorithm = match method.scheme {
             Scheme::Secret(Hash::Sha384) => hmac::HMAC_SHA384,
@@ -128,7 +132,8 @@ impl Keys {
         Self::Secret(hmac::Key::new(algorithm, secret))
     }
 
-    /// The signature of a message.
+    /// Signs `message`, and returns the signature in the form that JSON web tokens use. Fails with
+    /// [`Error::TokenVerifyOnly`] if there is only a public key.
     pub fn sign(&self, method: Method, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature = match (self, method.scheme) {
             (Self::Secret(key), _) => return Ok(hmac::sign(key, message).as_ref().to_vec()),
@@ -144,7 +149,7 @@ impl Keys {
         signature.ok_or_else(|| Error::Internal("a token could not be signed".into()))
     }
 
-    /// Whether the signature belongs to the message.
+    /// Whether `signature` is a valid signature of `message` with this key.
     pub fn verify(&self, method: Method, message: &[u8], signature: &[u8]) -> bool {
         let key = match self {
             Self::Secret(key) => return hmac::verify(key, message, signature).is_ok(),

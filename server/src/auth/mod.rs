@@ -1,8 +1,9 @@
-//! Authentication and authorization: users, roles, tokens and passwords. This module knows no transport, no raft and
-//! no keyspace.
+//! The building blocks of etcd's authentication and authorization: users, roles, tokens and passwords. The front end
+//! uses them to identify and authorize callers, the Auth service to log users in, and the apply thread to change users
+//! and roles. Nothing here depends on a transport, on Raft or on storage.
 //!
-//! Reading order: [`intervals`] (sets of keys), [`table`] (users, roles, permissions), [`authorize`] (a rule
-//! for every request), [`token`], [`jwt`] and [`keys`], [`password`].
+//! Reading order: [`intervals`] (sets of keys), [`table`] (users, roles and permissions), [`authorize`] (a rule for
+//! every request), [`token`] (tokens of both kinds), [`jwt`] and [`keys`] (signed tokens), [`password`] (bcrypt).
 
 pub mod intervals;
 pub mod table;

@@ -1,5 +1,5 @@
-//! Hashes and checks passwords with bcrypt, which keeps a core busy for some 55 ms at the default cost. Passwords are
-//! never logged.
+//! Hashes and checks passwords with bcrypt. The Auth service calls [`Passwords`] for each login and each new password.
+//! One bcrypt run keeps a core busy for about 55 ms at the default cost. Passwords are never logged.
 //!
 //! A flood of logins must neither slow down other requests nor keep other users from logging in:
 //!
@@ -81,10 +81,10 @@ impl Passwords {
         Self(Arc::new(Shared { threads, users: Mutex::default(), unknown: RandomState::new() }))
     }
 
-    /// The bcrypt hash of a password. A `cost` out of bounds counts as 10.
+    /// Returns the bcrypt hash of a password. A `cost` that bcrypt does not accept is replaced by the default, 10.
     ///
     /// # Errors
-    /// [`Error::PasswordTooLong`]; [`Error::TooManyRequests`] after a long wait.
+    /// [`Error::PasswordTooLong`] above 72 bytes, and [`Error::TooManyRequests`] if no thread becomes free in time.
     pub async fn hash(&self, password: String, cost: u32) -> Result<String, Error> {
         let is_too_long = password.len() > PASSWORD_BYTES_MAX;
         let password = Secret::from(password);
@@ -128,8 +128,8 @@ impl Passwords {
         .await
     }
 
-    /// A hash for a name that belongs to no user. No password matches it, but the check takes as long as for a user.
-    /// So nobody learns which users exist.
+    /// Returns a dummy hash to pass to [`Passwords::verify`] when no user has this name. No password matches it, but
+    /// the check takes as long as for a real user. So the response time does not reveal which users exist.
     pub fn hash_of_unknown(&self, name: &str, cost: u32) -> String {
         const REST: &str = "....................................................";
         let place = b'a' + (self.0.unknown.hash_one(name) % UNKNOWN_USERS_MAX) as u8;
@@ -173,7 +173,7 @@ fn lower_priority() {
     }
 }
 
-/// The cost, if bcrypt accepts it; else etcd's default.
+/// Returns `cost` if bcrypt accepts it, and otherwise etcd's default of 10.
 pub fn effective_cost(cost: u32) -> u32 {
     if COSTS.contains(&cost) { cost } else { COST_DEFAULT }
 }

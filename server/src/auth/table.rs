@@ -1,5 +1,8 @@
-//! The replicated table of users and roles, and the permissions that follow from it. `apply` stores and publishes the
-//! table. It contains only the bcrypt hashes of passwords.
+//! The replicated table of users and roles, and the permissions that follow from them. It corresponds to etcd's auth
+//! store, and contains only bcrypt hashes of passwords.
+//!
+//! The apply thread calls the changing methods of [`AuthTable`] for committed commands, and stores the records that the
+//! returned [`Touched`] names. Other threads get an immutable copy of the table, with which they authorize requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +34,7 @@ pub struct User {
     write: Intervals,
 }
 
-/// Users and roles at one auth revision. A clone copies two maps of pointers.
+/// All users and roles at one auth revision. Cloning is cheap, because the clone shares the records.
 ///
 /// Invariants: `revision >= 1`, and every change except `enable` increases it; the roles of a user are sorted
 /// and unique; `read` and `write` of a user are the union of the permissions of its existing roles.
@@ -43,7 +46,7 @@ pub struct AuthTable {
     roles: BTreeMap<Bytes, Arc<authpb::Role>>,
 }
 
-/// The records that a change has touched, to be stored.
+/// The records that a change of the [`AuthTable`] has modified. The caller must write them to storage or delete them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Touched {
     /// Whether the auth revision has changed, or authentication was enabled or disabled.
@@ -66,7 +69,8 @@ impl User {
         self.is_root
     }
 
-    /// Whether the user may read all keys of a range, in etcd's notation.
+    /// Whether the user may read all keys of a range. `key` and `range_end` have the same meaning as in a `Range`
+    /// request.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.is_root || self.read.covers(key, range_end)
     }
@@ -101,14 +105,14 @@ impl User {
         &self.record.password
     }
 
-    /// The stored record.
+    /// The user as the protobuf record that is written to storage.
     pub fn record(&self) -> &authpb::User {
         &self.record
     }
 }
 
 impl AuthTable {
-    /// Builds the table from its records.
+    /// Rebuilds the table from the records in storage.
     pub fn restore(enabled: bool, revision: u64, users: Vec<authpb::User>, roles: Vec<authpb::Role>) -> Self {
         let roles = roles.into_iter().map(|role| (role.name.clone(), Arc::new(role))).collect();
         let mut table = Self { enabled, revision, users: HashMap::default(), roles };
@@ -133,7 +137,7 @@ impl AuthTable {
         self.users.get(name).map(Arc::as_ref)
     }
 
-    /// The name of a user, sharing the memory of the table; `None` if there is no such user.
+    /// Returns the table's own copy of the user name, which costs no allocation. `None` if there is no such user.
     pub fn user_name(&self, name: &[u8]) -> Option<Bytes> {
         self.users.get_key_value(name).map(|(name, _)| name.clone())
     }
@@ -155,7 +159,8 @@ impl AuthTable {
         self.roles.keys().map(text).collect()
     }
 
-    /// The permissions of a role, for `RoleGet`. The root role has none in its record, because it may do everything.
+    /// The permissions of a role, for `RoleGet`. For the root role, it reports read and write access to all keys,
+    /// whatever the record holds.
     pub fn permissions(&self, role: &str) -> Result<Vec<Permission>, Error> {
         let record = self.role(role.as_bytes()).ok_or(Error::RoleNotFound)?;
         if role != ROOT_ROLE {
@@ -165,7 +170,8 @@ impl AuthTable {
         Ok(vec![Permission { perm_type: Type::Readwrite as i32, key: Bytes::new(), range_end }])
     }
 
-    /// Enables authentication. As in etcd, the revision stays.
+    /// Enables authentication. Fails unless the root user exists and has the root role. As in etcd, the auth revision
+    /// does not change.
     pub fn enable(&mut self) -> Result<Touched, Error> {
         if self.enabled {
             return Ok(Touched::default());
@@ -187,7 +193,8 @@ impl AuthTable {
         self.changed(&[], &[])
     }
 
-    /// Adds a user. `password` of the request is ignored: the front end has hashed it.
+    /// Adds a user with the `hashed_password` of the request. The field `password` is ignored, because the Auth service
+    /// has hashed it before it proposed the command.
     pub fn add_user(&mut self, request: &pb::AuthUserAddRequest) -> Result<Touched, Error> {
         if request.name.is_empty() {
             return Err(Error::UserNameEmpty);
@@ -375,7 +382,7 @@ fn decode_hash(base64: &str) -> Result<Bytes, Error> {
     decoded.map(Bytes::from).map_err(|_| Error::NoPasswordUser)
 }
 
-/// Encodes a bcrypt hash for the replicated command.
+/// Encodes a bcrypt hash in base64, as the `hashed_password` field of a request requires.
 pub fn encode_hash(hash: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(hash)
 }

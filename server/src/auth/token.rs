@@ -1,5 +1,9 @@
-//! Tokens, which `Authenticate` returns and every later request carries. Each member keeps simple tokens in memory;
-//! JSON web tokens ([`super::jwt`]) contain their claims. Permissions are in [`super::table`].
+//! Auth tokens, which `Authenticate` returns and every later request carries. [`Tokens`] issues them and finds the user
+//! of a token. As in etcd, `--auth-token` selects one of two kinds:
+//!
+//! - A simple token has the form `<random letters>.<log index>`. The login is replicated through Raft, and each member
+//!   keeps the token in memory until it has been unused for its TTL.
+//! - A JSON web token ([`super::jwt`]) contains the signed user name, so it needs no replication.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +19,7 @@ use rand::RngExt;
 use crate::auth::jwt::{Claims, Jwt};
 use crate::error::Error;
 
-/// Life of a simple token after its last use if none is configured, as in etcd.
+/// How long a simple token stays valid after its last use, unless `--auth-token-ttl` is set. The same as in etcd.
 pub const SIMPLE_TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// Most simple tokens of one member, some 200 bytes each. If there are more, those that were unused for the longest
 /// time are removed. At the default cost of a password, a core checks fewer than 10,000 within the life of a token.
@@ -30,9 +34,9 @@ const SHARDS: usize = 16;
 /// Shortest time between two extensions of a token's life. So most requests only read its row.
 const SLIDE_MS: u64 = 1000;
 
-/// The clocks of tokens. Tests have their own.
+/// The source of time for the expiry of tokens. Tests replace it.
 pub trait Clock: Send + Sync {
-    /// Time since some fixed moment.
+    /// The time since some fixed moment. Simple tokens expire by it.
     fn monotonic(&self) -> Duration;
     /// The time of day. JSON web tokens expire by it.
     fn wall(&self) -> SystemTime;
@@ -50,17 +54,18 @@ impl Clock for SystemClock {
     }
 }
 
-/// The kind of tokens, from `--auth-token`. Two values are equal if their texts are.
+/// The parsed value of `--auth-token`, which selects the kind of tokens. Two values are equal if their options are; the
+/// contents of key files are not compared.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum TokenSpec {
     /// Random letters, which every member keeps in memory with their user.
     #[default]
     Simple,
-    /// Signed claims.
+    /// JSON web tokens, with the keys and options for signing them.
     Jwt(Arc<Jwt>),
 }
 
-/// Why `--auth-token` is refused: cause and remedy.
+/// An invalid value of `--auth-token`. The text tells the operator the cause and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenSpecError(pub String);
 
@@ -89,7 +94,7 @@ impl FromStr for TokenSpec {
     }
 }
 
-/// The result of a valid token.
+/// The caller that a valid token identifies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
     /// The user who logged in. It may have been deleted since.
@@ -107,10 +112,10 @@ pub enum TokenProblem {
     WaitFor(u64),
 }
 
-/// All tokens of one member. Shared by the net threads and apply.
+/// The tokens of one member, shared by the threads that serve clients and the thread that applies commands.
 ///
-/// Net threads look up a token for every request, with the read lock of one of sixteen shards. Apply takes the
-/// write lock of a shard when somebody logs in.
+/// Simple tokens are spread over sixteen shards, each with its own lock. Every request takes the read lock of one
+/// shard, and applying a login takes the write lock.
 ///
 /// Invariants: `shard.len() <= TOKENS_MAX / SHARDS`; `verified.len() <= JWT_CACHE_MAX`.
 pub struct Tokens {
@@ -129,7 +134,8 @@ enum Kind {
 }
 
 impl Tokens {
-    /// Simple tokens live for `simple_ttl` after their last use; zero means etcd's 300 s.
+    /// Creates an empty set of tokens of the kind `spec`. Simple tokens stay valid for `simple_ttl` after their last
+    /// use; zero means [`SIMPLE_TTL_DEFAULT`].
     pub fn new(spec: TokenSpec, simple_ttl: Duration) -> Self {
         Self::with_clock(spec, simple_ttl, Arc::new(SystemClock(Instant::now())))
     }
@@ -146,7 +152,7 @@ impl Tokens {
         Self { kind, clock }
     }
 
-    /// How long an unused simple token lives; `None` for JSON web tokens.
+    /// How long a simple token stays valid without being used. `None` if this member uses JSON web tokens.
     pub fn idle_life(&self) -> Option<Duration> {
         match &self.kind {
             Kind::Simple(table) => Some(Duration::from_millis(table.ttl_ms)),
@@ -154,8 +160,8 @@ impl Tokens {
         }
     }
 
-    /// Random letters for a new simple token; `None` for JSON web tokens. Apply appends a dot and the log index
-    /// of the login, which makes the token unique.
+    /// Returns the random letters for a new simple token, or `None` if this member uses JSON web tokens. When the login
+    /// is applied, a dot and its log index are appended, which makes the token unique.
     pub fn new_simple_text(&self) -> Option<String> {
         const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
         let Kind::Simple(_) = &self.kind else { return None };
@@ -164,15 +170,15 @@ impl Tokens {
         Some((0..LETTERS).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())])).collect())
     }
 
-    /// Assigns a simple token to a user. Apply calls this for a login.
+    /// Makes a simple token valid for a user. Every member calls this when it applies a login.
     pub fn assign_simple(&self, token: &str, user: &str) {
         if let Kind::Simple(table) = &self.kind {
             table.assign(token, user, self.now_ms(), table.ttl_ms);
         }
     }
 
-    /// Assigns the token of an earlier login, which a restarted member reads from its log. The token keeps the rest
-    /// of its life, if any.
+    /// Like [`Tokens::assign_simple`], for a login that a restarted member replays from its log. The TTL counts from
+    /// `login_unix_ms`, so a token that has expired since then is not added.
     pub fn assign_simple_at(&self, token: &str, user: &str, login_unix_ms: u64) {
         let Kind::Simple(table) = &self.kind else { return };
         let age_ms = unix_ms(self.clock.wall()).saturating_sub(login_unix_ms);
@@ -192,8 +198,8 @@ impl Tokens {
         }
     }
 
-    /// Verifies a token and returns its user. `auth_revision` and `applied_index` are the values that apply has last
-    /// published.
+    /// Verifies a token and returns its user. Using a simple token restarts its TTL. `auth_revision` is the current
+    /// revision of the auth table, and `applied_index` the last log index that this member has applied.
     pub fn identify(&self, token: &[u8], auth_revision: u64, applied_index: u64) -> Result<Verified, TokenProblem> {
         match &self.kind {
             Kind::Simple(table) => {
@@ -211,14 +217,14 @@ impl Tokens {
         }
     }
 
-    /// Revokes all simple tokens of a user. Apply calls this when the user is deleted or gets a new password.
+    /// Revokes all simple tokens of a user. Called when the user is deleted or gets a new password.
     pub fn drop_user(&self, user: &str) {
         if let Kind::Simple(table) = &self.kind {
             table.retain(|other| other != user.as_bytes());
         }
     }
 
-    /// Revokes all simple tokens. Apply calls this when authentication is disabled.
+    /// Revokes all simple tokens. Called when authentication is disabled.
     pub fn drop_all(&self) {
         if let Kind::Simple(table) = &self.kind {
             table.retain(|_| false);
@@ -248,7 +254,7 @@ impl Tokens {
     }
 }
 
-/// Milliseconds since 1970.
+/// Converts `time` to milliseconds since 1970.
 pub fn unix_ms(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

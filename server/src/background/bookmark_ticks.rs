@@ -1,5 +1,9 @@
-//! Proposes the ticks that tell bookmarks the time and delete their old events. Only the leader does so, and only while
-//! a tick would change something, so idle bookmarks add nothing to the log.
+//! The background task that proposes `BookmarkTick` commands to Raft. A bookmark is a named, replicated position from
+//! which a client resumes a watch, and the cluster stores the events after it. Applying a command must not read a
+//! clock, so a tick carries the leader's time, by which bookmarks measure how far their clients lag. A tick also
+//! deletes stored events that no bookmark needs any more.
+//!
+//! Only the leader proposes ticks, and only while one would change something. So idle bookmarks add nothing to the log.
 
 use std::time::Duration;
 
@@ -15,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two ticks while old events are left. It leaves most of apply's time to clients.
 const TRIM_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the bookmarks cannot be read, and returns that error.
+/// Proposes ticks whenever this member leads and one is due. Returns only if the stored bookmarks cannot be read.
 pub async fn run(reader: &Reader, proposer: &Proposer) -> Error {
     // What the rows said at this applied index: when a tick is due, and whether old events are left.
     let (mut read_at, mut due, mut has_garbage) = (None, None, false);
@@ -43,7 +47,7 @@ pub async fn run(reader: &Reader, proposer: &Proposer) -> Error {
     }
 }
 
-/// All bookmarks; `None` if there never was one.
+/// Reads all bookmarks from storage, on the thread pool. Returns `None` if no bookmark was ever created.
 pub async fn listing(reader: &Reader) -> Result<Option<Listing>, Error> {
     let keyspace = reader.published.keyspace.clone();
     if keyspace.meta(rows::LAST_ID)?.is_none() {

@@ -1,5 +1,6 @@
-//! Automatic compaction (`--auto-compaction-mode`): keeps a number of revisions, or the revisions of a period. The
-//! leader proposes each compaction as a client would. [`Plan`] decides when; it knows no clock.
+//! Automatic compaction of the key history (`--auto-compaction-mode`), which keeps either a number of revisions or the
+//! revisions of a period. Every member runs the task [`run`], but only the leader proposes compactions, as a client
+//! would. [`Plan`] decides when and at which revision; it is given the time, so tests need no clock.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Samples of the revision in one period, as in etcd.
 const SAMPLES: u32 = 10;
 
-/// Compacts by `plan` while this member leads; `compact` replicates a compaction. Never returns.
+/// Samples the current revision regularly, and compacts according to `plan` while this member leads. `compact` proposes
+/// a compaction at the given revision and waits for its result. Never returns.
 pub async fn run(
     mut plan: Plan,
     keyspace: &Keyspace,
@@ -50,10 +52,10 @@ pub async fn run(
 /// When to compact, and at which revision.
 #[derive(Debug)]
 pub enum Plan {
-    /// Keep that many revisions.
+    /// Keep the newest `keep` revisions.
     Revision { keep: i64 },
-    /// Keep the revisions of the last `period`. `samples` are pairs of time and revision, oldest
-    /// first: those of one period, and the one before. The next compaction is due at `next`.
+    /// Keep the revisions of the last `period`. `samples` records which revision was current at which time, oldest
+    /// first. It covers one period and one earlier sample. The next compaction is due at `next`.
     Periodic { period: Duration, samples: VecDeque<(Instant, i64)>, next: Option<Instant> },
 }
 
@@ -67,7 +69,7 @@ impl Plan {
         }
     }
 
-    /// Time between two samples.
+    /// The time to wait between two calls of [`Plan::on_sample`].
     pub fn interval(&self) -> Duration {
         match self {
             Self::Revision { .. } => REVISION_INTERVAL,

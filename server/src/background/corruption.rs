@@ -1,11 +1,14 @@
-//! Compares hashes of the keyspace between members, and raises the alarm CORRUPT for a member that differs. Only the
-//! leader compares. [`Cluster`] provides the hashes.
+//! Detects corruption by comparing hashes of the keyspace between members. The leader runs the periodic checks with
+//! [`run`], and raises etcd's CORRUPT alarm for a member that differs. The trait [`Cluster`] provides the hashes.
 //!
-//! | check | compares | cost |
+//! A hash has one of two sources ([`HashSource`]). The kept hash is updated by every write, so it is cheap to get. The
+//! hash of all records is computed by reading the whole keyspace, so it also reveals damage to the stored data.
+//!
+//! | enabled by | when | compares |
 //! |---|---|---|
-//! | `--corrupt-check-time` | hashes of all records, the leader's also with its kept hash | reads the keyspace |
-//! | gate `CompactHashCheck` | kept hashes, which every change updates | what has changed since |
-//! | gate `InitialCorruptCheck` | hashes of all records, when a member starts and before it serves | reads the keyspace |
+//! | `--corrupt-check-time` | periodically | hashes of all records; the leader's also with its kept hash |
+//! | feature gate `CompactHashCheck` | periodically | kept hashes |
+//! | feature gate `InitialCorruptCheck` | before a member serves, see [`may_serve`] | its verified hash with kept hashes |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,24 +18,26 @@ use futures_util::future::{join, join_all};
 use crate::error::Error;
 use crate::peers::{HashSource, MemberHash};
 
-/// What a check needs from the member that it runs on.
+/// What a check needs from the member that it runs on. Tests replace it with a fake cluster.
 #[expect(async_fn_in_trait, reason = "all on the first net thread")]
 pub trait Cluster {
     /// The ids of the other members.
     fn peers(&self) -> Vec<u64>;
+    /// The id of this member.
     fn member_id(&self) -> u64;
+    /// Whether this member is the Raft leader.
     fn leads(&self) -> bool;
-    /// The hash of this member at `revision`; 0 is the newest one.
+    /// The hash of this member at `revision`; 0 means the current revision.
     async fn own(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error>;
-    /// The hash of another member at `revision`. That member waits for the revision for a moment.
+    /// Asks another member for its hash at `revision`. If that member is behind, it waits a moment for the revision.
     async fn of(&self, member_id: u64, revision: i64, source: HashSource) -> Result<MemberHash, Error>;
     /// Waits until this member has applied everything that was acknowledged before.
     async fn barrier(&self) -> Result<(), Error>;
-    /// Raises CORRUPT for a member; 0 means that it is not known which one.
+    /// Raises the CORRUPT alarm for a member. The id 0 means that members differ, but it is unknown which is wrong.
     async fn raise(&self, member_id: u64) -> Result<(), Error>;
 }
 
-/// Checks every `interval` while this member leads. Never returns.
+/// Runs [`check`] every `interval` while this member leads. Never returns.
 pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) {
     let mut checked = 0;
     loop {
@@ -48,9 +53,11 @@ pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) 
     }
 }
 
-/// Compares the hashes of all members once, and raises CORRUPT for those that differ. Returns the compared revision if
-/// all members have answered and agree, else `checked`. `checked` is the result of the previous call: kept hashes are
-/// not compared again at that revision.
+/// Compares the hashes of all members once, and raises the CORRUPT alarm for those that differ. Returns the last
+/// revision at which all members answered and agreed: the one just compared, or else `checked`.
+///
+/// `checked` is the result of the previous call. If the revision has not changed since, kept hashes are not compared
+/// again.
 pub async fn check(cluster: &impl Cluster, source: HashSource, checked: i64) -> Result<i64, Error> {
     // This is cheap, and gives the revision at which to read the records.
     let kept = cluster.own(0, HashSource::Kept).await?;
@@ -131,8 +138,9 @@ fn judge(hashes: &BTreeMap<u64, u128>, members: usize) -> Vec<u64> {
     }
 }
 
-/// Whether a starting member may serve although others differ from it: a majority of the voters, itself included, must
-/// agree. `None` while the result depends on the `silent` voters, which have not answered.
+/// Decides whether a starting member may serve clients although some members have a different hash. It may if a
+/// majority of the voters agree with it. The arguments count all voters, those that agree (including the member
+/// itself), and those that have not answered. Returns `None` if the result depends on the missing answers.
 pub fn may_serve(voters: usize, agreeing: usize, silent: usize) -> Option<bool> {
     let majority = voters / 2 + 1;
     match agreeing >= majority {

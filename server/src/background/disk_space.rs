@@ -1,5 +1,9 @@
-//! Watches the free disk space where this member writes. Its thread never waits for a disk, so a long flush cannot
-//! hide that the disk fills up. [`super::upkeep`] frees space.
+//! Monitors the free space on the volumes to which this member writes. A timer thread calls [`DiskSpaceWatch::step`],
+//! which rates the space as ok, low or exhausted ([`DiskSpace`]) and stores the result in the member's shared state.
+//! The front end then refuses writes that add data while space is low, and deletes too while it is exhausted.
+//!
+//! That thread does no other disk work, so a long flush cannot hide that the disk fills up. [`super::upkeep`] frees
+//! space.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,7 +36,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// A directory on a volume of this size. An unknown size is `u64::MAX`.
+    /// Describes the directory `path` on a volume of `volume_bytes`, from which the reserves are derived. Pass
+    /// `u64::MAX` if the size is unknown.
     pub fn on_volume(path: PathBuf, volume_bytes: u64) -> Self {
         let (reserve_bytes, hard_reserve_bytes) = limits::disk_reserves(volume_bytes);
         Self { path, reserve_bytes, hard_reserve_bytes, volume_bytes, free_bytes: u64::MAX, failed_checks: 0 }
@@ -80,22 +85,23 @@ fn is_gone(error: &StorageError) -> bool {
     matches!(error, StorageError::Io { cause, .. } if cause.kind() == io::ErrorKind::NotFound)
 }
 
-/// Returns the free space on the volume of a directory.
+/// A function that returns the free bytes on the volume of a directory.
 pub type FreeBytes = Box<dyn Fn(&Path) -> Result<u64> + Send>;
 
-/// Checks the free disk space. Writes are refused early enough that neither the log nor the backend runs out of
-/// space. The caller provides the thread.
+/// Checks the free disk space, so that writes are refused before the Raft log or RocksDB runs out of space.
 pub struct DiskSpaceWatch {
+    /// The member's shared state, which receives the results.
     pub published: Arc<Published>,
-    /// The directory of the data comes first.
+    /// The directories to check. The data directory must be the first.
     pub directories: Vec<Directory>,
     pub free_bytes: FreeBytes,
-    /// Whether the log has its next segment or can create it.
+    /// Returns whether the write-ahead log has its next segment file or can create it. If not, space is exhausted.
     pub log_has_space: Box<dyn Fn() -> bool + Send>,
 }
 
 impl DiskSpaceWatch {
-    /// Measures the free space of each directory once, and publishes the worst result: ok, low or exhausted.
+    /// Measures the free space of each directory once, and publishes the worst result. Fails only if a directory has
+    /// been missing for several seconds.
     pub fn step(&mut self) -> Result<()> {
         let mut worst = if (self.log_has_space)() { DiskSpace::Ok } else { DiskSpace::Exhausted };
         let mut at = None;
@@ -141,7 +147,7 @@ fn report(space: DiskSpace, at: Option<&Directory>) {
     }
 }
 
-/// The error text for the member's status while low disk space makes it refuse writes; else `None`.
+/// Returns a message for the `errors` of a `Status` response if this member refuses writes for lack of disk space.
 pub fn trouble(published: &Published) -> Option<String> {
     let refused = match published.disk_space() {
         DiskSpace::Ok => return None,

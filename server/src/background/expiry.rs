@@ -1,5 +1,6 @@
-//! Replicates what the lessor decides: the end of leases, and checkpoints of their remaining time.
-//! Runs on every member and proposes only on the leader.
+//! The background task that revokes expired leases. It regularly asks the [`Lessor`], which tracks the deadlines, for
+//! the leases that have expired, and proposes their revocation to Raft. It also proposes checkpoints, which record the
+//! remaining time of long leases for the next leader. Every member runs the task, but only the leader proposes.
 
 use daymark_raft::Handle;
 use daymark_storage::{Result, StorageError};
@@ -19,20 +20,23 @@ const CHECKPOINTS_PER_CHECK_MAX: usize = 100;
 /// Checks between two attempts to end leases that wait for disk space.
 const RETRY_CHECKS: u32 = 10;
 
-/// A command for the log.
+/// A command that [`run`] asks its `propose` callback to replicate.
 pub enum Proposal {
-    /// Ends expired leases. The result lists the leases that were skipped because the disk has no space for deleting
-    /// their keys. Other leases may have been postponed to the next proposal; the result does not list them.
+    /// Revokes expired leases. The callback may skip some of them, which are then proposed again later. Its result
+    /// lists only those that it skipped because the disk has no space for deleting their keys.
     Expire(LeaseExpire),
+    /// Records the remaining time of leases.
     Checkpoint(LeaseCheckpoint),
 }
 
 /// The result of a proposal: the ids of the expired leases that were skipped for lack of disk space.
 pub type Proposed = std::result::Result<Vec<i64>, crate::error::Error>;
 
-/// Ends expired leases and writes checkpoints of the others while this member leads; `propose` replicates a command.
-/// Returns only if the backend fails. There is one proposal at a time. So no end is proposed twice, and if many
-/// leases end at once, other commands can come between their log entries.
+/// Revokes expired leases and writes checkpoints of the others while this member leads. `propose` replicates a command
+/// and waits for its result. Returns only if the storage fails.
+///
+/// Only one proposal is in flight at a time. So no revocation is proposed twice, and other commands can come between
+/// the log entries if many leases expire at once.
 pub async fn run(
     lessor: &Lessor,
     published: &Published,

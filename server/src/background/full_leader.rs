@@ -1,5 +1,5 @@
-//! A leader with a full disk refuses all writes of the cluster. This task hands leadership to a
-//! member with free disk space, so that only the clients of the full member are refused.
+//! The background task that moves leadership away from a member whose disk is full. Such a leader refuses the writes of
+//! the whole cluster. Once a member with free space leads, only the clients of the full member are refused.
 
 use std::sync::Arc;
 use std::time::Duration;

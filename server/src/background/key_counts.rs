@@ -1,5 +1,9 @@
-//! Updates the key count index in small steps, and stores it from time to time. Without the index, counts are correct
-//! but slower. This work has its own thread, because it reads the disk.
+//! Keeps the key count index up to date. The index holds the number of keys in each of many key intervals, so that a
+//! `Range` request can count keys without reading its whole range. While it is out of date, counts are correct but
+//! slower.
+//!
+//! A timer thread calls [`KeyCountKeeper::step`] regularly. The work has its own thread, because it reads from the
+//! disk.
 
 use std::sync::Arc;
 
@@ -7,12 +11,12 @@ use daymark_storage::Result;
 
 use crate::published::Published;
 
-/// Keys that one step reads, some 0.3 us each: a twentieth of a core. Large keys count as several.
+/// The keys that one step reads, at about 0.3 µs each, which takes a twentieth of a core. Large keys count as several.
 const READS_PER_STEP: usize = 8192;
 /// Written bytes after which the index is stored. A start after a crash reads up to twice as much to update it.
 const STORE_AFTER_BYTES: u64 = 32 << 20;
 
-/// Maintains the key count index. The caller provides the thread.
+/// Updates the key count index in small steps, and writes it to storage from time to time.
 pub struct KeyCountKeeper {
     published: Arc<Published>,
     /// The written bytes of the keyspace when the index was last stored.
@@ -20,7 +24,7 @@ pub struct KeyCountKeeper {
 }
 
 impl KeyCountKeeper {
-    /// Maintains the index of the keyspace in `published`.
+    /// Creates a keeper for the keyspace in `published`, the member's shared state.
     pub fn new(published: Arc<Published>) -> Self {
         let stored_at = published.keyspace.written_bytes();
         Self { published, stored_at }

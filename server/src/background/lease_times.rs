@@ -1,5 +1,9 @@
-//! The deadlines of all leases, and which leases are due for a checkpoint. Callers pass the current time, so this
-//! file needs no clock. It also knows no lock and no log.
+//! The data structure inside the [`Lessor`](super::lessor::Lessor): the deadline of every lease, and the queues of
+//! leases that are due to expire or due for a checkpoint. A checkpoint records a lease's remaining time in the
+//! replicated lease table, so that a new leader does not restart the full TTL.
+//!
+//! The lessor does the locking and reads the clock. Every `now` here is in milliseconds on the lessor's monotonic
+//! clock.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -41,7 +45,7 @@ enum Proposed {
     Overtaken,
 }
 
-/// Deadlines in milliseconds of the lessor's clock.
+/// The deadlines and checkpoint schedule of all leases. The queues are filled only while this member is the leader.
 #[derive(Default)]
 pub(super) struct LeaseTimes {
     leases: HashMap<i64, Timed>,
@@ -66,16 +70,20 @@ pub(super) struct LeaseTimes {
 }
 
 impl LeaseTimes {
-    /// An empty table. `checkpoint_ms` is the interval of checkpoints, if there are any.
+    /// Creates an instance without leases. `checkpoint_ms` is the time between checkpoints; `None` turns them off.
     pub fn new(checkpoint_ms: Option<u64>) -> Self {
         Self { checkpoint_ms, ..Self::default() }
     }
 
-    /// Records that this member leads in `term`, and adjusts the deadlines. In a new term, each lease gets its full TTL
-    /// or the time of its checkpoint, plus `grace`. So a lease may live longer, but never shorter. In the same term,
-    /// all renewals are known, because nobody else has led. If nobody could renew for a while, because the quorum did
-    /// not answer or the process was suspended, the deadlines move by that time. A lease whose expiry has already
-    /// deleted some of its keys ends at once.
+    /// Records that this member is the leader in `term`. If it has just become the leader, or was interrupted, this
+    /// also adjusts the deadlines so that no lease ends early:
+    ///
+    /// - In a new term, the previous leader's renewals are unknown. Each lease gets its full TTL, or the remaining time
+    ///   of its checkpoint, plus `grace`.
+    /// - In the same term, all renewals are known. If clients could not renew for a while, because the quorum did not
+    ///   answer or the process was suspended, the deadlines move by that time.
+    ///
+    /// In both cases, a lease that has expired and already lost some of its keys is due at once.
     pub fn lead(&mut self, term: u64, now: u64, grace: Duration) {
         // A caller with an older term was delayed after it had read the term.
         if term < self.term {
@@ -125,8 +133,9 @@ impl LeaseTimes {
         }
     }
 
-    /// Takes the checkpoints that are due, for at most `max` leases. First come the resets of checkpoints that were
-    /// applied only after a renewal had made them stale.
+    /// Removes the checkpoints that are due from the schedule, for at most `max` leases, and returns them as a command.
+    /// It begins with resets (a remaining time of 0) of checkpoints that were applied after a renewal had outdated
+    /// them.
     pub fn take_checkpoints(&mut self, now: u64, max: usize) -> LeaseCheckpoint {
         let mut due = LeaseCheckpoint::default();
         while due.ids.len() < max
@@ -155,14 +164,14 @@ impl LeaseTimes {
         due
     }
 
-    /// Returns the grant of the lease if a renewal must reset its checkpoint. The checkpoint may not have reached the
-    /// table yet.
+    /// Returns the grant number of lease `id` if it has a checkpoint, applied or only proposed, that a renewal must
+    /// reset. Otherwise a new leader would shorten the renewed lease to the time in that checkpoint.
     pub fn stale_checkpoint(&self, id: i64) -> Option<u64> {
         let timed = self.leases.get(&id)?;
         (timed.checkpoint_secs != 0 || timed.proposed == Proposed::UnderWay).then_some(timed.grant)
     }
 
-    /// Applies a change of the replicated table.
+    /// Updates the deadlines after a grant, revocation or checkpoint was applied to the replicated lease table.
     pub fn handle_change(&mut self, change: LeaseChange, now: u64) {
         match change {
             LeaseChange::Granted(lease) => self.insert(lease, now),
@@ -266,24 +275,26 @@ impl LeaseTimes {
         }
     }
 
-    /// The remaining time of a lease.
+    /// The TTL and remaining time of a lease, or `None` if it does not exist.
     pub fn remaining(&self, id: i64, now: u64) -> Option<Remaining> {
         let timed = self.leases.get(&id)?;
         let remaining_secs = (timed.deadline_ms.saturating_sub(now) / 1000) as i64;
         Some(Remaining { granted_secs: timed.ttl_secs, remaining_secs })
     }
 
-    /// Whether the lease exists, with this grant.
+    /// Whether a lease with this id and grant number exists.
     pub fn contains(&self, lease: GrantedLease) -> bool {
         self.leases.get(&lease.id).is_some_and(|timed| timed.grant == lease.grant)
     }
 
-    /// The deadline, grant and id of every lease.
+    /// Returns `(deadline_ms, grant number, id)` for every lease, in no particular order.
     pub fn list(&self) -> Vec<(u64, u64, i64)> {
         self.leases.iter().map(|(id, timed)| (timed.deadline_ms, timed.grant, *id)).collect()
     }
 
-    /// Takes at most `max` expired leases, the longest expired first. The result is ordered by id.
+    /// Removes at most `max` expired leases from the expiry queue, the longest expired first, and returns them ordered
+    /// by id. They can no longer be renewed. The caller proposes their revocation and then calls
+    /// [`LeaseTimes::put_back`].
     pub fn take_over(&mut self, now: u64, max: usize) -> Vec<GrantedLease> {
         let mut due = Vec::new();
         while due.len() < max

@@ -1,5 +1,9 @@
-//! The leader's clock for leases. It keeps renewals in memory and never replicates them. The end of a lease is
-//! replicated. The replicated table decides which leases exist, and the lessor follows its changes.
+//! The lessor tracks the deadlines of leases on the leader's clock, like etcd's type of the same name. The Lease
+//! service asks it to renew leases and for their remaining time. The task in [`super::expiry`] asks it which leases
+//! have expired, and proposes their revocation.
+//!
+//! Renewals are kept only in the leader's memory. Grants, revocations and checkpoints (records of a lease's remaining
+//! time) go through Raft into the lease table, and the lessor of every member follows the changes of that table.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,17 +22,18 @@ use crate::published::{DiskSpace, Published};
 pub enum Renewal {
     /// The lease has its full TTL again.
     Renewed { ttl_secs: i64 },
-    /// The lease has expired, and its end is being replicated.
+    /// The lease has expired and cannot be renewed, but its revocation has not been applied yet.
     Over(GrantedLease),
     /// There is no such lease.
     Unknown,
 }
 
-/// The time of a lease.
+/// The TTL of a lease, and how much of it is left.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Remaining {
+    /// The TTL with which the lease was granted.
     pub granted_secs: i64,
-    /// Rounded down; 0 after it has expired.
+    /// The time until the lease expires, rounded down. It is 0 for an expired lease.
     pub remaining_secs: i64,
 }
 
@@ -39,7 +44,10 @@ pub struct GrantedLease {
     pub grant: u64,
 }
 
-/// The lessor, shared by the net threads. Apply never takes its lock.
+/// The deadlines of all leases. A member has one lessor, which the threads that serve clients share.
+///
+/// Methods that take a `term: u64` may only be called on the leader of that term. Methods fail only if the lease table
+/// cannot be read from storage.
 pub struct Lessor {
     published: Arc<Published>,
     /// Extra time for each lease when this member becomes leader, because it does not know the renewals of the previous
@@ -58,12 +66,13 @@ struct Counts {
 }
 
 impl Lessor {
-    /// Follows the leases that `published` publishes.
+    /// Creates a lessor without checkpoints, which follows the lease table in `published`, the member's shared state.
+    /// `election` is the election timeout; a new leader extends every lease by that time.
     pub fn new(published: Arc<Published>, election: Duration) -> Arc<Self> {
         Self::with_checkpoints(published, election, None)
     }
 
-    /// As [`Lessor::new`], with checkpoints of long leases at every `interval`.
+    /// Like [`Lessor::new`]. If `interval` is set, leases with a longer TTL get a checkpoint at that interval.
     pub fn with_checkpoints(published: Arc<Published>, election: Duration, interval: Option<Duration>) -> Arc<Self> {
         let checkpoint_ms = interval.map(|interval| interval.as_millis() as u64);
         Arc::new(Self {
@@ -85,24 +94,24 @@ impl Lessor {
         Ok(renewal)
     }
 
-    /// Renewals since the start.
+    /// The number of renewals that this member has served since it started, for metrics.
     pub fn renewed(&self) -> u64 {
         self.counts.renewed.load(Ordering::Relaxed)
     }
 
-    /// Leases that have expired and whose end this member has replicated.
+    /// The number of expired leases that this member has revoked since it started, for metrics.
     pub fn expired(&self) -> u64 {
         self.counts.expired.load(Ordering::Relaxed)
     }
 
-    /// The remaining time of a lease, as leader of `term`.
+    /// The TTL and remaining time of a lease, or `None` if it does not exist.
     pub fn remaining(&self, id: i64, term: u64) -> Result<Option<Remaining>> {
         let (times, now) = self.lead(term)?;
         Ok(times.remaining(id, now))
     }
 
-    /// Catches up with the published changes of the lease table, which starts the TTL of new leases. `term` is set if
-    /// this member leads.
+    /// Catches up with the changes of the lease table, which starts the TTL of newly granted leases. `term` is the
+    /// current term if this member leads, and otherwise `None`.
     pub fn look(&self, term: Option<u64>) -> Result<()> {
         match term {
             Some(term) => self.lead(term).map(drop),
@@ -110,7 +119,7 @@ impl Lessor {
         }
     }
 
-    /// Whether an expired lease still exists and will end soon. False if its end has to wait for disk space.
+    /// Whether an expired lease still exists and will be revoked soon. False if the revocation waits for disk space.
     pub fn is_ending(&self, lease: GrantedLease) -> Result<bool> {
         let mut times = self.times.lock();
         self.follow(&mut times)?;
@@ -130,8 +139,9 @@ impl Lessor {
         Ok(leases.into_iter().map(|(_, _, id)| id).collect())
     }
 
-    /// The command that resets the checkpoint of a lease, and that must be replicated before a renewal. The checkpoint
-    /// itself may not be applied yet. `None` if there is no checkpoint to reset.
+    /// Returns the command that resets the checkpoint of lease `id`, or `None` if it has no checkpoint, applied or
+    /// proposed. The command must be replicated before a renewal is acknowledged. Otherwise a new leader would shorten
+    /// the renewed lease to the time in the checkpoint.
     pub fn stale_checkpoint(&self, id: i64) -> Result<Option<LeaseCheckpoint>> {
         let mut times = self.times.lock();
         self.follow(&mut times)?;
@@ -139,42 +149,43 @@ impl Lessor {
         Ok(grant.map(|grant| LeaseCheckpoint { ids: vec![id], grants: vec![grant], remaining_secs: vec![0], term: 0 }))
     }
 
-    /// The checkpoints that are due, for at most `max` leases.
+    /// Takes the checkpoints that are due, for at most `max` leases, as a command that the caller must propose.
     pub fn take_checkpoints(&self, term: u64, max: usize) -> Result<LeaseCheckpoint> {
         let (mut times, now) = self.lead(term)?;
         Ok(times.take_checkpoints(now, max))
     }
 
-    /// Stops keeping the time, because this member does not lead.
+    /// Records that this member does not lead. No leases expire and no checkpoints are due here until it leads again.
     pub fn rest(&self) {
         self.times.lock().rest();
     }
 
-    /// At most `max` expired leases whose end was not proposed yet, ordered by id.
+    /// Takes at most `max` expired leases from the expiry queue, ordered by id. The caller proposes their revocation,
+    /// and then passes each one to [`Lessor::handle_ends`] or [`Lessor::hold_back`].
     pub fn take_over(&self, term: u64, max: usize) -> Result<Vec<GrantedLease>> {
         let (mut times, now) = self.lead(term)?;
         Ok(times.take_over(now, max))
     }
 
-    /// Called after the end of `leases` was proposed. Counts those that have ended, and queues the others for expiry
-    /// again.
+    /// Called after the revocation of these expired leases was proposed. Counts those that are gone, and returns the
+    /// others to the expiry queue.
     pub fn handle_ends(&self, leases: &[GrantedLease]) -> Result<()> {
         let ended = self.put_back(leases)?;
         self.counts.expired.fetch_add(ended as u64, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Makes these leases wait for [`Lessor::try_held_back`], because there is no disk space for ending them.
+    /// Sets expired leases aside until [`Lessor::try_held_back`], because the disk has no space for revoking them.
     pub fn hold_back(&self, leases: impl Iterator<Item = GrantedLease>) {
         self.times.lock().without_space.extend(leases);
     }
 
-    /// How many leases wait for disk space.
+    /// The number of leases that [`Lessor::hold_back`] has set aside.
     pub fn held_back(&self) -> usize {
         self.times.lock().without_space.len()
     }
 
-    /// Queues the leases that wait for disk space for expiry again.
+    /// Returns the leases that [`Lessor::hold_back`] has set aside to the expiry queue.
     pub fn try_held_back(&self) -> Result<()> {
         let leases: Vec<GrantedLease> = self.times.lock().without_space.drain().collect();
         self.put_back(&leases).map(drop)

@@ -1,5 +1,8 @@
-//! Periodic work of a member: lease expiry, compaction, disk space, release of the log, corruption
-//! checks. It proposes commands like any client and is never part of apply.
+//! The periodic work of a member, such as expiring leases, compacting history, monitoring disk space, truncating the
+//! Raft log and checking for corruption. The member starts all of it at startup.
+//!
+//! Work that may block on a disk runs on [`timer`] threads, and the rest runs as async tasks. A task that wants to
+//! change the replicated state proposes a command to Raft, as a client's request would.
 
 pub mod bookmark_ticks;
 pub mod compactor;

@@ -1,6 +1,7 @@
-//! Logs problems between members for the operator: which members are missing while there is no leader, a
-//! snapshot that takes long to arrive, members of another cluster, and clocks that differ. Each problem is logged once
-//! and then rarely. Metrics repeat the explanation of another cluster.
+//! The background task that tells the operator about problems between members. It logs which members are unreachable
+//! while no leader has been elected yet, a snapshot that takes long to arrive, peers that belong to another cluster,
+//! and clocks that differ. Each problem is logged when it appears, and again at long intervals. The diagnosis of a peer
+//! from another cluster also appears in the metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,13 +29,16 @@ const ASK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a member of another cluster may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Watches the other members of the cluster.
+/// The inputs of the monitoring task. A member fills them in at startup and spawns [`PeerMonitor::run`].
 pub struct PeerMonitor {
+    /// The member's shared state, which provides the member list and receives the diagnosis for the metrics.
     pub published: Arc<Published>,
     pub raft: Handle,
-    /// For connections to members of other clusters.
+    /// The TLS settings for connecting to a peer to ask which cluster it belongs to.
     pub tls: Option<Arc<PeerTls>>,
+    /// This member as its flags describe it, for the advice in log messages.
     pub me: LocalMember,
+    /// The election timeout.
     pub election: Duration,
 }
 
@@ -143,7 +147,8 @@ impl PeerMonitor {
                 ClusterInfo { cluster_id: self.published.cluster_id, members: members.clone(), removed: Vec::new() };
             if theirs.cluster_id != ours.cluster_id {
                 let them = format!("{} ({url})", name(member));
-                // A founder that names only itself serves at once. It has never served here, so it is the wrong one.
+                // A new member whose initial cluster names only itself serves at once. If it has never served in this
+                // cluster, it is the one that is misconfigured.
                 let serves_alone = theirs.members.len() == 1
                     && member.client_ur_ls.is_empty()
                     && cluster_mismatch::runs(&theirs)

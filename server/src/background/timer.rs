@@ -1,5 +1,5 @@
-//! A thread that repeats a step until it is stopped or the step fails. Periodic work that may wait for a disk runs on
-//! such threads.
+//! Runs a function periodically on a thread of its own, until the thread is stopped or the function fails. A member
+//! uses such threads for background work that may block on a disk: checking free space, flushing, and counting keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,14 +10,14 @@ use daymark_storage::Result;
 
 use crate::published::Published;
 
-/// The running thread.
+/// The handle of a thread that [`start`] has started. Dropping it does not stop the thread.
 pub struct Running {
     stop: Arc<AtomicBool>,
     join: JoinHandle<()>,
 }
 
 impl Running {
-    /// Stops the thread after its current step.
+    /// Stops the thread, and waits until its current step has ended.
     pub fn stop(self) {
         self.stop.store(true, Ordering::SeqCst);
         let thread = self.join.thread().clone();
@@ -28,8 +28,9 @@ impl Running {
     }
 }
 
-/// Starts the thread `name`, which runs `step` and then pauses for `interval`, or longer while the member is idle. A
-/// failure ends the thread and is passed to `on_fatal`.
+/// Starts a thread called `name` that calls `step` repeatedly, with a pause of `interval` after each call. The pause is
+/// longer while `published`, the member's shared state, shows that the member is idle. If `step` fails, the thread
+/// passes the error text to `on_fatal` and ends.
 pub fn start(
     name: &str,
     interval: Duration,

@@ -1,5 +1,6 @@
-//! Merges files in which reads and deletes pass many tombstones. Tombstones make them slower, and a slow transaction
-//! delays all writes. The keyspace knows where reads have met many tombstones.
+//! Starts a RocksDB compaction, which Daymark calls a merge, for files that contain many tombstones of deleted keys.
+//! Reads and deletes must skip each tombstone, and a slow transaction delays all writes. The keyspace records where
+//! reads have met many tombstones, and [`super::upkeep`] regularly calls [`TombstoneMerger::step`] to clean up there.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -21,7 +22,7 @@ pub struct TombstoneMerger {
 }
 
 impl TombstoneMerger {
-    /// Merges files of the keyspace in `published`.
+    /// Creates a merger for the keyspace in `published`, the member's shared state.
     pub fn new(published: Arc<Published>) -> Self {
         Self { published, merge: None }
     }

@@ -1,6 +1,10 @@
-//! Periodic work on the disk that keeps restarts short and files small. It flushes the backend when a replay would take
-//! long, releases the log, drops compacted history, merges files with many tombstones, and closes files that a snapshot
-//! has replaced. It has its own thread because all of this may wait for a disk.
+//! Periodic storage maintenance, which keeps restarts short and files small. A timer thread calls [`Upkeep::step`],
+//! because each of these jobs may block on the disk:
+//!
+//! - Flush RocksDB's memtables if a restart would have to replay too much of the Raft log.
+//! - Release the log: let Raft delete the entries whose effects are durable in RocksDB.
+//! - Delete the history below the compact revision, and merge files that have many tombstones.
+//! - Close the files of a state that a snapshot from the leader has replaced, and measure the size of the data.
 
 use std::sync::Arc;
 
@@ -14,7 +18,7 @@ use crate::published::durability_lag::DurabilityLag;
 use crate::published::members::MemberList;
 use crate::published::{DiskSpace, Published};
 
-/// Does the periodic work, one step at a time.
+/// The state that storage maintenance keeps from one step to the next.
 pub struct Upkeep {
     published: Arc<Published>,
     raft: Handle,
@@ -26,13 +30,14 @@ pub struct Upkeep {
 }
 
 impl Upkeep {
-    /// Maintains the keyspace in `published` and the log of `raft`. `members` is the member list that is on the disk.
+    /// Prepares to maintain the log of `raft` and the keyspace in `published`, the member's shared state. `members` is
+    /// the member list as it is stored on the disk at startup.
     pub fn new(published: Arc<Published>, raft: Handle, members: Arc<MemberList>) -> Self {
         let (members, tombstones) = (MembersOnDisk::new(members), TombstoneMerger::new(published.clone()));
         Self { published, raft, replay: DurabilityLag::default(), release: LogRelease::default(), members, tombstones }
     }
 
-    /// Does each kind of periodic work that is due, once.
+    /// Does each maintenance job that is due, once. Fails if the storage fails.
     pub fn step(&mut self) -> Result<()> {
         let keyspace = self.published.keyspace.clone();
         // The bytes are read before the index, so that they include no entry after it.
@@ -118,9 +123,9 @@ impl LogRelease {
     }
 }
 
-/// Decides when a change of the member list causes a flush. A founder that has lost its data asks
-/// the other members whether it belonged to the cluster. They may have restarted, and without a
-/// leader they know only the list on their disks.
+/// Decides when a change of the member list causes a flush. A member of the initial cluster (a founder) that has lost
+/// its data asks the others whether it already belonged to the cluster. They may have restarted, and without a leader
+/// they know only the list on their disks.
 struct MembersOnDisk {
     written: Arc<MemberList>,
     /// The list at the last step.
