@@ -1,5 +1,9 @@
-//! Authentication and authorization of a call: identifies the user by token or certificate, and applies the rules of
-//! [`authorize`]. While authentication is disabled, this costs one atomic load.
+//! Authenticates and authorizes the calls of clients. The front end, which every request passes, asks [`Access`] before
+//! it hands a request to a service. `Access` identifies the user by token or client certificate, and applies the rules
+//! of [`authorize`] to this member's current table of users and roles. The result is the caller's [`Identity`] or
+//! etcd's error.
+//!
+//! While authentication is disabled, a check costs one atomic load. The caller is then `None` in all functions here.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -28,13 +32,13 @@ enum Identified {
     NotYet,
 }
 
-/// Why a watch is not created.
+/// The reason why [`Access::admit_watch`] refuses to create a watch.
 #[derive(Debug)]
 pub enum Refusal {
     /// The caller may not read the range. The text is the `cancel_reason` of the response.
     Denied(String),
-    /// The caller cannot be identified at the moment. This ends the stream, and clients try again; after a denial they
-    /// would not.
+    /// The caller cannot be identified at the moment, for example because there is no leader. The error ends the whole
+    /// watch stream, and clients then retry. They would not retry after `Denied`.
     Unidentified(Error),
 }
 
@@ -44,8 +48,8 @@ impl From<Error> for Refusal {
             Error::InvalidAuthToken | Error::OldAuthRevision | Error::UserNameEmpty | Error::PermissionDenied => {
                 Self::Denied(format!("rpc error: code = {:?} desc = {error}", error.code()))
             }
-            // The token could not be checked. With these errors, the client of etcd would give up all watches of the
-            // stream.
+            // The token could not be checked. These errors become a timeout, because etcd's client would otherwise give
+            // up all watches of the stream.
             Error::NoLeader => Self::Unidentified(Error::TimedOut),
             error if error.code() != Code::Unavailable => Self::Unidentified(Error::TimedOut),
             error => Self::Unidentified(error),
@@ -53,7 +57,7 @@ impl From<Error> for Refusal {
     }
 }
 
-/// Identifies and authorizes the callers of one net thread.
+/// Identifies and authorizes callers. Each net thread (a thread that serves client connections) has its own.
 pub struct Access {
     reader: Rc<Reader>,
     /// Bounds the callers that wait for an unknown token.
@@ -61,14 +65,15 @@ pub struct Access {
 }
 
 impl Access {
-    /// Uses the users, roles and tokens that `reader` publishes.
+    /// Creates an `Access` that gets the current users, roles and tokens from `reader`.
     pub fn new(reader: Rc<Reader>) -> Self {
         Self { reader, token_waits: Semaphore::new(limits::TOKEN_WAITS_MAX) }
     }
 
-    /// Authorizes `request`, and returns the identity for its command. Returns None while authentication is disabled,
-    /// and for a request that needs no identity. If apply is sure to refuse the command, it is refused here and takes
-    /// no log entry.
+    /// Authorizes a unary request and returns the caller's identity, which a write stores in its Raft command. Returns
+    /// `None` while authentication is disabled, and for a request that needs no identity.
+    ///
+    /// A write that is certain to be refused when it is applied is refused here already, so it takes no log entry.
     pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
         if !self.auth_enabled() || !authorize::needs_identity(request) {
             return Ok(None);
@@ -107,15 +112,15 @@ impl Access {
         Ok(caller)
     }
 
-    /// The same as [`Access::admit_stream`] for a watch, but the error says whether only the watch is refused or the
-    /// whole stream ends. As in etcd, a watch continues if its rights are revoked.
+    /// Like [`Access::admit_stream`], for a request that creates a watch. The error says whether only this watch is
+    /// refused or the whole stream ends. As in etcd, an existing watch continues if its permissions are revoked.
     pub async fn admit_watch(&self, context: &Context, create: &pb::WatchCreateRequest) -> Result<(), Refusal> {
         self.admit_stream(context, Streaming::Watch(create)).await?;
         Ok(())
     }
 
-    /// After a read: fails if users or rights have changed since the caller was authorized, because
-    /// the data may be newer than the checked rights.
+    /// Fails with [`Error::OldAuthRevision`] if users or permissions have changed since the caller was authorized. Call
+    /// it after a read, because the data may be newer than the permissions that allowed the read.
     pub fn confirm(&self, caller: Option<&Identity>) -> Result<(), Error> {
         match caller {
             Some(_) => authorize::confirm(&self.reader.published.auth.load(), caller),
@@ -128,8 +133,11 @@ impl Access {
         self.reader.published.is_auth_enabled()
     }
 
-    /// Checks that the caller may write every key of a lease, because a renewal decides when they are deleted. This
-    /// does not run on the pool, however many keys there are: the lease could expire behind a long read.
+    /// Checks that the caller may write every key that is attached to lease `id`. Renewing or revoking a lease requires
+    /// this permission, because both decide when the keys are deleted.
+    ///
+    /// The keys are read on the calling thread, however many there are. On the thread pool, the lease could expire
+    /// while the check waits behind a long read.
     pub async fn permit_renewal(&self, caller: Option<&Identity>, id: i64) -> Result<(), Error> {
         if caller.is_none() || authorize::is_root(&self.reader.published.auth.load(), caller) {
             return Ok(());
@@ -156,7 +164,8 @@ impl Access {
         self.unchanged(&table)
     }
 
-    /// The keys of a lease, in order. Fails at the first key that the caller may not read.
+    /// Returns the keys that are attached to lease `id`, in order. Fails if the caller may not read one of them, or if
+    /// the list is too large for a response.
     pub async fn readable_keys(&self, caller: Option<&Identity>, id: i64) -> Result<Vec<Bytes>, Error> {
         let table = self.reader.published.auth.load_full();
         let is_asked = caller.is_some() && !authorize::is_root(&table, caller);
@@ -189,7 +198,7 @@ impl Access {
         Ok(keys)
     }
 
-    /// Checks that the caller may read every key that is attached to a lease.
+    /// Checks that the caller may list all leases, which requires read permission for every key that has a lease.
     pub async fn permit_list_of_leases(&self, caller: Option<&Identity>) -> Result<(), Error> {
         if caller.is_none() {
             return Ok(());
@@ -220,8 +229,8 @@ impl Access {
         self.unchanged(&table)
     }
 
-    /// Fails if users or rights have changed since `table` was read. This does not check the age of the caller's token.
-    /// As in etcd, it does not matter if no key had to be checked.
+    /// Fails if users or permissions have changed since `table` was read. The auth revision of the caller's token is
+    /// not checked here: as in etcd, an old one matters only if a key had to be checked.
     fn unchanged(&self, table: &AuthTable) -> Result<(), Error> {
         if self.reader.published.auth.load().revision() == table.revision() {
             Ok(())
@@ -244,8 +253,9 @@ impl Access {
         Err(Error::InvalidAuthToken)
     }
 
-    /// Delays the refusal of a token that names a future log index. etcd waits for that index as long as the caller
-    /// does. Here, the time and the number of waiting callers are bounded, because anybody can make up such a token.
+    /// Sleeps for a moment if the caller's token names a log index that this member has not applied. The front end
+    /// calls this before it returns [`Error::InvalidAuthToken`]. etcd waits for such an index until the caller gives
+    /// up. Daymark bounds the time and the number of waiting callers, because anybody can make up such a token.
     pub async fn delay_refusal(&self, context: &Context) {
         if let Ok(Identified::NotYet) = self.identify_now(context)
             && let Ok(_place) = self.token_waits.try_acquire()
@@ -254,8 +264,8 @@ impl Access {
         }
     }
 
-    /// Awaits `waiting`, and meanwhile keeps the caller's token from expiring as idle. With an expired token,
-    /// everything that the caller does next would fail, including leaving the queue of a lock or an election.
+    /// Awaits `waiting`, and meanwhile uses the caller's simple token regularly so that it does not expire as idle.
+    /// With an expired token, the caller's next steps would fail, including leaving the queue of a lock or an election.
     pub async fn with_token_in_use<T>(&self, context: &Context, waiting: impl Future<Output = T>) -> T {
         let life = self.reader.published.tokens.idle_life().filter(|_| context.token.is_some());
         let Some(life) = life else { return waiting.await };

@@ -1,4 +1,5 @@
-//! Lets the blocking code of a command call async clients.
+//! Lets the synchronous sub-commands of `daymark`, such as backup and migration, use async gRPC clients. A sub-command
+//! starts one [`Background`] runtime and runs its futures through it.
 
 use std::future::pending;
 use std::sync::mpsc;
@@ -6,13 +7,13 @@ use std::sync::mpsc;
 use anyhow::Context;
 use tokio::runtime::{Builder, Handle};
 
-/// A runtime on its own thread, which lasts as long as the process. Its connections answer pings while the command
-/// waits for a disk or a pipe.
+/// A Tokio runtime on a thread of its own, which runs until the process ends. Connections on this runtime keep
+/// answering HTTP/2 pings while the sub-command is blocked on a disk or a pipe.
 #[derive(Clone, Debug)]
 pub struct Background(Handle);
 
 impl Background {
-    /// Starts the thread.
+    /// Creates the runtime and starts its thread.
     pub fn start() -> std::io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -20,12 +21,13 @@ impl Background {
         Ok(Self(handle))
     }
 
-    /// Runs a future on the calling thread. The future may block, but must not call `wait` again.
+    /// Runs a future to completion on the calling thread. The future may block, but must not call `wait` again.
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         self.0.block_on(future)
     }
 
-    /// Runs a future on the runtime's thread, and waits for it. A future in [`Background::wait`] may call this.
+    /// Runs a future on the runtime's thread, and blocks until it has its output. Fails if the future panics. Unlike
+    /// [`Background::wait`], this may be called from within a future that `wait` runs.
     pub fn call<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> anyhow::Result<T> {
         let (sender, answer) = mpsc::channel();
         self.spawn(async move {

@@ -1,5 +1,8 @@
-//! Bounds the memory of replies while they are built and sent. It only counts bytes: the code that builds a reply tells
-//! its share how many it needs.
+//! Limits the memory that replies to clients take while they are built and while they wait to be sent.
+//!
+//! A member has one [`Budget`]. The code that builds or sends a reply holds a [`Share`] of it, and reports to the share
+//! how many bytes the reply needs. If the budget is exhausted, the request fails. This module only counts bytes; it
+//! allocates no memory for replies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +12,7 @@ use crate::error::Error;
 /// Replies up to this size are sent even if the budget is exhausted. Replies to ordinary writes are smaller.
 const NEVER_REFUSED_BYTES: usize = 1 << 10;
 
-/// A number of bytes that many replies share.
+/// A limit on the total bytes of all replies in memory, with a count of the bytes in use. The default has no limit.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
@@ -24,18 +27,19 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A budget of `bytes_max` for all shares together, and of `each_bytes_max` for one.
+    /// Creates a budget that allows `bytes_max` for all replies together, and `each_bytes_max` for a single reply.
     pub fn new(bytes_max: usize, each_bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, each_bytes_max: each_bytes_max.min(bytes_max), used: AtomicUsize::new(0) })
     }
 
-    /// An empty share.
+    /// Returns a share of zero bytes, for a reply that is about to be built.
     pub fn share(self: &Arc<Self>) -> Share {
         Share { budget: self.clone(), bytes: 0, only_reads: false }
     }
 
-    /// A share for a complete reply that waits to be sent. `only_reads` says that the request has written nothing. A
-    /// small reply is never refused, because its stream takes as much memory anyway.
+    /// Reserves `bytes` for a complete reply that waits to be sent. `only_reads` says that the request has written
+    /// nothing. If the bytes do not fit, a read gets the error of [`Share::grow`], and a write gets
+    /// [`Error::AnswerLost`]. A small reply is never refused, because its HTTP/2 stream takes as much memory anyway.
     pub fn waiting_share(self: &Arc<Self>, bytes: usize, only_reads: bool) -> Result<Share, Error> {
         let mut share = Share { budget: self.clone(), bytes: 0, only_reads };
         if bytes <= NEVER_REFUSED_BYTES {
@@ -50,13 +54,13 @@ impl Budget {
         }
     }
 
-    /// Bytes in use.
+    /// The bytes that all shares have reserved together.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 }
 
-/// The bytes of one reply. Dropping it returns them to the budget.
+/// The bytes that one reply has reserved in a [`Budget`]. Dropping the share releases them.
 #[derive(Debug)]
 pub struct Share {
     budget: Arc<Budget>,
@@ -66,22 +70,23 @@ pub struct Share {
 }
 
 impl Share {
-    /// Whether other replies may need the memory, because more than half of the budget is in use.
+    /// Whether more than half of the budget is in use. The transport then drops replies that their clients do not read.
     pub fn is_wanted(&self) -> bool {
         self.budget.used() > self.budget.bytes_max / 2
     }
 
-    /// The error for the client if the reply is dropped.
+    /// The error that the client gets if its reply is dropped unsent. It says whether the request may have written.
     pub fn error_if_lost(&self) -> Error {
         if self.only_reads { Error::AnswerUnread } else { Error::AnswerLost }
     }
 
-    /// The bytes of this share.
+    /// The bytes that this share has reserved.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Takes more bytes, or fails and keeps what it has.
+    /// Reserves `bytes` more. Fails, and leaves the share unchanged, if that would exceed the limit for one reply or
+    /// the limit for all replies.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Error> {
         let budget = &self.budget;
         if self.bytes.saturating_add(bytes) > budget.each_bytes_max {
@@ -96,14 +101,14 @@ impl Share {
         Ok(())
     }
 
-    /// Returns some bytes.
+    /// Releases `bytes` of the reserved bytes. Panics if the share has fewer.
     pub fn shrink(&mut self, bytes: usize) {
         assert!(bytes <= self.bytes, "a share returns at most what it has");
         self.bytes -= bytes;
         self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Takes more bytes even if the budget is exhausted, for a reply that is already in memory.
+    /// Reserves `bytes` more without checking the limits. This is for a reply that is already in memory.
     pub fn note(&mut self, bytes: usize) {
         self.budget.used.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;

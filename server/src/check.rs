@@ -1,5 +1,9 @@
-//! Checks requests, in the order of etcd. The checks depend only on their arguments: the request,
-//! limits, active alarms and the disk space.
+//! Validates and classifies client requests. The front end, which every request passes before a service answers it,
+//! calls these functions.
+//!
+//! The checks return etcd's error for an invalid request. They run in the same order as in etcd, so a request with
+//! several faults gets the same error. The predicates say how a request must be handled, for example whether it is
+//! linearizable. All functions depend only on their arguments.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +23,7 @@ use crate::published::DiskSpace;
 use crate::query::{contains_put, contains_write};
 use crate::request::{Request, StreamRequest};
 
-/// Checks the fields of a request.
+/// Validates the fields of a unary request. `txn_ops_max` is the value of `--max-txn-ops`.
 pub fn request(request: &Request, txn_ops_max: usize) -> Result<(), Error> {
     match request {
         Request::Range(request) => range(request),
@@ -32,7 +36,8 @@ pub fn request(request: &Request, txn_ops_max: usize) -> Result<(), Error> {
     }
 }
 
-/// Refuses the request if the disk has too little space for it.
+/// Fails with [`Error::NoSpace`] if the disk is too full for the request. Low space refuses writes that add data, and
+/// exhausted space refuses deletes, too.
 pub fn disk_space(request: &Request, disk_space: DiskSpace) -> Result<(), Error> {
     let refused = match disk_space {
         DiskSpace::Ok => false,
@@ -42,7 +47,8 @@ pub fn disk_space(request: &Request, disk_space: DiskSpace) -> Result<(), Error>
     if refused { Err(Error::NoSpace) } else { Ok(()) }
 }
 
-/// Refuses a write that an active alarm forbids. Apply would return the same error, whoever the caller is.
+/// Fails if one of the `active` alarms forbids a write: CORRUPT forbids all writes, and NOSPACE those that add data.
+/// Applying the write would give the same error, whoever the caller is. Call this only for writes.
 pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error> {
     let is_active = |alarm: pb::AlarmType| active.iter().any(|member| member.alarm == alarm as i32);
     if is_active(pb::AlarmType::Corrupt) {
@@ -69,7 +75,7 @@ fn writes(request: &Request) -> bool {
     }
 }
 
-/// Whether a learner answers the request. As in etcd, these are requests that accept stale answers.
+/// Whether a learner may answer the request. As in etcd, it answers only `Status` and serializable `Range` requests.
 pub fn is_for_learners(request: &Request) -> bool {
     match request {
         Request::Status(_) => true,
@@ -89,7 +95,7 @@ fn range(request: &pb::RangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a call with a stream of answers.
+/// Validates the request of a server-streaming call.
 pub fn stream(request: &StreamRequest) -> Result<(), Error> {
     match request {
         StreamRequest::RangeStream(request) => range_stream(request),
@@ -111,7 +117,7 @@ fn range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
     if bounds.iter().any(|bound| *bound != 0) { Err(Error::StreamRevisionFilters) } else { Ok(()) }
 }
 
-/// Checks the key, a value that is to be ignored, and a lease that is to be ignored.
+/// Checks that there is a key, and that `ignore_value` and `ignore_lease` come without a value or a lease.
 fn put(request: &pb::PutRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -156,8 +162,8 @@ fn member_add(request: &pb::MemberAddRequest) -> Result<(), Error> {
     if urls.is_empty() || !valid { Err(Error::MemberUrlsInvalid) } else { Ok(()) }
 }
 
-/// Checks the number of operations, the compares, and each operation. Then checks whether
-/// operations of one branch overlap.
+/// Validates a transaction: the number of operations, the compares and each operation. Then checks that no branch puts
+/// a key twice, or both puts and deletes it. `ops_max` is the value of `--max-txn-ops`.
 pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Error> {
     structure(request, ops_max, &mut limits::txn_parts_max(ops_max))?;
     overlaps(&request.success)?;
@@ -165,12 +171,13 @@ pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks the size of a command as etcd counts it: the message in an envelope with a request id.
+/// Fails with [`Error::RequestTooLarge`] if a message that is to be replicated exceeds `bytes_max`. The size is counted
+/// as in etcd, which wraps the message in an envelope with a request id.
 pub fn size(message: &impl Message, bytes_max: usize) -> Result<(), Error> {
     encoded_size(message.encoded_len(), bytes_max)
 }
 
-/// Checks the size of a command whose message has this length.
+/// Like [`size`], for a message whose encoded length is `length` bytes.
 pub fn encoded_size(length: usize, bytes_max: usize) -> Result<(), Error> {
     /// A header with an id of eight or nine bytes, and the field that holds the message.
     const ENVELOPE_BYTES: usize = 14;
@@ -178,7 +185,7 @@ pub fn encoded_size(length: usize, bytes_max: usize) -> Result<(), Error> {
     if encoded > bytes_max { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Checks the size of a request that is replicated unchanged.
+/// Applies [`size`] to a `Put`, `DeleteRange` or `Txn`. All other requests pass.
 pub fn request_size(request: &Request, bytes_max: usize) -> Result<(), Error> {
     match request {
         Request::Put(put) => size(put, bytes_max),
@@ -188,8 +195,8 @@ pub fn request_size(request: &Request, bytes_max: usize) -> Result<(), Error> {
     }
 }
 
-/// Whether the answer must include everything that was acknowledged before. Writes and serializable
-/// reads need no read barrier.
+/// Whether the front end must wait for a read barrier (Raft's ReadIndex) before the request is answered, so that the
+/// answer includes every write that was acknowledged before. Writes and serializable reads need no barrier.
 pub fn needs_read_barrier(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
@@ -201,7 +208,7 @@ pub fn needs_read_barrier(request: &Request) -> bool {
     }
 }
 
-/// The same as [`needs_read_barrier`], for calls with a stream of answers.
+/// Like [`needs_read_barrier`], for server-streaming calls.
 pub fn streams_what_is_current(request: &StreamRequest) -> bool {
     match request {
         StreamRequest::RangeStream(range) => !range.serializable,
@@ -209,8 +216,7 @@ pub fn streams_what_is_current(request: &StreamRequest) -> bool {
     }
 }
 
-/// Whether the request is replicated and writes keys. Apply checks the rights of the caller, and
-/// may refuse the request for another reason first.
+/// Whether the request is a `Put`, a `DeleteRange`, or a `Txn` that goes through the Raft log.
 pub fn is_write_to_keys(request: &Request) -> bool {
     match request {
         Request::Put(_) | Request::DeleteRange(_) => true,
@@ -219,7 +225,8 @@ pub fn is_write_to_keys(request: &Request) -> bool {
     }
 }
 
-/// Whether the rights are checked again later, by apply or by the leader that changes members.
+/// Whether the caller's permissions are checked a second time after the front end: when the command is applied, or by
+/// the leader for a membership change.
 pub fn is_decided_later(request: &Request) -> bool {
     is_write_to_keys(request)
         || matches!(
@@ -243,18 +250,19 @@ pub fn is_decided_later(request: &Request) -> bool {
         )
 }
 
-/// Whether a transaction is answered without replication: it has only ranges, and no nested transactions.
+/// Whether a transaction can be answered without the Raft log, because all its operations are ranges. A nested
+/// transaction counts as a write, whatever it contains.
 pub fn is_read_only(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|op| matches!(op.request, Some(Op::RequestRange(_))))
 }
 
-/// Whether a transaction accepts a stale answer. This includes one without operations.
+/// Whether a transaction accepts a stale answer: all its operations are serializable ranges, or it has none.
 pub fn is_serializable(request: &pb::TxnRequest) -> bool {
     let serializable = |op: &pb::RequestOp| matches!(&op.request, Some(Op::RequestRange(range)) if range.serializable);
     request.success.iter().chain(&request.failure).all(serializable)
 }
 
-/// A nested transaction shares the limits of its parent.
+/// Checks the number of operations and the fields of each one. A nested transaction shares the limits of its parent.
 fn structure(request: &pb::TxnRequest, ops_max: usize, parts_left: &mut usize) -> Result<(), Error> {
     let (compares, successes, failures) = (request.compare.len(), request.success.len(), request.failure.len());
     let ops = compares.max(successes).max(failures);

@@ -1,5 +1,8 @@
-//! Encodes and decodes commands, and the command batch in a log entry. This module does not know how commands are
-//! applied. The format is frozen, see `docs/formats/commands.md`.
+//! The format of commands in the Raft log. A command is a replicated request that changes the state, such as a put. One
+//! log entry holds a batch of commands. The proposing member builds the batch with [`append`], and every member decodes
+//! it with [`commands`] when it applies the entry.
+//!
+//! The format must not change, because logs outlive versions. `docs/formats/commands.md` specifies it.
 //!
 //! ```text
 //! batch   = format (u8 = 1), command*
@@ -16,12 +19,13 @@ use daymark_api::etcdserverpb as pb;
 
 use crate::error::Error;
 
-/// First byte of every batch.
+/// The version of the format, which is the first byte of every batch.
 pub const FORMAT: u8 = 1;
 
 const FLAG_IDENTITY: u8 = 1;
 
-/// The kinds of commands.
+/// The first byte of an encoded command, which says what message follows. Most kinds are named after a request of the
+/// API and carry its message. Bookmarks are Daymark's extension: named positions from which a watch can resume.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
@@ -34,7 +38,7 @@ pub enum Kind {
     /// Ends expired leases. Each lease with keys gets a revision of its own.
     LeaseExpire = 7,
     Alarm = 8,
-    /// A member publishes its name and client URLs.
+    /// Announces the name and client URLs of a member to the cluster.
     MemberAttributes = 9,
     /// Stores the remaining time of leases, so that a new leader does not give them their full TTL again.
     LeaseCheckpoint = 10,
@@ -56,47 +60,49 @@ pub enum Kind {
     BookmarkCreate = 40,
     BookmarkAdvance = 41,
     BookmarkDelete = 42,
-    /// Tells bookmarks the time, and deletes events that no bookmark needs.
+    /// Carries the leader's time to the bookmarks, and deletes stored events that no bookmark needs any more.
     BookmarkTick = 43,
 }
 
-/// Ends expired leases.
+/// The command by which the leader revokes expired leases and deletes their keys.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseExpire {
-    /// Ids, ascending.
+    /// The ids of the leases, in ascending order.
     #[prost(int64, repeated, tag = "1")]
     pub ids: Vec<i64>,
-    /// Numbers of their grants, in the same order, because an id may have been granted again meanwhile. Old logs have
-    /// no such numbers. Then any grant matches.
+    /// The grant number of each lease in `ids`. It tells apart leases that have used the same id, so a lease that was
+    /// granted again meanwhile is not revoked. The list is empty in old logs, and then only the ids are compared.
     #[prost(uint64, repeated, tag = "2")]
     pub grants: Vec<u64>,
     /// The term of the proposing leader. In an entry of another term the command has no effect, because the next leader
     /// may have renewed the leases. 0 means any term.
     #[prost(uint64, tag = "3")]
     pub term: u64,
-    /// A lease with more keys loses only that many, and ends in several commands. 0 means no limit.
+    /// The most keys that this command deletes of one lease. A lease with more keys is marked as expired, and later
+    /// commands delete the rest. 0 means no limit.
     #[prost(uint64, tag = "4")]
     pub keys_max: u64,
 }
 
-/// Stores the remaining time of leases.
+/// The command that stores the remaining time of leases, so that a new leader does not restart their full TTL. The
+/// three lists have one element for each lease.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseCheckpoint {
     #[prost(int64, repeated, tag = "1")]
     pub ids: Vec<i64>,
-    /// Numbers of their grants, in the same order.
+    /// The grant number of each lease, as in [`LeaseExpire::grants`].
     #[prost(uint64, repeated, tag = "2")]
     pub grants: Vec<u64>,
     /// Remaining seconds, in the same order. 0 means the whole TTL.
     #[prost(int64, repeated, tag = "3")]
     pub remaining_secs: Vec<i64>,
-    /// As in [`LeaseExpire`].
+    /// The term of the proposing leader, as in [`LeaseExpire::term`].
     #[prost(uint64, tag = "4")]
     pub term: u64,
 }
 
 impl LeaseCheckpoint {
-    /// Adds a lease.
+    /// Adds one lease to the checkpoint.
     pub fn add(&mut self, id: i64, grant: u64, remaining_secs: i64) {
         self.ids.push(id);
         self.grants.push(grant);
@@ -104,7 +110,7 @@ impl LeaseCheckpoint {
     }
 }
 
-/// The attributes that a member publishes after its start.
+/// The command by which a member announces its name and client URLs to the cluster after its start.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MemberAttributes {
     #[prost(uint64, tag = "1")]
@@ -113,12 +119,13 @@ pub struct MemberAttributes {
     pub name: String,
     #[prost(string, repeated, tag = "3")]
     pub client_urls: Vec<String>,
-    /// The names of the other members in `--initial-cluster`. They are shown until those members publish their own.
+    /// The names of the other members in `--initial-cluster`. The member list shows these names until those members
+    /// announce their own.
     #[prost(message, repeated, tag = "4")]
     pub founders: Vec<FounderName>,
 }
 
-/// The name of a member of the initial cluster.
+/// The id and name of a founder, which is a member of the initial cluster.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct FounderName {
     #[prost(uint64, tag = "1")]
@@ -143,6 +150,7 @@ pub struct MemberPeerUrls {
 pub struct AssignToken {
     #[prost(string, tag = "1")]
     pub user: String,
+    /// The random part of the token.
     #[prost(string, tag = "2")]
     pub letters: String,
     /// When the user logged in, in milliseconds since 1970. A member that replays the command derives the remaining
@@ -157,7 +165,8 @@ impl std::fmt::Debug for AssignToken {
     }
 }
 
-/// The time on the leader's clock.
+/// The command that carries the leader's time to the bookmarks. They need it to measure how far their clients lag,
+/// because applying a command must not read a clock.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BookmarkTick {
     /// Seconds since 1970.
@@ -165,7 +174,7 @@ pub struct BookmarkTick {
     pub unix_secs: i64,
 }
 
-/// A decoded command.
+/// A decoded command with its message. [`Kind`] describes the variants.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant)] // Only the commands of one batch exist at a time.
 pub enum Command {
@@ -184,7 +193,7 @@ pub enum Command {
     Bookmark(BookmarkCommand),
 }
 
-/// A command about named bookmarks.
+/// A command that changes bookmarks, which are named positions from which a watch can resume.
 #[derive(Clone, Debug)]
 pub enum BookmarkCommand {
     Create(v1::CreateRequest),
@@ -194,7 +203,7 @@ pub enum BookmarkCommand {
 }
 
 impl BookmarkCommand {
-    /// The name of its bookmark. A tick has the empty name, which no bookmark has.
+    /// The name of the bookmark that the command changes. For a tick it is empty, which is never a bookmark's name.
     pub fn name(&self) -> &str {
         match self {
             Self::Create(create) => &create.name,
@@ -225,17 +234,19 @@ pub enum AuthCommand {
 /// The authenticated caller of a command. There is none while authentication is disabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
+    /// The name of the user.
     pub user: Bytes,
+    /// The revision of the users and roles at which the caller was authenticated.
     pub auth_revision: u64,
 }
 
-/// Begins a command batch at the end of `batch`.
+/// Begins a command batch by appending the [`FORMAT`] byte to `batch`.
 pub fn begin(batch: &mut Vec<u8>) {
     batch.push(FORMAT);
 }
 
-/// Appends a command to a batch, which it begins if `batch` is empty. The batch is a vector, because `BytesMut` is
-/// slower at writing single bytes, and varints consist of these.
+/// Encodes a command and appends it to `batch`. If `batch` is empty, this calls [`begin`] first. The batch is a `Vec`,
+/// because `BytesMut` is slower at writing the single bytes of varints.
 pub fn append(batch: &mut Vec<u8>, kind: Kind, identity: Option<&Identity>, message: &impl Message) {
     if batch.is_empty() {
         begin(batch);
@@ -261,14 +272,15 @@ pub fn append(batch: &mut Vec<u8>, kind: Kind, identity: Option<&Identity>, mess
     message.encode_raw(batch);
 }
 
-/// Decodes the commands of a batch one by one, without copying keys and values. Ends after the first error, which is a
-/// broken invariant, because a member of this cluster has encoded the batch.
+/// An iterator that decodes the commands of a batch, each with the identity of its caller. It does not copy keys and
+/// values. It ends after the first error, which is [`Error::Internal`]: a member of this cluster has encoded the batch,
+/// so it must be valid.
 pub struct Commands {
     rest: Bytes,
     failed: Option<Error>,
 }
 
-/// The commands of a batch.
+/// Returns an iterator over the commands of an encoded batch.
 pub fn commands(mut batch: Bytes) -> Commands {
     let mut failed = None;
     if batch.has_remaining() {

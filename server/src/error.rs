@@ -1,4 +1,8 @@
-//! All errors of requests, with etcd's gRPC codes and texts. Clients recognise an error by its exact text.
+//! The errors with which requests fail. Every part of the server returns an [`Error`], and the transport sends its
+//! [`Error::code`] and [`Error::text`] to the client as a gRPC status.
+//!
+//! Clients recognise an error by its exact text, so the errors that etcd also has use etcd's code and text. Texts that
+//! begin with `daymark:` are Daymark's own. Each line of the table in `errors!` gives a variant, its code and its text.
 
 use daymark_raft::{ChangeError, ProposeError, TransferError};
 use daymark_storage::StorageError;
@@ -40,11 +44,11 @@ macro_rules! errors {
             ResponseTooLarge(usize, usize),
             /// The decompressed message is larger than the receive limit. Contains the limit.
             InflatedTooLarge(usize),
-            /// A reply needs more memory than one reply may have. Contains the bound.
+            /// One reply needs more memory than a single reply may take. Contains the limit in bytes.
             AnswerTooLarge(usize),
-            /// All current replies together need more memory than they may have. Contains the bound.
+            /// All replies in progress together need more memory than they may take. Contains the limit in bytes.
             AnswersTooLarge(usize),
-            /// The pairs that a write deletes or replaces need more memory than they may have. Contains the bound.
+            /// The key-value pairs that a write deletes or replaces need too much memory. Contains the limit in bytes.
             DeleteTooLarge(u64),
             /// The message has an unsupported compression. Contains its name.
             Compression(String),
@@ -82,7 +86,8 @@ macro_rules! errors {
                 }
             }
 
-            /// The error with this text, which another member has sent. `None` if no variant has exactly this text.
+            /// Finds the variant without a value that has exactly this text, or returns `None`. Members send errors to
+            /// each other as texts.
             pub fn of_text(text: &str) -> Option<Self> {
                 $(if text == $text {
                     return Some(Self::$name);
@@ -152,18 +157,21 @@ errors! {
     LeaseNotFound, NotFound, "etcdserver: requested lease not found";
     LeaseExists, FailedPrecondition, "etcdserver: lease already exists";
     LeaseTtlTooLarge, OutOfRange, "etcdserver: too large lease TTL";
+    /// A request that only the leader can serve, such as a lease renewal, has reached a member that cannot confirm that
+    /// it leads.
     NotPrimaryLessor, Unknown, "not a primary lessor";
     NoLeader, Unavailable, "etcdserver: no leader";
     NotLeader, FailedPrecondition, "etcdserver: not leader";
-    /// Clients retry this, also writes. So it may only be returned if nothing was written.
+    /// Clients retry after this error, even writes. So it may only be returned if nothing was written.
     LeaderChanged, Unavailable, "etcdserver: leader changed";
     NotCapable, FailedPrecondition, "etcdserver: not capable";
     Stopped, Unavailable, "etcdserver: server stopped";
     TimedOut, Unavailable, "etcdserver: request timed out";
     TimedOutByLeaderLoss, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
     TimedOutByConnection, Unavailable, "etcdserver: request timed out, possibly due to connection lost";
-    /// The text of etcd's library, without a prefix.
+    /// etcd passes on this text from its bcrypt library, so it has no `etcdserver:` prefix.
     PasswordTooLong, Unknown, "bcrypt: password length exceeds 72 bytes";
+    /// This member cannot issue JSON web tokens, because it has only a public key.
     TokenVerifyOnly, Unknown, "auth: token signing attempted with verify-only key";
     /// RangeStream only supports ascending keys.
     StreamSortOrder, Unimplemented, "RangeStream does not support custom sort orders";
@@ -172,6 +180,7 @@ errors! {
     ElectionNoLeader, Unknown, "election: no leader";
     /// The leader key was deleted or replaced.
     ElectionNotLeader, Unknown, "election: not leader";
+    /// A `Proclaim` or `Resign` request has no leader key.
     LeaderMissing, Unknown, "\"leader\" field must be provided";
     /// The key of the caller was deleted while it waited for the lock.
     SessionExpired, Unknown, "mutex: session is expired";
@@ -193,7 +202,8 @@ errors! {
     InvalidAuthToken, Unauthenticated, "etcdserver: invalid auth token";
     InvalidAuthManagement, InvalidArgument, "etcdserver: invalid auth management";
     OldAuthRevision, InvalidArgument, "etcdserver: revision of auth store is old";
-    /// etcd's table of codes does not contain this text.
+    /// A login as a user who has no password, or a password hash that is not valid base64. etcd sends `Unknown`,
+    /// because its table of codes does not contain this text.
     NoPasswordUser, Unknown, "auth: authentication failed, password was given for no password user";
     Canceled, Canceled, "context canceled";
     DeadlineExceeded, DeadlineExceeded, "context deadline exceeded";
@@ -202,35 +212,38 @@ errors! {
     BodyStalled, Unavailable, "daymark: the rest of the request did not come while others waited for its memory: try again";
     /// A reply was dropped because the client did not read it and its memory was needed. The call has written nothing.
     AnswerUnread, Unavailable, "daymark: the answer was given up, as nobody read it while others needed its memory: try again";
-    /// The request has succeeded, but there is no memory for its reply. No client retries this code.
+    /// The request has succeeded, but there is no memory for its reply. The code is one that no client retries.
     AnswerLost, FailedPrecondition, "daymark: the request was carried out, but there is no memory for its answer: look before you repeat it";
-    /// Clients retry a watch after this code, but end it after most others.
+    /// The limit on open streams is reached. The code is `Unavailable`, because clients give up a watch after most
+    /// other codes.
     TooManyStreams, Unavailable, "daymark: too many streams: try again later";
     ReflectionNothingAsked, InvalidArgument, "daymark: a reflection request must ask something";
     MemberUrlsInvalid, InvalidArgument, "etcdserver: given member URLs are invalid";
     MemberNotFound, NotFound, "etcdserver: member not found";
-    /// An id is derived from the URLs and the current second, so only a repeated request has the same id.
+    /// A member id is derived from the peer URLs and the current second, so only a repeated request causes this error.
     MemberExists, FailedPrecondition, "etcdserver: member ID already exist";
     LearnerNotReady, FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
     TooManyLearners, FailedPrecondition, "etcdserver: too many learner members in cluster";
     /// Too few members have been reachable for long enough to change the membership.
     Unhealthy, Unavailable, "etcdserver: unhealthy cluster";
     NotForLearners, FailedPrecondition, "etcdserver: rpc not supported for learner";
-    /// etcd's table of codes does not contain this text.
+    /// etcd sends `Unknown`, because its table of codes does not contain this text.
     TransferTimedOut, Unknown, "etcdserver: request timed out, leader transfer took too long";
     MemberNotLearner, FailedPrecondition, "etcdserver: can only promote a learner member";
     PeerUrlsExist, FailedPrecondition, "etcdserver: Peer URLs already exists";
     /// etcd sends `Unknown`, although the table of its client library says `FailedPrecondition`.
     NotEnoughStartedMembers, Unknown, "etcdserver: re-configuration failed due to not enough started members";
     BadLeaderTransferee, FailedPrecondition, "etcdserver: bad leader transferee";
+    /// A `Downgrade` request has an unknown action.
     UnknownAction, Unknown, "etcdserver: unknown method";
     ClusterVersionUnavailable, FailedPrecondition, "etcdserver: cluster version not found during downgrade";
     WrongDowngradeVersionFormat, InvalidArgument, "etcdserver: wrong downgrade target version format";
     InvalidDowngradeTargetVersion, InvalidArgument, "etcdserver: invalid downgrade target version";
-    /// etcd would begin a downgrade that only an older version could finish.
+    /// Daymark refuses to enable a downgrade, because no earlier version could finish it.
     DowngradeImpossible, FailedPrecondition, "daymark: no earlier version of Daymark can read this data: to go back to etcd, restore a snapshot with etcdutl";
-    /// The reads of a writing transaction take too long. Apply would run them while all other writes wait.
+    /// The reads in a transaction that writes take too long. Every member would run them while all other writes wait.
     ReadTooLong, ResourceExhausted, "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before";
+    /// This and the following errors belong to bookmarks, Daymark's named positions from which a watch can resume.
     BookmarkNotFound, NotFound, "daymark: bookmark not found";
     BookmarkLost, OutOfRange, "daymark: the bookmark is lost, because it exceeded its maximum lag: create it again and list its range";
     BookmarkAhead, OutOfRange, "daymark: the bookmark has advanced beyond the start revision";
@@ -272,8 +285,8 @@ impl From<ChangeError> for Error {
 }
 
 impl Error {
-    /// The error that the lock and election services return if one of their own requests fails. Failures of this member
-    /// and expired deadlines stay as they are, as in etcd.
+    /// Wraps the error in [`Error::Inner`], which changes its code to `Unknown`. The Lock and Election services return
+    /// their errors this way. As in etcd, internal errors and expired deadlines stay unchanged.
     pub fn inside(self) -> Self {
         match self {
             Self::Internal(_) | Self::Inner(_) | Self::DeadlineExceeded => self,

@@ -1,7 +1,16 @@
-//! One Daymark member as a library. The binary is `main.rs`.
+//! One member of a Daymark cluster, as a library. Daymark is a replicated key-value store with etcd's v3 API. The
+//! program `daymark` in `main.rs` uses this library to run a member and its sub-commands.
 //!
-//! Reading order, which is the way of a write: [`request`] (the boundary to transports), [`frontend`], [`services`],
-//! [`propose`], [`apply`], [`published`] (how the result gets back), [`watch`].
+//! To learn the code, follow a write through these modules:
+//!
+//! - [`net`] receives the call and hands it over in the types of [`request`], which do not depend on a transport.
+//! - [`frontend`] validates and authorizes the request, and passes it to one of the [`services`].
+//! - [`propose`] encodes the write as a [`command`] and proposes it to Raft.
+//! - [`apply`] executes the committed command on every member.
+//! - [`published`] makes the new state and the reply available to the threads that serve clients.
+//! - [`watch`] sends the change to watchers.
+//!
+//! [`member`] builds, starts and stops all of these parts.
 
 #![deny(clippy::unwrap_used)]
 #![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "some items serve only the sub-commands"))]
@@ -34,7 +43,7 @@ pub mod version;
 pub mod cli;
 #[cfg(feature = "rocksdb")]
 pub mod etcd_snapshot;
-/// The part that a member needs for `Snapshot` calls.
+/// The part of this module that a member needs to answer `Snapshot` calls. The rest requires RocksDB.
 #[cfg(not(feature = "rocksdb"))]
 pub mod etcd_snapshot {
     pub mod writer;

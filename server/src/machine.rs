@@ -1,4 +1,5 @@
-//! The machine's clock, and the memory that this process may use. `limits` splits the memory.
+//! Reads two facts about the machine: the time of day, and how much memory this process may use. The server derives its
+//! memory limits from the latter, see `limits.rs`.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +10,7 @@ pub fn unix_secs() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// The memory of the machine in bytes, or the lowest limit of the container or service of this process.
+/// The bytes of memory that this process may use: the machine's RAM, or the lowest cgroup limit if that is smaller.
 pub fn memory_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
     let all = machine.totalram as u64 * u64::from(machine.mem_unit);
@@ -18,8 +19,8 @@ pub fn memory_bytes() -> u64 {
 
 /// The lowest memory limit of the control group of this process and those above it. `root` contains `proc` and `sys`.
 ///
-/// In a container, the topmost group is that of the container. `proc` may name it by its path outside, which
-/// does not exist here.
+/// In a container, the topmost visible group is the container's own. `/proc/self/cgroup` may give the path of that
+/// group on the host, which does not exist inside the container.
 fn least_limit(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let limits = groups.lines().filter_map(|line| {

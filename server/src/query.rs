@@ -1,5 +1,10 @@
-//! Answers Range requests and evaluates compares, both for the published keyspace and for the
-//! transactions of apply. This module knows no response headers.
+//! The logic of etcd's `Range` requests and transaction compares (limits, filters, sorting), on top of the plain reads
+//! that the storage crate offers. Two callers use it through the trait [`View`]: the read path, which serves clients
+//! from a fixed revision, and the apply thread, which reads inside a write transaction. Callers add the response
+//! header.
+//!
+//! The file also has helpers that list what a transaction reads and writes, and that convert and measure key-value
+//! pairs.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -23,7 +28,7 @@ use crate::error::Error;
 use crate::limits;
 use crate::request::Request;
 
-/// The data that a query reads.
+/// A state of the keyspace that a query can read: a [`ReadTxn`], or a write transaction through [`InTxn`].
 pub trait View {
     /// The value and metadata of `key`.
     fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError>;
@@ -36,14 +41,14 @@ pub trait View {
     }
 }
 
-/// Accounts for the memory of an answer while it is built.
+/// Accounts for the memory of a response while [`range_in_pieces`] builds it, and can abort the read.
 pub trait Meter {
-    /// Adds a key-value pair of this encoded size. An error ends the read.
+    /// Records that a key-value pair of this encoded size is added to the response. An error aborts the read.
     fn charge(&mut self, bytes: usize) -> Result<(), Error>;
-    /// Removes a pair that is not needed after all.
+    /// Undoes [`Meter::charge`] for a pair that is dropped from the response again.
     fn give_back(&mut self, bytes: usize);
-    /// How many bytes the next piece may have. A range is read in pieces, and this is called before each. An error ends
-    /// the read.
+    /// Returns how many bytes the next read of the keyspace may return. A range is read in several such pieces, and
+    /// this is called before each one. An error aborts the read.
     fn next_piece(&mut self) -> Result<usize, Error> {
         Ok(limits::RANGE_PIECE_BYTES)
     }
@@ -63,9 +68,10 @@ impl View for ReadTxn {
     }
 }
 
-/// A write transaction, at its own state (revision 0) or at an earlier revision.
+/// A [`View`] for the reads inside a write transaction.
 pub struct InTxn<'a, 'w> {
     pub txn: &'a mut WriteTxn<'w>,
+    /// The revision to read at. 0 means the newest state, including the changes that `txn` has made so far.
     pub revision: i64,
 }
 
@@ -83,7 +89,8 @@ impl View for InTxn<'_, '_> {
     }
 }
 
-/// What a Range request reads from the keyspace, and what remains to be done with the result.
+/// A `Range` request split into two stages: the options for reading the keyspace, and the sorting and trimming that
+/// [`Plan::finish`] does afterwards.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The options for the read in the keyspace.
@@ -99,7 +106,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Sort order and target must be valid.
+    /// Plans `request`, whose sort order and sort target must have been validated.
     pub fn new(request: &pb::RangeRequest) -> Self {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let by_value = request.sort_target == SortTarget::Value as i32;
@@ -137,12 +144,12 @@ impl Plan {
         plan
     }
 
-    /// Returns pairs in key order from now on.
+    /// Turns off the sorting in [`Plan::finish`], so that pairs stay in key order.
     pub fn keep_key_order(&mut self) {
         self.sort = None;
     }
 
-    /// The response without its header.
+    /// Sorts and trims the pairs that were read, and returns the response without a header.
     pub fn finish(&self, mut result: RangeResult) -> pb::RangeResponse {
         if let Some(order) = self.sort {
             result.kvs.sort_by(|a, b| order.compare(a, b));
@@ -178,7 +185,8 @@ impl Plan {
         }
     }
 
-    /// Collects the first pairs in an order for which the whole range must be read.
+    /// Returns a collector for the top pairs if the request has a limit and an order that requires reading the whole
+    /// range.
     fn first_pairs(&self) -> Option<FirstPairs> {
         let order = self.sort.filter(|_| self.sorted_limit > 0 && self.options.limit == 0)?;
         Some(FirstPairs { order, count_max: self.sorted_limit.saturating_add(1), pairs: BinaryHeap::new() })
@@ -202,8 +210,8 @@ impl Plan {
     }
 }
 
-/// Answers a Range request without the response header. It reads in pieces, so that the meter can
-/// end a long read, and so that a sorted answer keeps no more pairs than requested.
+/// Answers a `Range` request, without the response header. It reads the range a piece at a time, so that `meter` can
+/// abort a long read, and so that a sorted response with a limit keeps no more pairs in memory than it needs.
 pub fn range_in_pieces(
     view: &mut impl View,
     request: &pb::RangeRequest,
@@ -255,9 +263,9 @@ pub fn range(view: &mut impl View, request: &pb::RangeRequest) -> Result<pb::Ran
     Ok(plan.finish(result))
 }
 
-/// Whether a range in a transaction may read at `revision`. A negative revision is compacted here,
-/// but means the current one outside of transactions. As in etcd, -1 is accepted on a store that
-/// was never compacted, whose compact revision is -1.
+/// Checks the `revision` of a range inside a transaction: it must be neither compacted nor in the future. 0 means the
+/// current revision. As in etcd, a negative revision counts as compacted here, although it means the current one
+/// outside a transaction. The exception is -1 on a store that was never compacted, whose compact revision is -1.
 pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revision: i64) -> Result<(), ReadError> {
     match revision {
         0 => Ok(()),
@@ -267,7 +275,7 @@ pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revis
     }
 }
 
-/// All operations of a transaction, in all branches and nested transactions.
+/// Iterates over the ranges, puts and deletes in both branches of a transaction and of its nested transactions.
 pub fn all_ops(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
     let mut left: SmallVec<[std::slice::Iter<'_, pb::RequestOp>; 4]> =
         smallvec![txn.success.iter(), txn.failure.iter()];
@@ -293,21 +301,22 @@ pub fn contains_write(txn: &pb::TxnRequest) -> bool {
     all_ops(txn).any(|op| matches!(op, Op::RequestPut(_) | Op::RequestDeleteRange(_)))
 }
 
-/// The reads of a transaction that may take long, in all branches.
+/// The reads of a transaction that may take long, from all its branches. The KV service tries them out before it
+/// proposes a transaction that writes, because they would delay all other writes when it is applied.
 #[derive(Default)]
 pub struct LongReads {
     /// Reads of key ranges and of earlier revisions.
     pub ranges: Vec<pb::RangeRequest>,
-    /// Compares of key ranges.
+    /// Compares that cover a key range instead of a single key.
     pub compares: Vec<pb::Compare>,
-    /// The number of puts. Each read may find their values as well.
+    /// The number of puts in the transaction. They make the reads longer, because a read may also return their keys.
     pub puts: usize,
-    /// The size of the keys and values of the puts.
+    /// The total bytes of the keys and values of those puts.
     pub put_bytes: usize,
 }
 
 impl LongReads {
-    /// The reads of `txn` and its nested transactions.
+    /// Collects the long reads of `txn` and its nested transactions.
     pub fn of(txn: &pb::TxnRequest) -> Self {
         let mut reads = Self::default();
         reads.add_compares(txn);
@@ -341,7 +350,7 @@ impl LongReads {
     }
 }
 
-/// How many single keys a write may put or delete, in all branches.
+/// Counts the puts and single-key deletes in all branches of a request. Deletes of key ranges do not count.
 pub fn written_keys(request: &Request) -> usize {
     match request {
         Request::Put(_) => 1,
@@ -358,7 +367,8 @@ pub fn written_keys(request: &Request) -> usize {
     }
 }
 
-/// The ranges that a write may delete, in all branches. With `single_keys`, also each key that it may put or delete.
+/// Returns the key ranges that a request may delete, in all branches. With `single_keys`, the result also has a one-key
+/// range for each put and each single-key delete.
 pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
     let of_put = |put: &pb::PutRequest| single_keys.then(|| KeyRange::point(put.key.clone()));
     let of_delete = |delete: &pb::DeleteRangeRequest| {
@@ -380,7 +390,8 @@ pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
     }
 }
 
-/// Encodes a watch response that has only this event. Concatenated messages are one message with the fields of all.
+/// Encodes a `WatchResponse` that holds only this event, with `prev` as its `prev_kv`. Protobuf merges concatenated
+/// messages, so callers build a response with many events by appending such encodings to an encoded header.
 pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
     let kind = match event.kind {
         EventKind::Put => mvccpb::event::EventType::Put,
@@ -391,7 +402,7 @@ pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
     pb::WatchResponse { events, ..Default::default() }.encode_to_vec()
 }
 
-/// A key-value pair as a message.
+/// Converts a key-value pair of the storage crate into etcd's protobuf message.
 pub fn pair(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: kv.key,
@@ -403,28 +414,29 @@ pub fn pair(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-/// The size of a pair in a response.
+/// The bytes that a pair takes in an encoded response, including its field tag and length.
 pub fn encoded_len(kv: &KeyValue) -> usize {
     let length = pair(kv.clone()).encoded_len();
     1 + encoded_len_varint(length as u64) + length
 }
 
-/// The memory that a pair of this size takes until its response is sent: once as it is read, and once encoded.
+/// Estimates the bytes of memory that a pair of size `bytes` takes until its response is sent. The pair exists twice:
+/// as it was read, and encoded.
 pub fn memory(bytes: usize) -> usize {
     2 * bytes + limits::PAIR_OVERHEAD_BYTES
 }
 
-/// Pairs of one list whose size is read to estimate its memory.
+/// The most pairs of one list that [`memory_of`] looks at.
 const WEIGHED_PAIRS_MAX: usize = 4096;
 
-/// The memory that a list of pairs takes until its response is sent. Only a sample of a long list
-/// is read, because callers are on a net thread.
+/// Estimates the sum of [`memory`] over a list of pairs. It looks only at a sample of a long list, because it runs on a
+/// thread that serves clients.
 pub fn memory_of(kvs: &[mvccpb::KeyValue]) -> usize {
     let step = kvs.len() / WEIGHED_PAIRS_MAX + 1;
     step * kvs.iter().step_by(step).map(|kv| memory(kv.key.len() + kv.value.len())).sum::<usize>()
 }
 
-/// The first key after `key`.
+/// The smallest key that is greater than `key`, which is `key` followed by a zero byte.
 pub fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
@@ -432,7 +444,7 @@ pub fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Whether all compares hold. An empty list holds.
+/// Evaluates the compares of a transaction, and returns whether all of them are true. An empty list is true.
 pub fn all_hold(view: &mut impl View, compares: &[pb::Compare]) -> Result<bool, ReadError> {
     for compare in compares {
         if !holds(view, compare)? {
@@ -468,7 +480,8 @@ fn holds(view: &mut impl View, compare: &pb::Compare) -> Result<bool, ReadError>
     }
 }
 
-/// The numbers of a missing key are 0. No comparison with its value holds.
+/// Evaluates a compare for a key that does not exist. Its version, revisions and lease count as 0, and every comparison
+/// of its value is false.
 fn holds_for_missing(compare: &pb::Compare) -> bool {
     compare.target != CompareTarget::Value as i32 && holds_for(compare, &KeyValue::default())
 }

@@ -1,7 +1,9 @@
-//! The boundary between transports and services: who calls ([`Context`]), calls ([`Request`]), answers ([`Reply`]) and
-//! streams of answers ([`Sink`]). This module knows no transport, no raft and no storage.
+//! The types in which a transport (gRPC or the JSON gateway) hands calls to the rest of the server, so that no service
+//! depends on a transport.
 //!
-//! Everything here belongs to one net thread and is not `Send`.
+//! A call consists of a [`Context`], which describes the caller, and a [`Request`] or [`StreamRequest`]. A unary call
+//! returns a [`Reply`]. A streaming call pushes its responses into a [`Sink`], from which the transport takes them. A
+//! call stays on the thread that serves its connection, so sinks and request streams are not `Send`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,7 +25,7 @@ use crate::error::Error;
 use crate::limits;
 pub use crate::rpc::{Reply, Request};
 
-/// The caller, as far as the transport knows it.
+/// What the transport knows about the caller, from the connection and from the gRPC metadata.
 #[derive(Clone, Default)]
 pub struct Context {
     /// The remote address. Unix sockets and simulations have none.
@@ -35,7 +37,7 @@ pub struct Context {
     pub certificate_name: Option<Arc<str>>,
     /// Whether the call must fail instead of waiting if there is no leader (metadata `hasleader: true`).
     pub requires_leader: bool,
-    /// The metadata `client-api-version`, or its bytes if they are not UTF-8.
+    /// The metadata `client-api-version`. `Err` holds the raw bytes of a value that is not UTF-8.
     pub client_api_version: Option<Result<String, Bytes>>,
 }
 
@@ -48,7 +50,7 @@ impl std::fmt::Debug for Context {
     }
 }
 
-/// A call with a stream of answers. Each method has a variant with the message of etcd.
+/// The request of a server-streaming call. Each method has a variant with etcd's request message.
 #[derive(Clone, Debug)]
 pub enum StreamRequest {
     RangeStream(pb::RangeRequest),
@@ -56,27 +58,28 @@ pub enum StreamRequest {
     Snapshot(pb::SnapshotRequest),
 }
 
-/// The messages of a streaming call. The stream ends when the client has sent its last message. An
-/// error is the last item: the message could not be decoded, or the client is gone.
+/// The messages that the client sends in a streaming call. The stream ends after the client's last message. An error is
+/// always the last item: a message could not be decoded, or the client has disconnected.
 pub type RequestStream<T> = LocalBoxStream<'static, Result<T, Error>>;
 
-/// An encoded message in parts. Streams share parts, such as an event that many watchers receive.
-/// Together, the parts are the protobuf bytes; the transport adds its own framing.
+/// One encoded protobuf message, split into parts so that several streams can share a part, such as an event that many
+/// watchers receive. The message is the concatenation of the parts. The transport adds its own framing.
 pub type MessageParts = SmallVec<[Bytes; 3]>;
 
-/// Counts the unread bytes of many sinks. Bytes that sinks share count once, as long as one of them has them.
+/// Counts the bytes that wait in a set of [`Sink`]s, to limit the memory that slow clients take together. A buffer that
+/// several sinks share counts once, until the last of them drops it.
 pub struct Backlog {
     bytes: AtomicUsize,
     bytes_max: usize,
 }
 
 impl Backlog {
-    /// An empty count. Above `bytes_max`, a sink has credit only while it is empty.
+    /// Creates an empty backlog. While it holds `bytes_max` or more, each of its sinks accepts one message at a time.
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes: AtomicUsize::new(0), bytes_max })
     }
 
-    /// The counted bytes.
+    /// The bytes that are counted at the moment.
     pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -87,7 +90,7 @@ impl Backlog {
         Bytes::from_owner(Counted { bytes, backlog: self.clone() })
     }
 
-    /// How many more bytes fit.
+    /// How many bytes may be added before the limit is reached.
     pub fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.bytes())
     }
@@ -110,8 +113,11 @@ impl Drop for Counted {
     }
 }
 
-/// The responses of a streaming call: a queue of encoded messages. Its producer bounds it by asking
-/// for [`Sink::credit`]. Clones are handles of the same queue.
+/// The responses of a streaming call: a queue of encoded messages. A service, the producer, pushes messages, and the
+/// transport takes them as fast as the client reads. Clones are handles of the same queue.
+///
+/// The queue does not enforce its limit. The producer must check the [credit](Sink::credit), which is the number of
+/// bytes that it may still push, and wait while there is none.
 #[derive(Clone)]
 pub struct Sink {
     shared: Rc<RefCell<SinkState>>,
@@ -176,18 +182,18 @@ impl Drop for SinkState {
     }
 }
 
-/// What the transport gets from a [`Sink`].
+/// The result of [`Sink::take`].
 pub enum NextMessage {
     /// The next message.
     Message(MessageParts),
-    /// The call has ended.
+    /// The queue is empty and the call has ended with this status.
     End(Result<(), Error>),
-    /// There is nothing yet. The sink calls the given waker later.
+    /// The queue is empty. The sink wakes the waker when a message arrives or the call ends.
     Pending,
 }
 
 impl Sink {
-    /// A sink for about `bytes_max` bytes. One message may exceed it.
+    /// Creates a sink that queues about `bytes_max` bytes. The last message that is pushed may exceed the limit.
     pub fn new(bytes_max: usize) -> Self {
         Self {
             shared: Rc::new(RefCell::new(SinkState {
@@ -205,21 +211,21 @@ impl Sink {
         }
     }
 
-    /// Bounds the credit by `backlog`, too. The sink must be empty.
+    /// Adds this sink to `backlog`, which then limits its credit, too. The sink must be empty.
     pub fn share(&self, backlog: &Arc<Backlog>) {
         self.shared.borrow_mut().backlog = Some(backlog.clone());
     }
 
-    /// Waits for credit. This is for streams that hold memory or disk space which others need: if the client has
-    /// stopped reading, the call ends.
+    /// Like [`Sink::wait_for_credit`], but ends the call with [`Sink::give_up`] after [`Sink::read_timeout`]. This is
+    /// for streams that hold memory or disk space that others need.
     pub async fn wait_for_reader(&self) {
         if tokio::time::timeout(self.read_timeout(), self.wait_for_credit()).await.is_err() {
             self.give_up();
         }
     }
 
-    /// The credit: how many bytes may be pushed now. If it is 0, the producer must wait for the callback that
-    /// `on_credit` sets.
+    /// Returns how many bytes the producer may push now. After a result of 0, the credit stays 0 until the queue has
+    /// drained to half of its limit. The sink then calls the callback that was set with [`Sink::on_credit`].
     pub fn credit(&self) -> usize {
         let mut state = self.shared.borrow_mut();
         // There is no credit until the callback, even if other sinks make room. Otherwise the
@@ -251,7 +257,7 @@ impl Sink {
         }
     }
 
-    /// Ends the call after the queued messages. Only the first call counts.
+    /// Ends the call with the status `end`, after the queued messages are sent. Only the first status counts.
     pub fn finish(&self, end: Result<(), Error>) {
         let waker = {
             let mut state = self.shared.borrow_mut();
@@ -290,16 +296,16 @@ impl Sink {
         .await;
     }
 
-    /// How long the client may take to read half of a full queue. This follows from the lowest rate at which a client
-    /// must read any answer. A shorter time would end streams on slow links, whose windows and buffers take some
-    /// hundred kilobytes at once.
+    /// How long the client may take to read half of a full queue, at the lowest rate that the server demands of any
+    /// client. A shorter time would end streams on slow links: their flow-control windows and buffers take some hundred
+    /// kilobytes at once, so the server sees progress only rarely.
     pub fn read_timeout(&self) -> Duration {
         let bytes = self.shared.borrow().bytes_max / 2;
         limits::ANSWER_CHECK_INTERVAL.mul_f64(bytes as f64 / limits::ANSWER_PROGRESS_BYTES as f64)
     }
 
-    /// Ends the call without the queued messages, because the client has stopped reading. The
-    /// transport ends it at once, since an orderly end would wait for the client, too.
+    /// Discards the queued messages and ends the call with [`Error::AnswerUnread`], because the client has stopped
+    /// reading. The transport aborts the stream at once, since an orderly end would wait for the client, too.
     pub fn give_up(&self) {
         {
             let mut state = self.shared.borrow_mut();
@@ -309,17 +315,18 @@ impl Sink {
         self.finish(Err(Error::AnswerUnread));
     }
 
-    /// For the transport: whether the call ends without the queued messages.
+    /// For the transport: whether [`Sink::give_up`] was called.
     pub fn is_given_up(&self) -> bool {
         self.shared.borrow().is_given_up
     }
 
-    /// For the transport: whether there is a message.
+    /// For the transport: whether a message is queued.
     pub fn has_message(&self) -> bool {
         !self.shared.borrow().queue.is_empty()
     }
 
-    /// For the transport: the next message or the end, if there is one.
+    /// For the transport: removes and returns the next message. If there is none, returns the final status of the call,
+    /// or registers `waker` if the call has not ended.
     pub fn take(&self, waker: &Waker) -> NextMessage {
         let (taken, call) = {
             let mut state = self.shared.borrow_mut();
@@ -350,7 +357,7 @@ impl Sink {
         taken
     }
 
-    /// For the transport: closes the sink, because the connection is closed.
+    /// For the transport: discards the queued messages and notifies the producer, because the connection is closed.
     pub fn close(&self) {
         let call = {
             let mut state = self.shared.borrow_mut();

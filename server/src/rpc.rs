@@ -1,5 +1,8 @@
-//! The methods of the client API. The table below declares each method once, with its request and
-//! its answer. This module does not know what the methods do.
+//! The list of all gRPC methods that clients can call. The macro `rpcs!` generates three enums from one table: [`Rpc`]
+//! names each method, and [`Request`] and [`Reply`] hold the messages of the unary ones.
+//!
+//! A transport finds the method with [`Rpc::from_path`], decodes the request with [`Request::decode`], passes it on to
+//! the services, and encodes their reply with [`Reply::encode`].
 
 use bytes::Buf;
 use daymark_api::daymark::v1;
@@ -7,7 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::{v3electionpb, v3lockpb};
 use prost::{DecodeError, Message};
 
-/// How a method streams.
+/// Whether a method has one response, a stream of responses, or streams in both directions.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum RpcKind {
     Unary,
@@ -31,17 +34,17 @@ macro_rules! rpcs {
         unary { $($unary:ident $service:literal $method:literal ($request:ty) -> $reply:ty;)* }
         others { $($other:ident $kind:ident $other_service:literal $other_method:literal;)* }
     ) => {
-        /// A method of the client API. Some are known and not served.
+        /// A gRPC method of the client API.
         #[derive(Copy, Clone, Debug, PartialEq, Eq)]
         #[repr(u8)]
         #[allow(missing_docs)]
         pub enum Rpc { $($unary,)* $($other,)* }
 
         impl Rpc {
-            /// All methods, ordered by their numbers.
+            /// All methods. The position of a method in this list is `rpc as usize`.
             pub const ALL: &[Self] = &[$(Self::$unary,)* $(Self::$other,)*];
 
-            /// The method of an HTTP path.
+            /// Finds the method for an HTTP path such as `/etcdserverpb.KV/Put`.
             pub fn from_path(path: &str) -> Option<Self> {
                 match path {
                     $(concat!("/", $service, "/", $method) => Some(Self::$unary),)*
@@ -50,34 +53,35 @@ macro_rules! rpcs {
                 }
             }
 
-            /// Protobuf package and service.
+            /// The full name of the method's service, such as `etcdserverpb.KV`.
             pub fn service(self) -> &'static str {
                 match self { $(Self::$unary => $service,)* $(Self::$other => $other_service,)* }
             }
 
-            /// Name within the service.
+            /// The name of the method within its service, such as `Put`.
             pub fn method(self) -> &'static str {
                 match self { $(Self::$unary => $method,)* $(Self::$other => $other_method,)* }
             }
 
-            /// How it streams.
+            /// Whether the method is unary or streams.
             pub fn kind(self) -> RpcKind {
                 match self { $(Self::$other => RpcKind::$kind,)* _ => RpcKind::Unary }
             }
         }
 
-        /// A call of a unary method, with the message of etcd.
+        /// The decoded request of a unary method. The health checks have no variant, because the transport answers
+        /// them.
         #[derive(Clone, Debug)]
         #[allow(missing_docs)]
         pub enum Request { $($unary($request),)* }
 
-        /// The answer to a [`Request`] of the same name.
+        /// The response to the [`Request`] variant of the same name.
         #[derive(Clone, Debug)]
         #[allow(missing_docs)]
         pub enum Reply { $($unary($reply),)* }
 
         impl Request {
-            /// Decodes the message of a unary method; `None` for any other method.
+            /// Decodes the request message of `rpc`. Returns `None` if `Request` has no variant for that method.
             pub fn decode(rpc: Rpc, message: impl Buf) -> Option<Result<Self, DecodeError>> {
                 match rpc {
                     $(Rpc::$unary => Some(<$request>::decode(message).map(Self::$unary)),)*
@@ -92,12 +96,12 @@ macro_rules! rpcs {
                 match self { $(Self::$unary(reply) => &mut reply.header,)* }
             }
 
-            /// Length of the message in bytes.
+            /// The length of the encoded protobuf message in bytes.
             pub fn encoded_len(&self) -> usize {
                 match self { $(Self::$unary(reply) => reply.encoded_len(),)* }
             }
 
-            /// Appends the message to `bytes`.
+            /// Appends the encoded protobuf message to `bytes`.
             pub fn encode(&self, bytes: &mut Vec<u8>) {
                 match self { $(Self::$unary(reply) => reply.encode_raw(bytes),)* }
             }
@@ -173,13 +177,14 @@ rpcs! {
 }
 
 impl Request {
-    /// Whether the call may wait for other clients without a limit. It ends when the member stops.
+    /// Whether the call may wait indefinitely for other clients, as `Lock` and `Campaign` do. A member that stops ends
+    /// such calls instead of waiting for them.
     pub fn waits_for_others(&self) -> bool {
         matches!(self, Self::Lock(_) | Self::Campaign(_))
     }
 }
 
-/// Whether a service of that name exists.
+/// Whether `name` is the full name of a service of the API, such as `etcdserverpb.KV`.
 pub fn is_service(name: &str) -> bool {
     Rpc::ALL.iter().any(|rpc| rpc.service() == name)
 }

@@ -1,15 +1,17 @@
-//! All versions: that of the API, that of the cluster, and Daymark's own. They are not negotiated.
+//! The versions that a member reports to clients and operators: the etcd release whose API it serves, the matching
+//! cluster version, and Daymark's own version. All are constants; unlike in etcd, members do not negotiate a cluster
+//! version.
 
 /// The etcd release whose API is served. Shown by Status, `/version`, metrics and `--version`.
 pub const ETCD_VERSION: &str = "3.7.1";
-/// The cluster version of that release, and the version of its storage schema. The patch number is always 0.
+/// The cluster version and storage version that belong to [`ETCD_VERSION`]. The patch number is always 0.
 pub const CLUSTER_VERSION: &str = "3.7.0";
 /// The name of this server.
 pub const NAME: &str = "Daymark";
 /// Daymark's own version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit of the build, if it is known.
+/// The git commit from which the program was built, or "Not provided".
 pub fn git_sha() -> &'static str {
     option_env!("DAYMARK_GIT_SHA").unwrap_or("Not provided")
 }
@@ -23,14 +25,14 @@ pub fn text() -> String {
     )
 }
 
-/// The body of `/version`.
+/// The JSON body of the HTTP endpoint `/version`.
 pub fn json() -> String {
     format!(
         "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{CLUSTER_VERSION}\",\"storage\":\"{CLUSTER_VERSION}\"}}"
     )
 }
 
-/// The architecture by its name in Go.
+/// The name that Go uses for this CPU architecture.
 fn machine() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,5 +1,6 @@
-//! Runs long work on the store, each piece on a thread of its own. On the pool, reads for clients would wait behind
-//! this work, and this work behind long reads.
+//! Runs slow, blocking jobs such as a defragmentation, a physical compaction or a snapshot, each on a new thread, and
+//! lets async code await the result. These jobs do not use the [`Pool`](super::Pool) for long reads, because jobs and
+//! reads would delay each other there.
 
 use std::sync::Arc;
 use std::thread;
@@ -8,15 +9,16 @@ use tokio::sync::{Mutex, oneshot};
 
 use crate::error::Error;
 
-/// A queue of long work, which runs one piece at a time. All net threads share it.
+/// A queue of slow jobs that run one at a time, in order of arrival. Clones are handles of the same queue, so all
+/// threads that serve clients can share it.
 #[derive(Clone, Default)]
 pub struct LongWork {
     turn: Arc<Mutex<()>>,
 }
 
 impl LongWork {
-    /// Runs `work` on the thread "reclaim" once the work before it has ended. Work that has begun continues even if its
-    /// caller goes away.
+    /// Waits until the earlier jobs have ended, then runs `work` with [`aside`] and returns its result. A job that has
+    /// begun runs to its end even if this future is dropped.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
@@ -30,13 +32,13 @@ impl LongWork {
         aside(in_turn).await
     }
 
-    /// Whether work is under way or waits.
+    /// Whether a job is running or waiting.
     pub fn is_busy(&self) -> bool {
         self.turn.try_lock().is_err()
     }
 }
 
-/// Runs `work` at once, on a thread "reclaim" of its own.
+/// Runs `work` at once, without a queue, on a new thread named "reclaim", and returns its result.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
     let (answer, result) = oneshot::channel();
     let spawned = thread::Builder::new().name("reclaim".into()).spawn(move || {

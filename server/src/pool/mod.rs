@@ -1,5 +1,6 @@
-//! Runs the long reads of one net thread on the blocking pool. Only a few run at a time, and the others wait. A read
-//! ends early if its caller goes away.
+//! Runs long reads on Tokio's blocking threads, so that they do not stall a net thread (a thread that serves client
+//! connections). Each net thread has a [`Pool`], which runs a few reads at a time while the others wait. A
+//! [`CancelCheck`] lets a read stop early when its client has gone. Maintenance jobs use [`long_work`] instead.
 
 pub mod long_work;
 
@@ -12,7 +13,7 @@ use tokio::sync::Semaphore;
 use crate::error::Error;
 use crate::limits;
 
-/// The part of the blocking pool that one net thread may use.
+/// Limits how many blocking threads the reads of one net thread use at a time.
 pub struct Pool {
     turns: Arc<Semaphore>,
 }
@@ -21,7 +22,7 @@ pub struct Pool {
 pub struct CancelCheck(Arc<AtomicBool>);
 
 impl CancelCheck {
-    /// Fails once nobody wants the result any more.
+    /// Fails with [`Error::Canceled`] if the caller has stopped waiting.
     pub fn check(&self) -> Result<(), Error> {
         if self.has_gone() { Err(Error::Canceled) } else { Ok(()) }
     }
@@ -31,7 +32,7 @@ impl CancelCheck {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// The opposite of [`Self::has_gone`], as a function that a read of the keyspace can call.
+    /// Returns a closure that is true as long as the caller waits. Reads of the keyspace poll such a closure.
     pub fn is_waiting(&self) -> Arc<IsWanted> {
         let gone = self.0.clone();
         Arc::new(move || !gone.load(Ordering::Relaxed))
@@ -48,7 +49,7 @@ impl CancelCheck {
     }
 }
 
-/// The caller holds this as long as it waits for the work.
+/// A guard that the caller holds while it waits for the work. Dropping it makes the matching [`CancelCheck`] fail.
 pub struct CancelOnDrop(Arc<AtomicBool>);
 
 impl CancelOnDrop {
@@ -72,8 +73,8 @@ impl Default for Pool {
 }
 
 impl Pool {
-    /// Runs `work` on the pool. The work must ask its [`CancelCheck`] between items, and end early once the caller has
-    /// gone.
+    /// Runs `work` on a blocking thread as soon as one is free, and returns its result. The work must poll its
+    /// [`CancelCheck`] regularly and end early when the check fails, which happens once this future is dropped.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,

@@ -1,8 +1,12 @@
-//! Answers reads of one net thread from the published state. If an answer must be current, the read first waits for a
-//! read barrier. This module knows no permissions, no log entries and no transport.
+//! The read path. Services use a [`Reader`] to answer `Range` requests and read-only transactions from this member's
+//! copy of the data. Permissions are checked elsewhere.
+//!
+//! A linearizable read first waits for a read barrier: it gets a read index from Raft, and waits until this member has
+//! applied that index. The read is then tried on the net thread, the thread that serves the client's connection. If it
+//! takes too long there, it starts again on a thread [`Pool`].
 //!
 //! ```text
-//! read barrier -> view of the current revision -> scan here, if it is short -> scan on the pool, if it is long
+//! read barrier -> view of the current revision -> scan on the net thread -> if too long, scan on the pool
 //! ```
 
 pub mod scan;
@@ -25,12 +29,13 @@ use crate::pool::Pool;
 use crate::published::Published;
 use scan::{Long, Short};
 
-/// Answers reads from the published state.
+/// The access of one net thread to the member's state: it reads keys, waits for read barriers and builds headers.
 pub struct Reader {
+    /// The state that the apply thread makes available to other threads: keyspace, users, members and applied index.
     pub published: Arc<Published>,
     pub raft: Handle,
     pub settings: Arc<Settings>,
-    /// Memory for answers, shared with the other net threads.
+    /// The memory limit for responses, shared with the other net threads.
     pub answers: Arc<Budget>,
     /// Where long reads run.
     pub pool: Pool,
@@ -61,7 +66,7 @@ impl Reader {
         header(self.keyspace().current_revision())
     }
 
-    /// A response header with all of its fields.
+    /// A response header with `revision`, the ids of the cluster and of this member, and the current Raft term.
     pub fn full_header(&self, revision: i64) -> pb::ResponseHeader {
         let (cluster_id, member_id) = (self.published.cluster_id, self.published.member_id);
         pb::ResponseHeader { cluster_id, member_id, revision, raft_term: self.raft.term() }
@@ -72,7 +77,8 @@ impl Reader {
         self.raft.read_barrier_now().is_some() || self.raft.status().leader.is_some()
     }
 
-    /// Waits until the published state holds everything that was acknowledged before this call, on any member.
+    /// Waits until this member has applied every write that any member acknowledged before this call. A read after it
+    /// is linearizable. Fails if there is no leader or the request timeout passes.
     pub async fn read_barrier(&self) -> Result<(), Error> {
         // If the leader is the only voter, it can name the read index at once.
         let index = self.raft.read_barrier_now();
@@ -120,7 +126,8 @@ impl Reader {
         .await;
     }
 
-    /// Wakes the tasks whose index is applied now.
+    /// Wakes the tasks in [`Reader::wait_applied`] whose index has been applied. The event loop of the net thread calls
+    /// this when the apply thread has notified it.
     pub fn wake_applied(&self) {
         let mut waiting = self.waiting.borrow_mut();
         if waiting.is_empty() {
@@ -142,8 +149,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Confirms that this member leads, and returns the term. The published state then holds everything that was
-    /// acknowledged before this call.
+    /// Waits for a read barrier, confirms that this member was the leader throughout, and returns its term. Fails with
+    /// [`Error::NotPrimaryLessor`] if the member does not lead or cannot confirm it.
     pub async fn confirm_leadership(&self) -> Result<u64, Error> {
         if self.raft.read_barrier_now().is_some() {
             self.read_barrier().await?;
@@ -163,7 +170,7 @@ impl Reader {
         if after.is_leader && after.term == before.term { Ok(after.term) } else { Err(Error::NotPrimaryLessor) }
     }
 
-    /// Answers a Range. The front end has already waited for a read barrier if the request needs one.
+    /// Answers a `Range`. If the request is linearizable, the caller must have waited for [`Reader::read_barrier`].
     pub async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.at_current_revision(async |now| {
             // Clients that list keys go on to watch from the revision in the header + 1. If the header were newer than
@@ -182,7 +189,7 @@ impl Reader {
         .await
     }
 
-    /// Answers a transaction that only reads.
+    /// Answers a read-only transaction. As for [`Reader::range`], the caller is responsible for the read barrier.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let request = Arc::new(request);
         self.at_current_revision(async |now| {
@@ -199,8 +206,8 @@ impl Reader {
         .await
     }
 
-    /// Calls `read` with the current revision, and again if that revision was compacted meanwhile: a client that asks
-    /// for the current state must not get the error `Compacted`.
+    /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, it retries a
+    /// few times with a new view, because a client that asks for the current state does not expect `Compacted`.
     pub async fn at_current_revision<T>(&self, read: impl AsyncFn(ReadTxn) -> Result<T, Error>) -> Result<T, Error> {
         let mut tries_left = limits::READ_TRIES_MAX;
         loop {
@@ -213,7 +220,8 @@ impl Reader {
         }
     }
 
-    /// A view of `revision`, which must not be later than `now`. 0 or less means `now`.
+    /// Returns a view of `revision`, or `now` itself if `revision` is 0 or less. Fails if the revision is compacted or
+    /// later than that of `now`.
     pub fn view_at(&self, now: ReadTxn, revision: i64) -> Result<ReadTxn, Error> {
         match revision {
             ..=0 => Ok(now),
@@ -234,7 +242,7 @@ impl Reader {
     }
 }
 
-/// A response header with a revision only. The front end fills in the rest.
+/// A response header that has only the revision. The other fields are filled in before a unary reply is sent.
 pub fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }

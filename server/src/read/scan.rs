@@ -1,6 +1,9 @@
-//! Reads for clients: Range, and transactions that only read. Each is first tried on the net thread
-//! within [`Short`] bounds. If it takes longer, it runs on the pool within [`Long`] bounds. This
-//! module knows no permissions and no read barriers.
+//! Runs `Range` requests and read-only transactions within limits on time and memory.
+//!
+//! The [`Reader`](super::Reader) first calls [`range`] or [`txn`] with [`Short`] bounds on the net thread, which serves
+//! the client's connection and many others. If the read exceeds them, the reader repeats it on a thread pool with
+//! [`Long`] bounds. Permissions and the read barrier are handled before that. [`rehearse`] measures the reads of a
+//! transaction that writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,21 +26,21 @@ use crate::query::{self, LongReads, Meter, View};
 /// may contain many tombstones.
 const SHORT_TXN_RANGES_MAX: usize = 4;
 
-/// The bounds of a read.
+/// The limits of one read: the [`Meter`] limits the size of the response, and `limit` the work in the keyspace.
 pub trait Bounds: Meter {
-    /// Applies these bounds to a view.
+    /// Returns `view`, set up so that its reads stop when they exceed these bounds.
     fn limit(&self, view: ReadTxn) -> ReadTxn;
 }
 
-/// The bounds on the net thread, where all other calls wait. A read that takes more than about a
-/// millisecond fails with [`Error::ReadTooLong`].
+/// The bounds for a read on a net thread, where it delays all other calls of that thread. A read that takes more than
+/// about a millisecond fails with [`Error::ReadTooLong`].
 pub struct Short {
     pieces_left: usize,
     bytes_left: usize,
 }
 
 impl Short {
-    /// Allows this many reads of the keyspace. A short request needs one for each range and each compare.
+    /// Allows `pieces` reads of the keyspace. A short request needs one for each range and each compare.
     pub fn new(pieces: usize) -> Self {
         Self { pieces_left: pieces, bytes_left: limits::RANGE_INLINE_BYTES_MAX }
     }
@@ -66,13 +69,16 @@ impl Meter for Short {
     }
 }
 
-/// The bounds on the pool: a read ends soon after its caller has gone, and its answer has a maximal size.
+/// The bounds for a read on the thread pool. It may take any time, but it stops soon after its caller has gone, and the
+/// size of its response is limited.
 pub struct Long<'a> {
+    /// Tells whether the client still waits for the response.
     pub caller: &'a CancelCheck,
-    /// The memory of the answer.
+    /// The reservation for the response in the member's memory budget.
     pub share: Share,
-    /// The size of the pairs so far.
+    /// The encoded size of the key-value pairs in the response so far.
     pub bytes: usize,
+    /// The limit for `bytes`. Above it, the read fails with [`Error::ResponseTooLarge`].
     pub bytes_max: usize,
 }
 
@@ -107,7 +113,8 @@ pub fn range(view: &ReadTxn, request: &pb::RangeRequest, bounds: &mut impl Bound
     query::range_in_pieces(&mut bounds.limit(view.clone()), request, bounds)
 }
 
-/// Whether to try a read-only transaction on the net thread.
+/// Whether a read-only transaction is worth trying with [`Short`] bounds: it compares only single keys, and reads only
+/// a few key ranges.
 pub fn may_be_short(request: &pb::TxnRequest) -> bool {
     let ranges = |ops: &[pb::RequestOp]| ranges(ops).filter(|range| !range.range_end.is_empty()).count();
     request.compare.iter().all(|compare| compare.range_end.is_empty())
@@ -147,9 +154,12 @@ fn ranges(ops: &[pb::RequestOp]) -> impl Iterator<Item = &pb::RangeRequest> {
     ops.iter().filter_map(|op| if let Some(Op::RequestRange(range)) = &op.request { Some(range) } else { None })
 }
 
-/// Tries the long reads of a transaction that writes, and fails if they take more than `steps_max`
-/// steps, see [`limits::TXN_READ_STEPS_MAX`]. Apply does these reads on every member while all
-/// other writes wait, and cannot stop them.
+/// Tries out the long reads of a transaction that writes, before the transaction is proposed. Once it is committed,
+/// every member must run these reads to their end while all other writes wait.
+///
+/// Fails with [`Error::ReadTooLong`] if the reads take more than `steps_max` steps. A step is roughly one record
+/// visited, see [`limits::TXN_READ_STEPS_MAX`]. The results count against the memory budget `answers` and are
+/// discarded.
 pub fn rehearse(
     keyspace: &Keyspace,
     reads: &LongReads,
