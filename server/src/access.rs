@@ -81,7 +81,7 @@ impl Access {
         if let Identified::Caller(caller) = self.identify_now(context)? {
             match authorize::request(&self.reader.published.auth.load(), caller.as_ref(), request) {
                 Ok(()) => return Ok(caller),
-                Err(refusal) if !check::is_decided_later(request) => return Err(refusal),
+                Err(refusal) if !check::is_authorized_again(request) => return Err(refusal),
                 Err(_) => {}
             }
         }

@@ -227,7 +227,7 @@ pub fn is_write_to_keys(request: &Request) -> bool {
 
 /// Whether the caller's permissions are checked a second time after the front end: when the command is applied, or by
 /// the leader for a membership change.
-pub fn is_decided_later(request: &Request) -> bool {
+pub fn is_authorized_again(request: &Request) -> bool {
     is_write_to_keys(request)
         || matches!(
             request,
@@ -502,7 +502,7 @@ mod tests {
     fn a_member_that_cannot_apply_takes_changes_of_members() {
         // The change may be the removal of this member.
         for request in [Request::MemberRemove(Default::default()), Request::MemberAdd(Default::default())] {
-            assert!(!needs_read_barrier(&request) && is_decided_later(&request), "{request:?}");
+            assert!(!needs_read_barrier(&request) && is_authorized_again(&request), "{request:?}");
         }
     }
 

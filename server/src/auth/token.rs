@@ -162,7 +162,7 @@ impl Tokens {
 
     /// Returns the random letters for a new simple token, or `None` if this member uses JSON web tokens. When the login
     /// is applied, a dot and its log index are appended, which makes the token unique.
-    pub fn new_simple_text(&self) -> Option<String> {
+    pub fn new_simple_letters(&self) -> Option<String> {
         const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
         let Kind::Simple(_) = &self.kind else { return None };
         // A cryptographic generator.
@@ -368,9 +368,9 @@ mod tests {
     #[test]
     fn a_simple_token_is_letters_and_the_index_of_its_login() {
         let (tokens, _) = simple();
-        let text = tokens.new_simple_text().expect("simple");
+        let text = tokens.new_simple_letters().expect("simple");
         assert!(text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_alphabetic()), "{text}");
-        assert_ne!(Some(text.clone()), tokens.new_simple_text());
+        assert_ne!(Some(text.clone()), tokens.new_simple_letters());
         let token = format!("{text}.42");
         tokens.assign_simple(&token, "alice");
         assert_eq!(tokens.identify(token.as_bytes(), 7, 42), Ok(Verified { user: "alice".into(), auth_revision: 7 }));
@@ -490,7 +490,7 @@ mod tests {
         let clock = Arc::new(Manual(Mutex::new(Duration::ZERO)));
         let jwt = Arc::new(Jwt::with_secret(b"a secret of thirty-two characters", Duration::from_secs(300)));
         let tokens = Tokens::with_clock(TokenSpec::Jwt(jwt), Duration::ZERO, clock.clone());
-        assert_eq!(tokens.new_simple_text(), None);
+        assert_eq!(tokens.new_simple_letters(), None);
         let token = tokens.issue_jwt("alice", 9, clock.wall()).expect("signs");
         for _ in 0..2 {
             let verified = tokens.identify(token.as_bytes(), 12, 0);

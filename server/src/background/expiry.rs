@@ -149,7 +149,7 @@ async fn expire(
         }
     }
     deferred.report(lessor.held_back());
-    lessor.handle_ends(&proposed)
+    lessor.finish_expiry(&proposed)
 }
 
 /// Writes the checkpoints that are due. A failed one is repeated at the next interval.

@@ -161,7 +161,7 @@ impl Lessor {
     }
 
     /// Takes at most `max` expired leases from the expiry queue, ordered by id. The caller proposes their revocation,
-    /// and then passes each one to [`Lessor::handle_ends`] or [`Lessor::hold_back`].
+    /// and then passes each one to [`Lessor::finish_expiry`] or [`Lessor::hold_back`].
     pub fn take_over(&self, term: u64, max: usize) -> Result<Vec<GrantedLease>> {
         let (mut times, now) = self.lead(term)?;
         Ok(times.take_over(now, max))
@@ -169,7 +169,7 @@ impl Lessor {
 
     /// Called after the revocation of these expired leases was proposed. Counts those that are gone, and returns the
     /// others to the expiry queue.
-    pub fn handle_ends(&self, leases: &[GrantedLease]) -> Result<()> {
+    pub fn finish_expiry(&self, leases: &[GrantedLease]) -> Result<()> {
         let ended = self.put_back(leases)?;
         self.counts.expired.fetch_add(ended as u64, Ordering::Relaxed);
         Ok(())

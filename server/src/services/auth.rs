@@ -67,7 +67,7 @@ impl Auth {
                 tracing::info!(user = name, "invalid password");
                 return Err(Error::AuthenticationFailed);
             }
-            let response = match self.reader.published.tokens.new_simple_text() {
+            let response = match self.reader.published.tokens.new_simple_letters() {
                 Some(letters) => {
                     let unix_ms = token::unix_ms(SystemTime::now());
                     self.assign_token(AssignToken { user: name.clone(), letters, unix_ms }).await?

@@ -120,7 +120,7 @@ impl BookmarkWatches {
             self.send(page, &mut position, sink, &backlog);
             if position.next_revision <= follower.after {
                 drop(follower);
-                self.send_long_past(&mut position, sink, &backlog).await?;
+                self.send_journal_pages(&mut position, sink, &backlog).await?;
                 continue;
             }
             if !std::mem::replace(&mut has_caught_up, true) {
@@ -140,7 +140,12 @@ impl BookmarkWatches {
     }
 
     /// Sends pages until one has reached the revision that was current when it was read, or the call has ended.
-    async fn send_long_past(&self, position: &mut Position, sink: &Sink, backlog: &Arc<Backlog>) -> Result<(), Error> {
+    async fn send_journal_pages(
+        &self,
+        position: &mut Position,
+        sink: &Sink,
+        backlog: &Arc<Backlog>,
+    ) -> Result<(), Error> {
         loop {
             sink.wait_for_credit().await;
             if sink.is_closed() {
