@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `--corrupt-check-time` | periodically | hashes of all records; the leader's also with its kept hash |
 //! | feature gate `CompactHashCheck` | periodically | kept hashes |
-//! | feature gate `InitialCorruptCheck` | before a member serves, see [`may_serve`] | its verified hash with kept hashes |
+//! | feature gate `InitialCorruptCheck` | before a member serves, see [`may_serve`] | own records with kept hashes |
 
 use std::collections::BTreeMap;
 use std::time::Duration;

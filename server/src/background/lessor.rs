@@ -185,7 +185,7 @@ impl Lessor {
         self.times.lock().without_space.len()
     }
 
-    /// Returns the leases that [`Lessor::hold_back`] has set aside to the expiry queue.
+    /// Puts the leases that [`Lessor::hold_back`] has set aside into the expiry queue again.
     pub fn try_held_back(&self) -> Result<()> {
         let leases: Vec<GrantedLease> = self.times.lock().without_space.drain().collect();
         self.put_back(&leases).map(drop)
