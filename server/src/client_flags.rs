@@ -1,5 +1,8 @@
-//! The flags and environment variables of etcdctl for the connection to a member. This file also explains why a
-//! connection fails.
+//! The connection flags of the sub-commands that act as clients of a cluster: `--endpoints`, `--cacert`, `--user` and
+//! so on. They are the global flags of etcdctl, and `ETCDCTL_*` environment variables can set them, too.
+//!
+//! A command embeds [`ClientFlags`] in its arguments and gets a client from them. If a call fails,
+//! [`ClientFlags::explain`] tells the user which flag to correct. [`TargetFlags`] name a second cluster.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Read, Write};
@@ -81,12 +84,12 @@ pub struct ClientFlags {
 }
 
 impl ClientFlags {
-    /// The timeout of the whole command.
+    /// Returns the value of `--command-timeout`, if it is given.
     pub fn limit(&self) -> Option<Duration> {
         self.command_timeout
     }
 
-    /// Checks that the flags name exactly one member, as a snapshot needs it.
+    /// Fails unless the flags name exactly one member. `daymark snapshot save` requires that.
     pub fn check_one_member(&self) -> anyhow::Result<()> {
         if let Some(domain) = self.domain() {
             bail!(
@@ -105,12 +108,12 @@ impl ClientFlags {
         self.discovery_srv.as_deref().filter(|domain| !domain.is_empty())
     }
 
-    /// The first member.
+    /// Returns the first address in `--endpoints`.
     pub fn endpoint(&self) -> anyhow::Result<&str> {
         self.endpoints.first().map(|endpoint| endpoint.trim()).context("--endpoints names no member")
     }
 
-    /// A client of the members. It needs a tokio runtime.
+    /// Creates a client for all members in `--endpoints`. Must be called within a tokio runtime.
     pub fn client(&self) -> anyhow::Result<Client> {
         let (config, token) = self.settings()?;
         Ok(match token {
@@ -119,7 +122,8 @@ impl ClientFlags {
         })
     }
 
-    /// The settings of a client, and the token that replaces its user. This may ask for the password.
+    /// Returns the configuration for a client, and the value of `--auth-jwt-token` if it is given. With a token,
+    /// `--user` is ignored. If `--user` has no password, this prompts for it on the terminal.
     pub fn settings(&self) -> anyhow::Result<(Config, Option<&str>)> {
         ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
         let mut config = Config::new(self.endpoints.iter().map(|endpoint| endpoint.trim()));
@@ -141,6 +145,7 @@ impl ClientFlags {
         Ok((config, None))
     }
 
+    /// Returns the TLS settings, or `None` if neither a flag nor the scheme of the first endpoint asks for TLS.
     fn tls(&self) -> anyhow::Result<Option<Tls>> {
         let insecure_skip_verify = self.insecure_skip_tls_verify == Some(true);
         let has_files = self.cacert.is_some() || self.cert.is_some();
@@ -178,7 +183,10 @@ impl ClientFlags {
         Ok(Some((user, terminal.read_secure_line()?)))
     }
 
-    /// Adds the remedy to an error, if there is one. `who_may` is the remedy for a missing permission.
+    /// Converts the error of a call for the user, and adds a remedy if the error points to a wrong or missing flag.
+    /// `who_may` is the text to add to "permission denied": it says which users may run the command.
+    ///
+    /// This may block for a few seconds, because it connects to the member to find out whether the member expects TLS.
     pub fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
         let text = error.to_string();
         let says = |words: &str| text.contains(words);
@@ -225,7 +233,8 @@ pub struct TargetFlags {
 }
 
 impl TargetFlags {
-    /// The settings of its client. What is not given is taken from those of the first cluster.
+    /// Returns the configuration for a client of the target cluster. `first` is the configuration for the source
+    /// cluster, which supplies every value that has no `--to-*` flag.
     pub fn settings(&self, first: &Config) -> anyhow::Result<Config> {
         let endpoints: Vec<_> = self.to.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
         let is_secure = |endpoint: &String| endpoint.starts_with("https://") || endpoint.starts_with("unixs:");
@@ -244,12 +253,12 @@ impl TargetFlags {
     }
 }
 
-/// A boolean in Go's notation: `--flag`, `--flag=true`, `--flag=0`.
+/// Parses the value of a boolean flag for clap. It accepts Go's notation, such as `true`, `F` or `0`.
 pub fn boolean(text: &str) -> Result<bool, String> {
     values::parse_bool(text).ok_or_else(|| "true or false is expected".to_owned())
 }
 
-/// A duration in Go's notation.
+/// Parses the value of a duration flag for clap. It accepts Go's notation, such as `5s` or `1m30s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     values::parse_duration(text).ok_or_else(|| "a duration is expected, as in 5s or 1m30s".to_owned())
 }
@@ -273,8 +282,9 @@ fn speaks_tls(endpoint: &str) -> bool {
     ask().is_some_and(|kind| kind == ALERT || kind == HANDSHAKE)
 }
 
-/// Adds the environment variables to the arguments of a command: `ETCDCTL_ENDPOINTS=h:1` means
-/// `--endpoints=h:1`, unless that flag is given.
+/// Returns `arguments` with a flag added for each `ETCDCTL_*` variable: `ETCDCTL_ENDPOINTS=h:1` becomes
+/// `--endpoints=h:1`. `arguments` begin with the name of `command`. A variable is ignored, with a message on stderr, if
+/// its flag is already among the arguments or if `command` has no such flag.
 pub fn with_environment(
     command: &Command,
     mut arguments: Vec<OsString>,
@@ -308,13 +318,15 @@ pub fn with_environment(
     arguments
 }
 
+/// Whether `argument` is the flag with the long name `flag` or the short name `short`.
 fn gives(argument: &OsStr, flag: &str, short: Option<char>) -> bool {
     let argument = argument.to_string_lossy();
     let is_long = argument.strip_prefix("--").is_some_and(|given| given.split('=').next() == Some(flag));
     is_long || short.is_some_and(|short| !argument.starts_with("--") && argument.starts_with(&format!("-{short}")))
 }
 
-/// Flags without effect. etcd's tools accept them for every command, so scripts and aliases always pass them.
+/// Accepts the flags of `T`, but hides them from `--help` and ignores their values. etcd's tools accept the connection
+/// flags even for commands that do not connect, so scripts and aliases often pass them.
 #[derive(Clone, Debug)]
 pub struct WithoutEffect<T>(#[allow(dead_code, reason = "that they can be read is all")] T);
 

@@ -1,4 +1,8 @@
-//! The binary `daymark`: runs a sub-command, or without one a member with etcd's flags until a signal ends it.
+//! The entry point of the program `daymark`.
+//!
+//! If the command line names a sub-command such as `status` or `snapshot`, the program runs that and exits. Otherwise
+//! it starts one cluster member with etcd's flags, and runs until it receives SIGTERM or SIGINT. This file also holds
+//! what concerns the whole process: the allocator, the panic hook, signals, exit codes and the notification of systemd.
 
 #![deny(clippy::unwrap_used)]
 
@@ -28,6 +32,8 @@ const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_de
 /// jemalloc reads its settings from this symbol. RocksDB's build removes the prefix of jemalloc's names.
 #[unsafe(export_name = "malloc_conf")]
 // SAFETY: the pointer is to the first byte of a C string that lives as long as the program.
+/// The symbol from which jemalloc reads its settings. It is `malloc_conf` without a prefix, because RocksDB's build
+/// compiles jemalloc with unprefixed names.
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });
 
 fn main() -> ExitCode {
@@ -73,18 +79,18 @@ fn member(given: flags::Given) -> ExitCode {
     die_by(number)
 }
 
-/// Logs one line with cause and remedy, and returns exit code 1.
+/// Logs why the member does not start and how to fix it. Returns exit code 1.
 fn refuse(error: &str, remedy: &str) -> ExitCode {
     logging::fatal("the member does not start", error, remedy);
     ExitCode::FAILURE
 }
 
-/// A panic ends the process: after a broken invariant, a member must not go on.
+/// Makes a panic in any thread end the process. A member must not go on after a broken invariant.
 fn stop_on_panic() {
     std::panic::set_hook(Box::new(|panic| stop_at_once(&panic.to_string().replace('\n', ": "))));
 }
 
-/// Ends the process without cleaning up. A restart relies on the data on disk only.
+/// Logs the fatal error `facts` and ends the process without cleaning up. A restart relies only on the data on disk.
 fn stop_at_once(facts: &str) {
     logging::fatal("the member stops", facts, &remedy_of_stop(facts));
     exit_at_once(1)
@@ -133,7 +139,7 @@ fn notify_ready() {
     }
 }
 
-/// The signals that end a member. Until it has started, they end the process at once.
+/// Receives SIGTERM and SIGINT. Before the member has started, either signal ends the process at once.
 struct Signals {
     started: Arc<AtomicBool>,
     received: mpsc::Receiver<i32>,
@@ -167,6 +173,7 @@ impl Signals {
         Ok(Self { started, received })
     }
 
+    /// Marks the member as started and blocks until a signal arrives. Returns the number of the signal.
     fn wait(&self) -> i32 {
         self.started.store(true, Ordering::SeqCst);
         self.received.recv().unwrap_or(libc::SIGTERM)
@@ -177,8 +184,8 @@ fn signal_name(number: i32) -> &'static str {
     if number == libc::SIGINT { "interrupt" } else { "terminated" }
 }
 
-/// Ends the process by the signal that it got, so that the parent sees the reason. The kernel protects process
-/// 1 from signals, so it exits with success, as in etcd.
+/// Ends the process by raising the signal `number` again, so that the parent process sees the reason. The kernel does
+/// not let this signal kill process 1 (as in a container), so that process exits with 0, as etcd does.
 fn die_by(number: i32) -> ! {
     if std::process::id() == 1 {
         exit_at_once(0)

@@ -1,4 +1,5 @@
-//! The questions that a backup and a migration ask of the cluster that they copy, which is Daymark or etcd from 3.4 on.
+//! Client calls that `daymark backup`, `daymark migrate` and `daymark mirror` share to read the cluster that they copy,
+//! the source. The source may be Daymark, or etcd 3.4 or later. These functions use only etcd's API.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +11,19 @@ use daymark_client::kv::GetOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-/// The key for reads of which only the header counts.
+/// The smallest possible key. It serves for reads in which the key does not matter, such as a read that only fetches
+/// the response header.
 pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// Calls about leases that run at once.
+/// The maximum number of concurrent lease calls to one cluster.
 pub const LEASE_CALLS_MAX: usize = 64;
 
-/// The TTL that a lease gets if it ended before it was asked for. Its keys are deleted by events that follow.
+/// The TTL that the copy gives to a lease that had ended in the source before its TTL could be read. The exact value
+/// matters little, because later events delete the keys of that lease.
 pub const ENDED_LEASE_TTL_SECS: i64 = 60;
 
-/// A client whose watches leave a member that is cut off. It needs a tokio runtime.
+/// Creates a client that requires a leader, so that its watches move to another member if theirs is cut off from the
+/// cluster. If there is a `token`, the client authenticates with it. Must be called within a tokio runtime.
 pub fn connect(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
     let config = Config { require_leader: true, ..config };
     match token {
@@ -28,19 +32,21 @@ pub fn connect(config: Config, token: Option<&str>) -> Result<Client, ClientErro
     }
 }
 
-/// The id and the current revision of a cluster.
+/// Returns the header of a linearizable read, which has the cluster id and the current revision.
 pub async fn header(client: &Client) -> Result<ResponseHeader, ClientError> {
     let options = GetOptions { count_only: true, ..GetOptions::default() };
     let answer = client.kv().get_with(KeyRange::Key(ANY_KEY), options).await?;
     answer.header.ok_or(ClientError::Protocol("an answer without a header"))
 }
 
-/// A number that changes with users and roles, and when authentication is enabled, which takes no revision.
+/// Combines etcd's auth revision and whether authentication is enabled into one number, the auth version. It changes
+/// whenever users or roles change, and also when authentication is enabled, which does not raise the auth revision.
 pub fn auth_version_of(revision: u64, is_enabled: bool) -> u64 {
     2 * revision + u64::from(is_enabled)
 }
 
-/// The cluster's [`auth_version_of`]; `None` for etcd 3.4, which has no `AuthStatus`.
+/// Returns the current auth version of the cluster (see [`auth_version_of`]), or `None` for etcd 3.4, which has no
+/// `AuthStatus` call.
 pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
     match client.auth().status().await {
         Ok(status) => Ok(Some(auth_version_of(status.auth_revision, status.enabled))),
@@ -49,7 +55,8 @@ pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
     }
 }
 
-/// The first of the endpoints whose member has reached a revision, so that its snapshot has that, too.
+/// Returns the first of `endpoints` whose member belongs to the cluster of `header` and has reached the revision of
+/// `header`. A snapshot of that member contains this revision.
 pub async fn member_with(client: &Client, endpoints: &[String], header: &ResponseHeader) -> anyhow::Result<String> {
     let mut failure = anyhow!("no member has reached revision {}", header.revision);
     for endpoint in endpoints {
@@ -64,12 +71,12 @@ pub async fn member_with(client: &Client, endpoints: &[String], header: &Respons
     Err(failure)
 }
 
-/// The leases that events attach keys to.
+/// Returns the ids of the leases that the keys of `events` are attached to. An id may repeat.
 pub fn leases_of<'a>(events: impl IntoIterator<Item = &'a Event>) -> impl Iterator<Item = i64> {
     events.into_iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.lease).filter(|id| *id != 0)
 }
 
-/// The ids of leases with their granted TTLs in seconds, which are 0 for those that have ended.
+/// Returns `(lease id, granted TTL in seconds)` for each of `ids`, in any order. The TTL is 0 if the lease has ended.
 pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i64, i64)>, ClientError> {
     let ask = async |id| {
         let granted = client.lease().time_to_live(id, false).await?.granted_ttl;
@@ -78,7 +85,7 @@ pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i6
     stream::iter(ids).map(ask).buffer_unordered(LEASE_CALLS_MAX).try_collect().await
 }
 
-/// Whether the server has refused a call with these words.
+/// Whether `error` is a refusal by the server whose message contains `words`.
 pub fn says(error: &ClientError, words: &str) -> bool {
     matches!(error, ClientError::Refused { message, .. } if message.contains(words))
 }

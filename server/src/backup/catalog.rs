@@ -1,5 +1,8 @@
-//! The names of backup files, and what follows from them: what can be restored, and what may be deleted. No file is
-//! opened here.
+//! The list of the files in a backup directory or bucket, for `daymark backup`.
+//!
+//! There are two kinds of files: full backups (snapshots), and files of changes with the events of consecutive
+//! revisions. The name of a file says when it was written and which revisions it has. So a [`Catalog`] can tell from
+//! the names alone which times and revisions can be restored, and which files have expired. It opens no file.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,12 +15,12 @@ use super::place::Place;
 /// How a time is written in a name, so that names sort by time.
 const TIME_IN_NAME: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// Milliseconds since 1970.
+/// A point in time, in milliseconds since the Unix epoch.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub i64);
 
 impl Time {
-    /// The time of this machine.
+    /// The current time by the clock of this machine.
     pub fn now() -> Self {
         Self(Timestamp::now().as_millisecond())
     }
@@ -30,7 +33,7 @@ impl Time {
         Ok(Self(time.as_millisecond()))
     }
 
-    /// The time since `earlier`; 0 if that is later.
+    /// The time from `earlier` to `self`, or zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(u64::try_from(self.0 - earlier.0).unwrap_or(0))
     }
@@ -49,20 +52,22 @@ impl fmt::Display for Time {
 /// What a file holds.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Content {
-    /// A snapshot. It was requested at `revision`, so it may have a few more.
+    /// A full backup, that is, a snapshot. It was requested at `revision`, and may contain a few later revisions.
     Full { revision: i64 },
     /// The changes of the revisions above `after`, up to `last`. There are none if both are equal.
     Changes { after: i64, last: i64 },
 }
 
-/// A backup file.
+/// One backup file, as its name and size describe it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
     /// When a full backup began, or when a file of changes was written.
     pub time: Time,
-    /// The files of one series are from one history. A restored cluster, which uses revisions again, gets a new series.
+    /// A random id that all files from one history of revisions share. A new series begins when the last one cannot be
+    /// continued, for example because the cluster was restored and uses the same revisions again.
     pub series: u32,
     pub content: Content,
+    /// The size of the file.
     pub bytes: u64,
 }
 
@@ -76,7 +81,7 @@ impl Entry {
         }
     }
 
-    /// The newest revision that the file surely has.
+    /// The newest revision that the file is certain to contain.
     pub fn revision(&self) -> i64 {
         match self.content {
             Content::Full { revision } | Content::Changes { last: revision, .. } => revision,
@@ -88,7 +93,7 @@ impl Entry {
         matches!(self.content, Content::Full { .. })
     }
 
-    /// `None` for files of other programs, which are never touched.
+    /// Parses a file name. Returns `None` for files of other programs, which are never touched.
     fn parse(name: &str, bytes: u64) -> Option<Self> {
         let (stem, ending) = name.rsplit_once('.')?;
         let parts: Vec<_> = stem.split('-').collect();
@@ -103,28 +108,31 @@ impl Entry {
     }
 }
 
-/// Times and revisions of which each can be restored.
+/// A range without gaps in which every time and every revision can be restored. Both ends are included.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Span {
+    /// The [series](Entry::series) of the files.
     pub series: u32,
     pub from_time: Time,
     pub from_revision: i64,
     pub to_time: Time,
     pub to_revision: i64,
+    /// The number of full backups in the range.
     pub full_backups: usize,
+    /// The total size of the files in the range.
     pub bytes: u64,
 }
 
-/// The backup files of a place, the oldest first.
+/// The backup files in one directory or bucket, the oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     entries: Vec<Entry>,
-    /// Files that a killed run has left, by their names and the times in them.
+    /// The unfinished `.part` files, such as a killed run leaves behind, each with the time in its name.
     partial: Vec<(String, Time)>,
 }
 
 impl Catalog {
-    /// Lists a place.
+    /// Lists the files in `place` and parses their names.
     pub fn read(place: &Place) -> anyhow::Result<Self> {
         let files = place.list().with_context(|| format!("could not list {place}"))?;
         let mut entries: Vec<_> = files.iter().filter_map(|(name, bytes)| Entry::parse(name, *bytes)).collect();
@@ -139,12 +147,13 @@ impl Catalog {
         &self.entries
     }
 
-    /// The files of one series, the oldest first.
+    /// The files of one [series](Entry::series), the oldest first.
     pub fn series(&self, series: u32) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.series == series)
     }
 
-    /// The files of changes that continue a full backup without a gap, in order. Neighbours may overlap.
+    /// The files of changes that continue the full backup `full`, in the order of revisions and up to the first gap.
+    /// Neighbouring files may overlap.
     pub fn changes_after(&self, full: &Entry) -> Vec<Entry> {
         let after = |entry: &Entry| match entry.content {
             Content::Changes { after, last } if last >= full.revision() => Some((after, *entry)),
@@ -162,7 +171,7 @@ impl Catalog {
         files.into_iter().map_while(continues).collect()
     }
 
-    /// What can be restored from one full backup.
+    /// The range that can be restored from the full backup `full` and the changes after it.
     pub fn span_of(&self, full: &Entry) -> Span {
         let files = self.changes_after(full);
         let all = || files.iter().chain([full]);
@@ -177,7 +186,7 @@ impl Catalog {
         }
     }
 
-    /// Everything that can be restored, the oldest first.
+    /// All ranges that can be restored, the oldest first. Full backups that the changes connect share one range.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans: Vec<Span> = Vec::new();
         for full in self.entries.iter().filter(|entry| entry.is_full()) {
@@ -193,7 +202,8 @@ impl Catalog {
         spans
     }
 
-    /// The names of the files that no restore to the last `keep` needs, the oldest first.
+    /// Returns the names of the files that can be deleted: those that no restore to a time within `keep` before `now`
+    /// needs, and unfinished files that are older than the newest full backup.
     pub fn expired(&self, now: Time, keep: Duration) -> Vec<String> {
         let newest = self.entries.iter().rfind(|entry| entry.is_full());
         let is_abandoned = |time: Time| newest.is_some_and(|newest| time < newest.time);

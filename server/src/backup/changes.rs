@@ -1,4 +1,8 @@
-//! The content of a file of changes: one protobuf message in gzip, whose checksum finds damage.
+//! The format of a file of changes. `daymark backup run` writes such a file at intervals, with the watch events since
+//! the previous one, and a restore applies the events on top of a full backup.
+//!
+//! A file is one [`Changes`] message in protobuf, compressed with gzip. The checksum of gzip detects damage. See
+//! `docs/formats/backup.md`.
 
 use std::io::{Read, Write};
 
@@ -15,39 +19,44 @@ use crate::etcd_snapshot::writer::Lease;
 /// The version of this format.
 const FORMAT: u32 = 1;
 
-/// The changes of consecutive revisions.
+/// The content of one file: the changes of consecutive revisions.
 #[derive(Clone, PartialEq, Message)]
 pub struct Changes {
     #[prost(uint32, tag = "1")]
     format: u32,
-    /// What the next run needs to continue the series.
+    /// Where the backup stands after these changes. The next run continues from there.
     #[prost(message, required, tag = "2")]
     pub position: Position,
-    /// In the order of their times.
+    /// The revision of the cluster at various times, normally one a second, the oldest first. A restore uses them to
+    /// find the revision for a time.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// The leases that the events name. The TTL is 0 if the lease ended before it was asked for.
+    /// The leases that the keys in `events` are attached to. The TTL is 0 if a lease had ended before it could be read.
     #[prost(message, repeated, tag = "4")]
     pub leases: Vec<Lease>,
-    /// All events of whole revisions, as a watch returns them.
+    /// The events as a watch returns them. The events of one revision are never split between files.
     #[prost(message, repeated, tag = "5")]
     pub events: Vec<Event>,
 }
 
-/// The end of a series.
+/// How far the backup of a cluster has come, and what a later run needs to check that it continues the same history.
 #[derive(Clone, PartialEq, Message)]
 pub struct Position {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
+    /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// One key, and its [`digest`] at `revision`. A cluster that was rebuilt may have the same id and the same
-    /// revision, but has another history.
+    /// A key that serves as a sample of the history, normally the one that changed last. A cluster that was rebuilt may
+    /// have the same id and revision but another history. So a later run reads this key at `revision` and compares it
+    /// with `witness_digest`.
     #[prost(bytes = "bytes", tag = "3")]
     pub witness_key: bytes::Bytes,
+    /// The [`digest`] of `witness_key` at `revision`.
     #[prost(bytes = "vec", tag = "4")]
     pub witness_digest: Vec<u8>,
-    /// The version of users and roles in the last full backup.
+    /// A number that changes with users and roles (see `source::auth_version_of`), as of the last full backup. Events
+    /// do not include such changes, so a new number calls for a new full backup.
     #[prost(uint64, tag = "5")]
     pub auth_version: u64,
     /// The size of the events since the last full backup.
@@ -55,7 +64,7 @@ pub struct Position {
     pub bytes_since_full: u64,
 }
 
-/// The cluster had reached this revision at this time.
+/// Records that the cluster had reached `revision` at the time `unix_millis`.
 #[derive(Copy, Clone, PartialEq, Message)]
 pub struct Mark {
     #[prost(int64, tag = "1")]
@@ -64,25 +73,27 @@ pub struct Mark {
     pub revision: i64,
 }
 
-/// The digest of a key's record; empty if the key does not exist.
+/// Returns the SHA-256 of a key-value pair with its revisions, version and lease. For `None`, a key that does not
+/// exist, the result is empty.
 pub fn digest(kv: Option<&KeyValue>) -> Vec<u8> {
     kv.map(|kv| Sha256::digest(kv.encode_to_vec()).to_vec()).unwrap_or_default()
 }
 
 impl Changes {
-    /// No changes after this position.
+    /// Creates an empty set of changes that continues from `position`.
     pub fn after(position: Position) -> Self {
         Self { format: FORMAT, position, ..Self::default() }
     }
 
-    /// The bytes of the file.
+    /// Encodes and compresses the changes. Returns the content of the file.
     pub fn pack(&self) -> std::io::Result<Vec<u8>> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&self.encode_to_vec())?;
         encoder.finish()
     }
 
-    /// Reads and checks a file.
+    /// Reads the file `entry` from `place`. Fails if it is damaged, has an unknown format, or does not end at the
+    /// revision in its name.
     pub fn read(place: &Place, entry: &Entry) -> anyhow::Result<Self> {
         let read = || {
             let mut packed = Vec::new();

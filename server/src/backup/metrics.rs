@@ -1,4 +1,5 @@
-//! The metric of `daymark backup run`, so that an alert notices when backups stop.
+//! The HTTP server for `daymark backup run --listen-metrics`. It serves one Prometheus gauge, the time up to which the
+//! cluster can be restored, so that an alert can fire when backups stop.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -19,7 +20,8 @@ const NAME: &str = "daymark_backup_last_success_timestamp_seconds";
 /// The longest life of a connection, and the pause after one could not be accepted.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers every request at this address with the gauge.
+/// Listens on `address` and returns; a task on `runtime` then answers every request with the gauge. Its value is
+/// `last_success_secs`, a Unix time in seconds that the running backup keeps up to date.
 pub fn serve(runtime: &Background, address: SocketAddr, last_success_secs: Arc<AtomicI64>) -> anyhow::Result<()> {
     let listener =
         runtime.wait(TcpListener::bind(address)).with_context(|| format!("could not listen on {address}"))?;

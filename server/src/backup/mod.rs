@@ -1,5 +1,8 @@
-//! `daymark backup`: records every change of a cluster in a directory or an object store, and restores any revision or
-//! second from there. It is a client, so it also works with etcd.
+//! `daymark backup`: continuous backups. `run` records every change of a cluster in a directory or an S3 bucket, and
+//! `restore` creates a data directory with the state at any recorded revision or second. The backup is an ordinary
+//! client of the cluster, so it also works with etcd.
+//!
+//! There are two kinds of files: full backups, which are etcd snapshots, and files of changes, which hold watch events.
 //!
 //! ```text
 //! revisions   100 ─────────── 180 ─────────── 260 ─────────── 340
@@ -7,8 +10,8 @@
 //! full        ▲ 100                     ▲ 231                         one file a day
 //! ```
 //!
-//! A restore takes the newest full backup before its revision, and adds the changes after that. `docs/formats/backup.md`
-//! describes the files.
+//! A restore starts from the newest full backup before the wanted revision, and applies the changes after it.
+//! `docs/formats/backup.md` describes the files. This file defines the sub-commands and implements `list`.
 
 mod catalog;
 mod changes;

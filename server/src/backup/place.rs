@@ -1,5 +1,6 @@
-//! Where backups lie: a directory or a bucket. A file appears under its name only when it is complete. This file does not
-//! know what the files hold.
+//! The storage for `daymark backup`. A [`Place`] is a local directory or a prefix in an S3 bucket, and offers the same
+//! blocking operations for both: list, write, read and delete files by name. A file appears under its name only when it
+//! is complete.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
@@ -17,7 +18,7 @@ use crate::etcd_snapshot::progress::Progress;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::save::{PieceWriter, save_to};
 
-/// A place for backups.
+/// Where the backups of one cluster are stored: the value of `--to` or `--from`.
 #[derive(Clone)]
 pub enum Place {
     Directory(PathBuf),
@@ -25,7 +26,8 @@ pub enum Place {
 }
 
 impl Place {
-    /// Reads a path or `s3://BUCKET/PREFIX`.
+    /// Parses `text`, which is a path or `s3://BUCKET/PREFIX`. `flags` and `runtime` are used only for a bucket. This
+    /// does not check that the directory or bucket exists.
     pub fn open(text: &str, flags: &s3::Flags, runtime: &Background) -> anyhow::Result<Self> {
         if let Some(location) = text.strip_prefix("s3://") {
             return Ok(Self::Bucket(Box::new(Bucket::open(location, flags, runtime)?)));
@@ -34,13 +36,14 @@ impl Place {
         Ok(Self::Directory(text.into()))
     }
 
-    /// Creates a missing directory, for its owner only. A bucket has to exist.
+    /// Creates the directory if it is missing, accessible only to its owner. Does nothing for a bucket, which must
+    /// exist.
     pub fn create(&self) -> anyhow::Result<()> {
         let Self::Directory(dir) = self else { return Ok(()) };
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("could not create {self}"))
     }
 
-    /// The names and sizes of all files.
+    /// Returns the name and the size in bytes of every file.
     pub fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
         let dir = match self {
             Self::Directory(dir) => dir,
@@ -59,7 +62,8 @@ impl Place {
         Ok(files)
     }
 
-    /// Writes a file durably, piece by piece. Nothing remains if `fill` fails.
+    /// Writes the file `name` durably. `fill` receives a function to which it passes the content, piece by piece. If
+    /// `fill` fails, no file remains.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let written = match self {
             Self::Directory(dir) => Output::open(&dir.join(name)).and_then(|output| save_to(output, fill)),
@@ -68,7 +72,7 @@ impl Place {
         written.with_context(|| format!("could not write {name} in {self}"))
     }
 
-    /// Reads a file piece by piece.
+    /// Reads the file `name` and passes its content to `take`, in one or more pieces.
     pub fn read(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> anyhow::Result<()> {
         match self {
             Self::Directory(dir) => {
@@ -80,8 +84,10 @@ impl Place {
         }
     }
 
-    /// Opens a snapshot of this size. One from a bucket takes space in `temporary_dir`. The outer error is that of the
-    /// download, the inner one that of the file.
+    /// Opens the full backup `name`, whose size is `bytes`. From a bucket, it is first downloaded to a temporary file
+    /// in `temporary_dir`. The outer error means that the download has failed, the inner one that the file is unusable.
+    ///
+    /// The checksum is verified in the background, so the caller must call [`EtcdFile::check`].
     pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
         if let Self::Directory(dir) = self {
             return Ok(EtcdFile::open(&dir.join(name), Checksum::Meanwhile).map(|(file, _)| file));

@@ -1,5 +1,8 @@
-//! `daymark backup run`: watches all keys, and writes their changes to a place. Full backups are made beside that, on
-//! a thread of their own, so the changes have no gap.
+//! `daymark backup run`: the loop that backs up a running cluster to a directory or bucket (a [`Place`]).
+//!
+//! The [`Recorder`] watches all keys, and writes the events to a new file of changes at regular intervals. From time to
+//! time it also saves a full backup, which is a snapshot. That happens on a separate thread, so that the watch goes on
+//! without a gap. The files that belong to one unbroken history of revisions are called a series.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,13 +30,16 @@ use crate::etcd_snapshot::status::size;
 use crate::etcd_snapshot::writer::Lease;
 use crate::source;
 
-/// Time between two marks, which is how exact a restore to a time is.
+/// How often the recorder notes the cluster's revision with the time (a `Mark`). This is the precision of a restore to
+/// a time.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
-/// Events of this size are written before their time, which bounds the memory.
+/// Once the buffered events reach this size, they are written before the interval has ended. This bounds the memory.
 const FILE_BYTES_MAX: usize = 32 << 20;
-/// Events that wait in memory while the place fails. Later ones wait in the history of the cluster.
+/// The maximum size of the events that are buffered while writes to the place fail. Later events are fetched from the
+/// cluster's history once writes succeed again.
 const PENDING_BYTES_MAX: usize = 512 << 20;
-/// A restore reads all changes since a full backup. So the next one is due when they reach half its size, or this.
+/// A restore reads all changes since a full backup. So the next full backup is due when the changes reach half the size
+/// of the last one, but not before they reach this size.
 const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 /// How long a watch may stay silent although it has not reached the cluster's revision.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -43,12 +49,15 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// When files are written and deleted.
 #[derive(Copy, Clone, Debug)]
 pub struct Schedule {
+    /// The interval between files of changes.
     pub every: Duration,
+    /// The longest interval between full backups.
     pub full_every: Duration,
+    /// How far back a restore must be possible. Files that are not needed for that are deleted.
     pub keep: Duration,
 }
 
-/// Backs up one cluster to one place.
+/// Backs up one cluster to one directory or bucket.
 pub struct Recorder {
     runtime: Background,
     reach: ClientFlags,
@@ -69,18 +78,19 @@ pub struct Recorder {
 struct FullBackup {
     name: String,
     thread: JoinHandle<anyhow::Result<Entry>>,
-    /// The position's fields of the same names when it began.
+    /// The auth version of the cluster when the full backup began.
     auth_version: u64,
+    /// The value of `Position::bytes_since_full` when the full backup began.
     bytes_since_full: u64,
 }
 
-/// A series that is being continued.
+/// The series that is being recorded: its watch, and the changes that are not written yet.
 struct Series {
     id: u32,
     watcher: Watcher,
-    /// The last revision in the place.
+    /// The last revision that has been written to the place.
     written_revision: i64,
-    /// What has arrived after that.
+    /// The changes that have arrived after `written_revision`.
     pending: Changes,
     pending_leases: BTreeMap<i64, Lease>,
     pending_bytes: usize,
@@ -91,7 +101,7 @@ struct Series {
 }
 
 impl Recorder {
-    /// Checks that the place can be read.
+    /// Creates a recorder for the cluster that the connection flags `reach` name. Fails if `place` cannot be listed.
     pub fn new(runtime: &Background, reach: &ClientFlags, place: Place, schedule: Schedule) -> anyhow::Result<Self> {
         let newest = Catalog::read(&place)?.spans().iter().map(|span| span.to_time).max();
         let last_success = Arc::new(AtomicI64::new(newest.map_or(0, |time| time.0 / 1000)));
@@ -102,12 +112,14 @@ impl Recorder {
         Ok(Self { runtime, reach, endpoints, client, place, schedule, last_success, stop, full: None, expiry: None })
     }
 
-    /// Up to when a restore is possible, in seconds since 1970.
+    /// Returns the time up to which a restore is possible, in seconds since 1970, or 0 if there is no backup. The
+    /// recorder updates the shared value after each file of changes.
     pub fn last_success(&self) -> Arc<AtomicI64> {
         self.last_success.clone()
     }
 
-    /// Saves everything up to now.
+    /// Makes one pass, for `--once`: saves the changes since the last run, makes a full backup if one is due, and
+    /// deletes expired files.
     pub fn run_once(mut self) -> anyhow::Result<()> {
         let mut run = || {
             // First, because the place may be full.
@@ -126,7 +138,7 @@ impl Recorder {
         run().map_err(|error| self.explain(error))
     }
 
-    /// Records until a signal comes, through all failures of the cluster and the place.
+    /// Records until the process receives SIGTERM or SIGINT. It retries after any failure of the cluster or the place.
     pub fn run(mut self) -> anyhow::Result<()> {
         self.stop = self.watch_signals()?;
         eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
@@ -223,10 +235,10 @@ impl Recorder {
         })
     }
 
-    /// Takes all events up to now, and marks the time.
+    /// Receives all events up to the cluster's current revision, and records that revision with the current time.
     fn catch_up(&self, series: &mut Series) -> anyhow::Result<()> {
         let now = self.runtime.wait(source::header(&self.client))?;
-        // After the answer, so that a restore to a time never has a later write.
+        // The time is taken after the answer, so that a restore to a time never includes a later write.
         let mark = Mark { unix_millis: Time::now().0, revision: now.revision };
         let position = &series.pending.position;
         let is_same = now.cluster_id == position.cluster_id && now.revision >= position.revision;
@@ -244,7 +256,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Adds all of the events, or none.
+    /// Adds `events` and the TTLs of their leases to the pending changes. After an error, none of the events is added.
     fn add(&self, series: &mut Series, events: Vec<Event>) -> anyhow::Result<()> {
         let unknown = source::leases_of(&events).filter(|id| !series.pending_leases.contains_key(id));
         for (id, ttl) in self.runtime.wait(source::granted_ttls(&self.client, unknown.collect()))? {
@@ -263,7 +275,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Keeps the changes in memory while the place fails, because the cluster may compact them meanwhile.
+    /// Writes the pending changes. If that fails, keeps them in memory for a later attempt, because the cluster may
+    /// compact them meanwhile. Returns the error only if the buffer is full.
     fn write_or_keep(&self, series: &mut Series) -> anyhow::Result<()> {
         if series.pending_bytes >= PENDING_BYTES_MAX {
             return self.write(series);
@@ -387,7 +400,7 @@ fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
     Catalog::read(place)?.expired(Time::now(), keep).iter().try_for_each(|name| place.delete(name))
 }
 
-/// Why the cluster does not continue a series; `None` if it does.
+/// Returns why the backup cannot continue from `position` with this cluster, or `None` if it can.
 async fn obstacle(client: &Client, position: &Position) -> Result<Option<&'static str>, ClientError> {
     const OTHER: Option<&str> = Some("it is of another cluster, or this one was restored since");
     let options = GetOptions { revision: position.revision, ..GetOptions::default() };

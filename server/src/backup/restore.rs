@@ -1,4 +1,9 @@
-//! `daymark backup restore`: chooses the files for a time or a revision, and restores a member from them.
+//! `daymark backup restore`: creates the data directory of one member from the files that `daymark backup run` has
+//! written, with the state at a given time or revision.
+//!
+//! This file chooses a full backup and the files of changes after it. The code of `daymark snapshot restore` then
+//! builds the directory from them. By default the restored cluster continues at a much higher revision, so that clients
+//! notice the restore.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -25,7 +30,8 @@ use crate::etcd_snapshot::writer::Lease;
 /// a second.
 const REVISION_GAP: i64 = 1_000_000_000;
 
-/// A state that may be older than this is not taken for the one of a time.
+/// The backup notes the cluster's revision every second. If the last note before the wanted time is older than this, no
+/// backup was running, and the state at that time is unknown unless the next note has the same revision.
 const MARK_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Threads that fetch and unpack files of changes. Each holds one file in memory.
@@ -89,7 +95,7 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
 struct Wanted {
     series: u32,
     revision: i64,
-    /// Otherwise a later revision will do.
+    /// Whether exactly `revision` is wanted. Otherwise a later revision will do.
     is_exact: bool,
 }
 
@@ -116,7 +122,7 @@ fn choose(place: &Place, catalog: &Catalog, args: &RestoreArgs) -> anyhow::Resul
     let span = span.with_context(|| format!("the backups begin after {time}; {see}"))?;
     let (end, last) = (span.to_time, span.to_revision);
     ensure!(time <= end, "the backups do not have {time}; the last one before it is of {end}: --revision {last}");
-    // A file has the marks since the file before it.
+    // A file has the marks (pairs of time and revision) that were made since the previous file.
     let mut files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();
     files.truncate(files.partition_point(|entry| entry.time <= time) + 1);
     let mut next = None::<Mark>;
@@ -138,7 +144,8 @@ fn choose(place: &Place, catalog: &Catalog, args: &RestoreArgs) -> anyhow::Resul
     Ok((span.series, span.from_revision))
 }
 
-/// Restores from the newest full backup that will do.
+/// Fills `directory` from the newest full backup that leads to the wanted revision. If that file is unusable, tries
+/// older ones.
 fn fill(
     directory: &NewDirectory,
     place: &Place,

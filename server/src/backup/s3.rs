@@ -1,5 +1,7 @@
-//! A client of object stores with S3's protocol: list, read, write and delete below one prefix. Calls block, and are
-//! repeated if the store or the network fails for a moment.
+//! A small client for Amazon S3 and compatible object stores, which `daymark backup` uses for `s3://BUCKET/PREFIX`.
+//!
+//! A [`Bucket`] lists, reads, writes and deletes the objects ("files") below one prefix. Its methods block, and retry a
+//! request a few times if the store or the network fails temporarily.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -32,7 +34,7 @@ use crate::etcd_snapshot::save::PieceWriter;
 const PART_BYTES: u64 = 8 << 20;
 /// S3 allows 10,000 parts. Larger files get larger parts.
 const PARTS_MAX: u64 = 9_000;
-/// Time for one request: a part at 70 kB/s.
+/// The timeout of one request. It is enough for one part at 70 kB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pauses between the attempts of a request. The first failure is mostly an idle connection that was closed.
@@ -54,7 +56,7 @@ pub struct Flags {
     s3_cacert: Option<PathBuf>,
 }
 
-/// A prefix in a bucket.
+/// A client for the objects below one prefix of a bucket. The file names in its methods are relative to the prefix.
 #[derive(Clone)]
 pub struct Bucket {
     name: String,
@@ -77,7 +79,9 @@ struct Server {
 }
 
 impl Bucket {
-    /// Reads `BUCKET/PREFIX`, the flags and the variables of AWS' tools. Nothing connects yet.
+    /// Creates a client for `location`, which is `BUCKET/PREFIX`. The access key comes from the `AWS_*` environment
+    /// variables, and so does each setting that `flags` lack. Requests will run on `runtime`. This does not connect
+    /// yet.
     pub fn open(location: &str, flags: &Flags, runtime: &Background) -> anyhow::Result<Self> {
         let variable =
             |names: &[&str]| names.iter().find_map(|name| env::var(name).ok().filter(|text| !text.is_empty()));
@@ -99,7 +103,7 @@ impl Bucket {
         Ok(Self { name: name.to_owned(), prefix, root, server, signer, runtime: runtime.clone() })
     }
 
-    /// The names and sizes of the files right below the prefix.
+    /// Returns the name and the size in bytes of each file directly below the prefix.
     pub fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
         let (mut files, mut token) = (Vec::new(), None::<String>);
         loop {
@@ -120,7 +124,7 @@ impl Bucket {
         }
     }
 
-    /// Reads a file part by part.
+    /// Downloads the file `name` in parts, and passes each part to `take`.
     pub fn read(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> anyhow::Result<()> {
         let mut offset = 0;
         loop {
@@ -137,7 +141,8 @@ impl Bucket {
         }
     }
 
-    /// Writes a file. It appears only if `fill` succeeds.
+    /// Uploads the file `name`. `fill` receives a function to which it passes the content, piece by piece. The file
+    /// appears in the bucket only if `fill` succeeds.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let mut upload = Upload { bucket: self, name, id: None, tags: Vec::new(), part: Vec::new(), part_bytes: None };
         let filled = fill(&mut |piece, remaining| {
@@ -156,7 +161,8 @@ impl Bucket {
         self.request(Method::DELETE, Some(name), &[], None, Bytes::new()).map(drop)
     }
 
-    /// Sends a request about a file, or without a name about the bucket. Returns only a success.
+    /// Signs and sends a request about the file `name`, or about the bucket if there is no name. Retries temporary
+    /// failures. An HTTP error status becomes an error, except for 404 on a DELETE.
     fn request(
         &self,
         method: Method,

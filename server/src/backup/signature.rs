@@ -1,4 +1,5 @@
-//! Signs requests to an object store with AWS Signature Version 4. The libraries for this bring some forty crates.
+//! Signs the requests of the S3 client (`s3.rs`) with AWS Signature Version 4. It is written by hand because the
+//! libraries for it would add some forty crates.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,14 @@ use crate::etcd_snapshot::reader::hex;
 /// All characters except the unreserved ones of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// An access key, and the region in which it is used.
+/// Signs requests with an AWS access key, for one region.
 #[derive(Clone)]
 pub struct Signer {
+    /// The access key id.
     pub key_id: String,
+    /// The secret access key.
     pub secret: String,
-    /// Temporary keys have one.
+    /// The session token, which only temporary credentials have.
     pub session_token: Option<String>,
     pub region: String,
 }
@@ -24,17 +27,18 @@ pub struct Signer {
 /// A request before it is signed.
 pub struct Request<'a> {
     pub method: &'a str,
-    /// Not encoded.
+    /// The path, without percent-encoding.
     pub path: &'a str,
-    /// Not encoded.
+    /// The names and values of the query parameters, without percent-encoding.
     pub query: &'a [(&'a str, &'a str)],
-    /// By their names in lower case. `host` is required.
+    /// The headers to sign, by their lower-case names. `host` is required.
     pub headers: BTreeMap<&'static str, String>,
     pub body: &'a [u8],
 }
 
 impl Signer {
-    /// Returns the encoded path with its query, and all headers.
+    /// Signs `request` for the time `now`. Returns the percent-encoded path with its query, and all headers to send,
+    /// including `authorization`.
     pub fn sign(&self, request: Request<'_>, now: Timestamp) -> (String, BTreeMap<&'static str, String>) {
         let Request { method, path, query, mut headers, body } = request;
         let encode = |text: &str| utf8_percent_encode(text, RESERVED).to_string();

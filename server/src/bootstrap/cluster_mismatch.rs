@@ -1,15 +1,20 @@
-//! Explains why two members that name each other belong to different clusters, and what to do about it. It only
-//! compares what both know of their clusters.
+//! Writes the messages for an operator whose members have ended up in different clusters, usually because their
+//! `--initial-*` flags differed or they were restored from different snapshots.
+//!
+//! The start of a member and its background check of the peers use these functions when a peer reports another cluster
+//! id. The functions compare two [`ClusterInfo`]s and return the likely cause and the remedy. In all of them, `ours` is
+//! the cluster of the local member and `theirs` is that of the peer.
 
 use daymark_api::etcdserverpb as pb;
 
 use super::start_error::StartError;
 
-/// The members of a cluster, as described to a member that does not belong to it yet.
+/// The id and the members of a cluster. A member sends this to any peer that asks, even to one from another cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterInfo {
     pub cluster_id: u64,
     pub members: Vec<pb::Member>,
+    /// The ids of the members that were removed from the cluster.
     pub removed: Vec<u64>,
 }
 
@@ -18,16 +23,17 @@ pub struct ClusterInfo {
 pub struct LocalMember {
     pub name: String,
     pub peer_urls: Vec<String>,
-    /// Its data directory.
+    /// The path of the data directory, for messages.
     pub data_dir: String,
 }
 
-/// Whether the cluster serves clients: a cluster that has not formed yet has no client URLs.
+/// Whether `cluster` has formed and serves clients. Its members publish their client URLs only then.
 pub fn runs(cluster: &ClusterInfo) -> bool {
     cluster.members.iter().any(|member| !member.client_ur_ls.is_empty())
 }
 
-/// The error of a member that would found `ours`, although a member of the running cluster `theirs` answers at `url`.
+/// Returns the error for a new member that must not create the cluster `ours`, because its peer at `url` already
+/// belongs to the running cluster `theirs`. The remedy says how to join that cluster instead.
 pub fn refuse(ours: &ClusterInfo, theirs: &ClusterInfo, url: &str, me: &LocalMember) -> StartError {
     let cause = format!(
         "the cluster runs already: {url} belongs to cluster {:x}, and the --initial flags would found another one ({})",
@@ -37,7 +43,7 @@ pub fn refuse(ours: &ClusterInfo, theirs: &ClusterInfo, url: &str, me: &LocalMem
     StartError::new(cause, format!("{}; for a cluster of its own, correct --initial-cluster", join(theirs, me)))
 }
 
-/// Cause and remedy if the member `them` answers and belongs to another cluster than this one.
+/// Returns `(cause, remedy)` for a peer that belongs to another cluster. `them` names the peer in these texts.
 pub fn explain(ours: &ClusterInfo, theirs: &ClusterInfo, them: &str, me: &LocalMember) -> (String, String) {
     let remedy = match (runs(ours), runs(theirs)) {
         (false, true) => format!("stop this member, remove its data directory {}, and {}", me.data_dir, join(theirs, me)),
@@ -56,9 +62,10 @@ pub fn explain(ours: &ClusterInfo, theirs: &ClusterInfo, them: &str, me: &LocalM
     (format!("{them} belongs to another cluster: {}", difference(ours, theirs)), remedy)
 }
 
-/// How the flags of the founders differ, as far as ids and peer URLs show it.
+/// Describes why the two clusters have different ids, as far as the ids and peer URLs show it: different `--initial-*`
+/// flags, or different snapshots.
 pub fn difference(ours: &ClusterInfo, theirs: &ClusterInfo) -> String {
-    // Half of the id is derived from the state that a cluster began with.
+    // The upper half of a cluster id comes from the flags. A restore replaces the lower half.
     if ours.cluster_id >> 32 == theirs.cluster_id >> 32 {
         return "one of them was restored from a snapshot, and the other one was not, or from another file".into();
     }
@@ -77,8 +84,8 @@ pub fn difference(ours: &ClusterInfo, theirs: &ClusterInfo) -> String {
     }
 }
 
-/// A text that says how the `--initial` flags differ from the members in the log, for the warning that the flags have
-/// no effect.
+/// Describes how the members in the `--initial-*` flags (`flags`) differ from those in the Raft log (`log`). The text
+/// goes into the warning that changed flags have no effect after the first start.
 pub fn ignored(flags: &ClusterInfo, log: &ClusterInfo) -> String {
     let (named, known) = (only_in(flags, log), only_in(log, flags));
     match (named.is_empty(), known.is_empty()) {
@@ -89,7 +96,7 @@ pub fn ignored(flags: &ClusterInfo, log: &ClusterInfo) -> String {
     }
 }
 
-/// How to join a running cluster.
+/// Returns the instructions for `me` to join the running cluster `theirs`.
 fn join(theirs: &ClusterInfo, me: &LocalMember) -> String {
     let LocalMember { name, peer_urls, .. } = me;
     let is_me = |member: &pb::Member| sorted(&member.peer_ur_ls) == sorted(peer_urls);
@@ -110,7 +117,7 @@ fn join(theirs: &ClusterInfo, me: &LocalMember) -> String {
     }
 }
 
-/// The members of one cluster whose peer URLs the other one does not have.
+/// Lists the members of `one` whose peer URLs `other` does not have, in the format of `--initial-cluster`.
 fn only_in(one: &ClusterInfo, other: &ClusterInfo) -> String {
     let is_there = |member: &pb::Member| {
         let urls = sorted(&member.peer_ur_ls);
@@ -120,7 +127,8 @@ fn only_in(one: &ClusterInfo, other: &ClusterInfo) -> String {
     flag(&missing, "")
 }
 
-/// The members as in `--initial-cluster`. A member that was added has no name before it starts.
+/// Formats `members` as the value of `--initial-cluster`. A member that was added but has not started has no name yet,
+/// and is called `unnamed`.
 fn flag(members: &[pb::Member], unnamed: &str) -> String {
     let urls = members.iter().flat_map(|member| {
         let name = if member.name.is_empty() { unnamed } else { &member.name };
@@ -129,7 +137,7 @@ fn flag(members: &[pb::Member], unnamed: &str) -> String {
     urls.collect::<Vec<_>>().join(",")
 }
 
-/// The URLs in order, for comparisons.
+/// Returns a sorted copy of `urls`, so that two lists can be compared.
 pub fn sorted(urls: &[String]) -> Vec<String> {
     let mut urls = urls.to_vec();
     urls.sort();

@@ -1,5 +1,7 @@
-//! A DNS client for SRV records and for all names of an address. The system's resolver offers neither. The client
-//! uses the settings in `/etc/resolv.conf` and caches nothing.
+//! A small DNS client for two lookups that the system's resolver does not offer. Discovery by DNS needs SRV records
+//! ([`look_up`]). The check of a peer's certificate needs all names of the peer's IP address ([`names_of`]).
+//!
+//! The client uses the name servers and options in `/etc/resolv.conf`, and caches nothing.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +20,7 @@ const SETTINGS: &str = "/etc/resolv.conf";
 /// Local names of addresses.
 const HOSTS: &str = "/etc/hosts";
 const PORT: u16 = 53;
-/// How long each name server may answer alone before the next one is queried, too.
+/// How long a reverse lookup waits for one name server before it also queries the next one.
 const HEAD_START: Duration = Duration::from_millis(300);
 /// Longest answer. Over UDP, 512 bytes are the rule, but some servers send more.
 const ANSWER_BYTES_MAX: usize = u16::MAX as usize;
@@ -28,8 +30,9 @@ const HEADER_BYTES: usize = 12;
 /// An SRV record without its weight.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SrvRecord {
+    /// Lower values sort first.
     pub priority: u16,
-    /// Without the dot at the end.
+    /// The target host name, without the trailing dot.
     pub host: String,
     pub port: u16,
 }
@@ -65,7 +68,8 @@ impl Record for String {
     }
 }
 
-/// The sorted SRV records of a name; empty if there is no such name.
+/// Returns the SRV records of `name`, sorted by priority, host and port. The list is empty if there are none. The
+/// search domains of `/etc/resolv.conf` apply.
 pub async fn look_up(name: &str) -> Result<Vec<SrvRecord>, String> {
     let settings = settings().await;
     let mut failure = None;
@@ -79,8 +83,8 @@ pub async fn look_up(name: &str) -> Result<Vec<SrvRecord>, String> {
     failure.map_or(Ok(Vec::new()), Err)
 }
 
-/// All names of an address; empty if it has none. As in Go, `/etc/hosts` wins over the name servers. There is no
-/// timeout.
+/// Returns all host names of `address` by a reverse lookup. The list is empty if it has none. As in Go, `/etc/hosts`
+/// wins over the name servers. The caller has to apply a timeout.
 pub async fn names_of(address: IpAddr) -> Result<Vec<String>, String> {
     let address = address.to_canonical();
     let names = names_in(&String::from_utf8_lossy(&read(HOSTS).await), address);
@@ -100,7 +104,7 @@ async fn settings() -> Config {
     Config::parse_with_errors(&read(SETTINGS).await).0
 }
 
-/// The content of a file, empty if it cannot be read. A pool thread waits for the disk.
+/// Reads a file on one of tokio's blocking threads. The result is empty if the file cannot be read.
 async fn read(path: &'static str) -> Vec<u8> {
     let read = tokio::task::spawn_blocking(move || std::fs::read(path).unwrap_or_default());
     read.await.unwrap_or_default()
@@ -127,7 +131,8 @@ fn reversed(address: IpAddr) -> String {
     }
 }
 
-/// The name itself, and with each search domain of the settings. For a short name the domains come first.
+/// The names to try for `name`: itself, and itself with each search domain. If it has fewer than `ndots` dots, the
+/// search domains come first.
 fn spellings(settings: &Config, name: &str) -> Vec<String> {
     if name.ends_with('.') {
         return vec![name.to_owned()];
@@ -217,7 +222,8 @@ fn is_answer(message: &[u8], query: &[u8]) -> bool {
         && question.is_some_and(|question| question.eq_ignore_ascii_case(&query[HEADER_BYTES..]))
 }
 
-/// The sorted records of an answer. After an error, another server may know more.
+/// Returns the sorted records of an answer. An unknown name gives no records. Any other error code is an error, so that
+/// the caller tries another server.
 fn records<T: Record>(answer: &[u8]) -> io::Result<Vec<T>> {
     let answer = Packet::parse(answer).map_err(io::Error::other)?;
     match answer.rcode() {

@@ -1,5 +1,6 @@
-//! Resolves host names in peer URLs, to find out whether two URLs name the same member. Connections
-//! resolve names themselves.
+//! Resolves the host names in peer URLs. When a new member checks its flags, two URLs may be spelled differently and
+//! still mean the same member, so it compares their IP addresses, as etcd does. Connections between members do not use
+//! this file; they resolve names when they connect.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::values::{Url, parse_url};
 
-/// How long host names of peer URLs are resolved before the start fails, as in etcd.
+/// How long failed lookups are retried before the start fails, as in etcd.
 const RESOLVE_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -19,13 +20,13 @@ type LookUp<'a> = Box<dyn FnMut(&str) -> io::Result<SocketAddr> + 'a>;
 pub struct HostNames<'a> {
     look_up: LookUp<'a>,
     pause: Duration,
-    /// For all names together, from the first look-up on.
+    /// How long to retry, for all names together. It counts from `begun`, the time of the first lookup.
     timeout: Duration,
     begun: Option<Instant>,
 }
 
 impl HostNames<'static> {
-    /// Uses the resolver of the system.
+    /// Creates a resolver that asks the operating system and retries for up to 30 seconds.
     pub fn of_system() -> Self {
         let look_up = |host: &str| host.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound.into());
         Self::new(look_up, RETRY_PAUSE, RESOLVE_MAX)
@@ -37,7 +38,8 @@ impl<'a> HostNames<'a> {
         Self { look_up: Box::new(look_up), pause, timeout, begun: None }
     }
 
-    /// The URLs with addresses instead of names, sorted. The error says which name has no address, and why.
+    /// Returns `urls` with IP addresses in place of host names, sorted. `localhost` and Unix sockets stay as they are.
+    /// This blocks while it retries. The error says which name has no address, and why.
     pub fn resolve(&mut self, urls: &[String]) -> Result<Vec<String>, String> {
         let mut resolved = urls.iter().map(|url| self.resolve_one(url)).collect::<Result<Vec<_>, _>>()?;
         resolved.sort();

@@ -1,8 +1,11 @@
-//! Determines the cluster id and the member id when a member starts: from its log, if there is one; for a
-//! founder, from the flags or from discovery; else from the running cluster that has added the member. A
-//! founder is a member of the initial cluster.
+//! Determines the identity of a starting member, that is, its cluster id and member id, and how its raft starts.
 //!
-//! The `--initial` flags matter at the first start only.
+//! The main function is [`bootstrap`]. A member that has started before reads its identity from its write-ahead log,
+//! and its `--initial-*` flags no longer matter. A founder, one of the initial members of a new cluster, derives its
+//! identity from these flags. A member that was added to a running cluster asks its peers for it.
+//!
+//! The start calls [`discover`] and [`bootstrap`] before it opens the log. Afterwards it calls [`discover_again`] and
+//! [`join_again`], which complete an interrupted first start. The caller passes in all network access as functions.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,33 +29,35 @@ use crate::config::values::{Founders, Url};
 /// is complete.
 pub const RESTORING_DIR: &str = "db.restoring";
 
-/// What a member starts with.
+/// The result of [`bootstrap`]: what a member knows about itself and its cluster before raft starts.
 #[derive(Debug)]
 pub struct Bootstrapped {
+    /// The cluster id and the member id.
     pub identity: Identity,
-    /// How raft starts if the log is empty.
+    /// How raft starts if the log turns out to be empty: as a founder, or by joining a cluster.
     pub raft: Bootstrap,
     /// The members as far as they are known before the log is read.
     pub members: Vec<pb::Member>,
 }
 
-/// Asks peer URLs for their cluster; `None` if no peer answers. If the second argument is a number, it retries for a
-/// while until the answer has that many members.
+/// A function that asks the given peer URLs for their cluster's id and members. It returns the first answer, or `None`
+/// if no peer answers. If the second argument is `Some(n)`, it retries for a while until the answer lists `n` members.
 pub type AskCluster<'a> = &'a mut dyn FnMut(&[String], Option<usize>) -> Option<ClusterInfo>;
 
-/// Asks all peer URLs for their cluster. The second argument is the id of the cluster that this member would found.
-/// Returns each answer with its URL.
+/// A function that asks all of the given peer URLs for their cluster, and returns each answer with its URL. The second
+/// argument is the id of the cluster that this member is about to create.
 pub type AskFounders<'a> = &'a mut dyn FnMut(&[String], u64) -> Vec<(String, ClusterInfo)>;
 
-/// Replaces host names in peer URLs by addresses and sorts the URLs. It may take long.
+/// A function that replaces the host names in peer URLs by IP addresses and sorts the URLs. It may block for long.
 pub type Resolve<'a> = &'a mut dyn FnMut(&[String]) -> Result<Vec<String>, String>;
 
-/// Finds the founders of a new cluster. With a discovery service it also registers this member, and
-/// waits for the others.
+/// A function that runs discovery for the given member and returns the founders of its new cluster. With a discovery
+/// service, it registers the member and waits for the others.
 pub type FindFounders = fn(&Discovery, &MemberInfo) -> Result<Founders, StartError>;
 
-/// Runs discovery for a new member and returns its configuration with the founders filled in; `None` if the flags name
-/// them or the member is not new. A member that could not start anyway is refused before it registers.
+/// Runs discovery for a new member, and returns a copy of `config` with the founders in `initial_cluster`. Returns
+/// `None` if discovery is not configured or the member has started before. A member that could not start anyway is
+/// refused before it registers with a discovery service.
 pub fn discover(
     config: &Config,
     disk: &dyn Disk,
@@ -75,7 +80,8 @@ pub fn discover(
     with_founders(config, discovery, find_founders).map(Some)
 }
 
-/// Runs discovery again if the first start stopped before anything was in the log.
+/// Repeats discovery if the first start created the log but stopped before it wrote an entry or a vote, so that the
+/// founders are not recorded anywhere. Otherwise returns `start` unchanged. `recovered` is what the log contains.
 pub fn discover_again(
     start: Bootstrapped,
     config: &Config,
@@ -96,8 +102,9 @@ pub fn discover_again(
     }
 }
 
-/// Asks the running cluster for its members again if this member joins it and still has an empty log. Fails if this
-/// member was removed meanwhile.
+/// Asks the running cluster for its members again if this member is joining it and restarts with a log that is still
+/// empty. Returns `start` with these members, or unchanged in all other cases. Fails if this member was removed
+/// meanwhile.
 pub fn join_again(
     start: Bootstrapped,
     config: &Config,
@@ -116,7 +123,7 @@ pub fn join_again(
     }
 }
 
-/// The error of a member that was removed from its cluster.
+/// Returns the error for a member that was removed from its cluster.
 pub fn removed(member_id: u64) -> StartError {
     let error = StartError::new(
         format!("the member has been permanently removed from the cluster: its id {member_id:x} never comes back"),
@@ -137,6 +144,10 @@ fn with_founders(config: &Config, discovery: &Discovery, find_founders: FindFoun
 }
 
 /// Determines the identity of this member, and how its raft starts.
+///
+/// If there is a log in `wal_dir`, the identity comes from there. Otherwise this checks the flags and asks the peers:
+/// with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. It fails if the
+/// answers contradict the flags, or show that this member has run before and has lost its data. It writes nothing.
 pub fn bootstrap(
     config: &Config,
     disk: &dyn Disk,
@@ -179,14 +190,14 @@ pub fn bootstrap(
     Ok(Bootstrapped { identity, raft: Bootstrap::New { members: founders }, members })
 }
 
-/// This member, as its flags describe it.
+/// Returns the name, peer URLs and data directory of this member, for messages about mismatched clusters.
 pub fn local_member(config: &Config) -> LocalMember {
     let data_dir = config.data_dir.display().to_string();
     LocalMember { name: config.name.clone(), peer_urls: texts(&config.advertise_peer), data_dir }
 }
 
-/// Refuses a state without a log. The log is created first, so it must have been lost, together with votes and
-/// entries that this member has acknowledged.
+/// Fails if the data directory has a database but no log. The log is created first, so it must have been lost, together
+/// with votes and entries that this member has acknowledged.
 fn refuse_lost_log(config: &Config, disk: &dyn Disk, wal_dir: &Path) -> Result<(), StartError> {
     let member = config.data_dir.join("member");
     if !snapshot::exists(disk, &member)? {
@@ -198,8 +209,8 @@ fn refuse_lost_log(config: &Config, disk: &dyn Disk, wal_dir: &Path) -> Result<(
     ))
 }
 
-/// Refuses a directory that looks new but is not: it holds an unfinished restore, or the data of an
-/// etcd, whose log has another format.
+/// Fails if the data directory `dir` would be mistaken for a new one although it is not: it holds an unfinished
+/// restore, or the data of etcd, whose log has another format.
 pub fn refuse_unusable(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     let member = dir.join("member");
     if disk.exists(&member.join(RESTORING_DIR))? {
@@ -219,7 +230,8 @@ pub fn refuse_unusable(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     ))
 }
 
-/// Decides how raft starts, from the recovered log and `--force-new-cluster`. Returns `new` if the log is empty.
+/// Decides how raft starts, from the recovered log and `--force-new-cluster`. Returns `new`, the choice of
+/// [`bootstrap`], if the log has neither entries nor a vote.
 pub fn raft_bootstrap(config: &Config, recovered: &Recovered, new: Bootstrap) -> Bootstrap {
     match Bootstrap::from_recovered(recovered, new) {
         Bootstrap::Restarted if config.force_new_cluster => Bootstrap::ForceNewCluster,
@@ -227,14 +239,16 @@ pub fn raft_bootstrap(config: &Config, recovered: &Recovered, new: Bootstrap) ->
     }
 }
 
-/// This member and all founders by the flags alone, for `daymark snapshot restore`.
+/// Checks the `--initial-*` flags and derives from them alone the identity of this member and the list of all founders.
+/// It looks at no data directory and asks no peer. Restores and `daymark check` use it.
 pub fn identity_by_flags(config: &Config, resolve: Resolve<'_>) -> Result<(Identity, Vec<MemberInfo>), StartError> {
     let founders = founders(config);
     let me = check_founders(config, &founders, resolve)?;
     Ok((derive_identity(&founders, me), founders))
 }
 
-/// A member whose log exists. If the log is otherwise empty, the first start was interrupted.
+/// Returns the start of a member whose log exists and has `identity`. The choice for raft matters only if the log is
+/// otherwise empty, which means that the first start was interrupted.
 fn restarted(config: &Config, founders: &[MemberInfo], identity: Identity) -> Bootstrapped {
     // The flags do not name the others. If the log does not either, see `discover_again`.
     if config.discovery.is_some() {
@@ -254,8 +268,8 @@ fn restarted(config: &Config, founders: &[MemberInfo], identity: Identity) -> Bo
     Bootstrapped { identity, raft, members: if is_founder { members(founders) } else { Vec::new() } }
 }
 
-/// Warns if the `--initial` flags of a bootstrapped member were changed, because that has no effect.
-/// `in_log` are the members of its log.
+/// Logs a warning if the `--initial-*` flags have changed since the first start, because the change has no effect.
+/// `in_log` are the members according to the Raft log.
 pub fn warn_of_ignored_flags(config: &Config, identity: Identity, in_log: &[MemberInfo]) {
     // The flags of a member that joined, or that uses discovery, do not describe its cluster.
     if !config.cluster_is_new || config.discovery.is_some() {
@@ -291,7 +305,8 @@ fn lone_founder(config: &Config, founders: &[MemberInfo], identity: Identity) ->
     is_alone.then_some(me)
 }
 
-/// A member that a running cluster has added: the cluster has given it its id.
+/// Returns the start of a member that was added to the cluster `running`, which has assigned its id. `me` is the id
+/// that the flags would give to this member; it only identifies the member in `founders`.
 fn join(
     config: &Config,
     founders: &[MemberInfo],
@@ -372,7 +387,7 @@ fn match_members<'a>(
     found.ok_or_else(|| "this member is not among them".into())
 }
 
-/// Whether two sorted lists of peer URLs lead to the same addresses; else why not.
+/// Succeeds if two sorted lists of peer URLs lead to the same addresses. The error says how they differ.
 fn same_urls(one: &[String], other: &[String], resolve: Resolve<'_>) -> Result<(), String> {
     if one == other {
         return Ok(());
@@ -449,8 +464,9 @@ fn other_peer_urls(config: &Config) -> Vec<String> {
     sorted(&others.flat_map(|(_, urls)| texts(urls)).collect::<Vec<_>>())
 }
 
-/// The names of the other founders of a new cluster. As in etcd, they have names before they start. A command
-/// replicates the names, so a member that joins later has the same state.
+/// Returns the ids and names of the founders other than `me`, or nothing unless this member is creating a new cluster.
+/// As in etcd, founders appear in the member list with their names even before they start. The caller replicates the
+/// names through Raft, so that a member that joins later has the same state.
 pub fn names_of_others(raft: &Bootstrap, me: u64) -> Vec<FounderName> {
     let Bootstrap::New { members } = raft else { return Vec::new() };
     let others = members.iter().filter(|founder| founder.id != me);
@@ -467,8 +483,8 @@ fn members(infos: &[MemberInfo]) -> Vec<pb::Member> {
     infos.iter().map(member).collect()
 }
 
-/// The members as far as they are known before the state is read. `known` comes from the flags or the running cluster.
-/// A member of `in_log` is added, or replaces the known member with its id.
+/// Returns the member list to use until the replicated state has been read. `known` comes from the flags or from the
+/// running cluster, and `in_log` from the Raft log. If both have a member, the entry of `in_log` wins.
 pub fn members_at_start(mut known: Vec<pb::Member>, in_log: &[MemberInfo]) -> Vec<pb::Member> {
     known.retain(|member| !in_log.iter().any(|info| info.id == member.id));
     known.extend(members(in_log));

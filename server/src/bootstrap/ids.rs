@@ -1,10 +1,13 @@
-//! Ids of members and clusters. They are derived as in etcd, so that both give the same ids for the same flags.
+//! Derives member ids and cluster ids, for the first start of a cluster, for `MemberAdd` and for restores. The hashes
+//! are those of etcd, so the same flags give the same ids in both. Only a restored cluster has an id that etcd would
+//! not give it.
 
 use daymark_raft::MemberInfo;
 use daymark_storage::wal::Identity;
 use sha1::{Digest, Sha1};
 
-/// As in etcd, the cluster id is derived from the ids of the founders.
+/// Returns the identity (cluster id and member id) of the member `member_id` in a new cluster. As in etcd, the cluster
+/// id is a hash of the ids of `founders`, the initial members.
 pub(super) fn derive_identity(founders: &[MemberInfo], member_id: u64) -> Identity {
     let mut ids: Vec<u64> = founders.iter().map(|founder| founder.id).collect();
     ids.sort_unstable();
@@ -13,8 +16,8 @@ pub(super) fn derive_identity(founders: &[MemberInfo], member_id: u64) -> Identi
     Identity { cluster_id: first_u64(&hash.finalize()), member_id }
 }
 
-/// A member id, derived as in etcd from the sorted peer URLs and a salt: for a founder the cluster token,
-/// else the time in seconds at which it is added.
+/// Derives a member id as etcd does, from the member's sorted peer URLs and a salt. For an initial member, the salt is
+/// the cluster token. For a member that is added later, it is the Unix time in seconds.
 pub fn derive_member_id(peer_urls: &[String], salt: &str) -> u64 {
     let mut hash = Sha1::new();
     peer_urls.iter().for_each(|url| hash.update(url));
@@ -22,14 +25,16 @@ pub fn derive_member_id(peer_urls: &[String], salt: &str) -> u64 {
     first_u64(&hash.finalize())
 }
 
-/// The first eight bytes of a hash.
+/// Returns the first eight bytes of `hash` as a big-endian number.
 pub fn first_u64(hash: &[u8]) -> u64 {
     hash.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// The identity of `founder` in a cluster that starts with a restored state. The digest of the state replaces half of
-/// the cluster id. The logs of all new clusters start alike, so only the id keeps a member from connecting to one that
-/// was restored from another file, or was not restored.
+/// Returns the identity of a member that is restored from a snapshot. `founder` is the identity that its flags alone
+/// would give it. `digest`, a hash of the restored state, replaces the lower 32 bits of the cluster id.
+///
+/// The logs of all new clusters begin alike, so Raft cannot notice different initial states. Only the cluster id keeps
+/// the member from connecting to one that was restored from another file, or not restored at all.
 pub fn restored_identity(founder: Identity, digest: u32) -> Identity {
     let cluster_id = (founder.cluster_id & !u64::from(u32::MAX)) | u64::from(digest);
     Identity { cluster_id, ..founder }

@@ -1,8 +1,10 @@
-//! The first start of a member: which cluster it belongs to, who the other members are, and why it may not start.
-//! This module knows neither raft's state nor the services.
+//! Decides, when a member starts, which cluster it belongs to, which id it has, and who the other members are. The
+//! module `member` calls this before it starts raft. Most of it matters only at the first start, with an empty data
+//! directory.
 //!
-//! Reading order: `identity` (the decision), `ids`, `discovery` (members that the flags do not name),
-//! `cluster_mismatch` (what to tell an operator whose members do not fit together).
+//! `identity` makes the decision, and `ids` derives the ids. `discovery` finds the initial members if the flags do not
+//! name them; `dns_client` and `host_names` do the lookups. `cluster_mismatch` and `start_error` tell the operator why
+//! a member cannot start and what to do.
 
 pub mod cluster_mismatch;
 #[allow(clippy::disallowed_methods, reason = "it waits for other members")]

@@ -1,4 +1,6 @@
-//! Errors that keep a member from starting or make it stop. Each has a cause and a remedy for the operator.
+//! Errors that keep a member from starting or make it stop. Each has a cause and a remedy, which `main` logs for the
+//! operator before the process exits. This file also chooses the remedies for errors of storage, raft and the operating
+//! system.
 
 use std::fmt;
 
@@ -7,9 +9,12 @@ use daymark_storage::StorageError;
 /// Why a member did not start.
 #[derive(Debug)]
 pub struct StartError {
+    /// What went wrong.
     pub cause: String,
+    /// What the operator should do about it.
     pub remedy: String,
-    /// The member was removed from its cluster. That is no failure.
+    /// Whether the member was removed from its cluster. The process then exits with 0, so that a supervisor does not
+    /// restart it.
     pub is_removal: bool,
 }
 
@@ -60,7 +65,7 @@ fn of_system(text: &str) -> Option<&'static str> {
     REMEDIES.iter().find(|(words, _)| text.contains(words)).map(|(_, remedy)| *remedy)
 }
 
-/// The remedy for a member that has stopped by itself with this error.
+/// Returns the remedy for a running member that has stopped because of a fatal error. `facts` is the text of the error.
 pub fn remedy_of_stop(facts: &str) -> String {
     const AGAIN: &str = "start the member again: it has everything that was acknowledged";
     match of_system(facts) {
@@ -72,7 +77,7 @@ pub fn remedy_of_stop(facts: &str) -> String {
     }
 }
 
-/// The remedy for a member that has lost data. The other members still have it.
+/// The remedy for a member whose data is lost or damaged: replace the member, so that it gets the data from the others.
 pub(crate) const REPLACE: &str = "replace this member: find its id with `etcdctl member list`, remove it with `etcdctl member \
                                   remove`, delete its data directory, add it with `etcdctl member add` and start it with the \
                                   flags that the answer shows; a member that was alone is restored from a snapshot";

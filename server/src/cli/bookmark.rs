@@ -1,4 +1,8 @@
-//! `daymark bookmark`: creates, watches, advances, lists and deletes named bookmarks, as a client of a cluster.
+//! `daymark bookmark`: creates, watches, advances, lists and deletes bookmarks, as a client of a cluster.
+//!
+//! A bookmark is Daymark's addition to etcd's API: a named position in the events of a key range. The cluster keeps the
+//! events after that position until the consumer acknowledges them, even across compactions. So a consumer can resume
+//! by name without missing events. See `docs/bookmarks.md`.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -222,6 +226,7 @@ fn table(bookmarks: &[Bookmark]) -> String {
     output::table(&rows)
 }
 
+/// Formats the key range of a bookmark: `key`, `prefix*`, `start..`, `start..end`, or `*` for all keys.
 fn range_text(Bookmark { key, range_end, .. }: &Bookmark) -> String {
     let start = key.escape_ascii();
     match &range_end[..] {

@@ -1,4 +1,7 @@
-//! How the commands for operators reach members: each member by itself, and each question within a time limit.
+//! The connection code that the operator commands share (`daymark status`, `health`, `member`, `alarm` and others).
+//!
+//! A command calls [`ConnectionArgs::run`] and receives a [`Connection`]. These commands must work while members are
+//! down, so a `Connection` makes a separate client for each member, and its requests have a timeout.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -27,7 +30,8 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// Runs a command, and adds the remedy to its error.
+    /// Runs `command` on a new tokio runtime, with a [`Connection`] built from the flags, and returns its exit code. If
+    /// it fails with an error of the client, this adds a remedy for the operator.
     pub fn run(&self, command: impl AsyncFnOnce(&Connection) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
         let (mut config, token) = self.flags.settings()?;
         let timeout = self.flags.limit().unwrap_or(ANSWER_TIMEOUT);
@@ -51,7 +55,7 @@ impl ConnectionArgs {
     }
 }
 
-/// The settings for connections to the members of one cluster.
+/// Creates clients for the individual members of one cluster. It holds only settings, no open connection.
 pub struct Connection {
     config: Config,
     token: Option<String>,
@@ -65,7 +69,7 @@ impl Connection {
         &self.config.endpoints
     }
 
-    /// A client of one member.
+    /// Creates a client that talks only to the member at `endpoint`, and logs in if the flags name a user.
     pub fn client(&self, endpoint: &str) -> Result<Client, ClientError> {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
         match &self.token {
@@ -74,26 +78,31 @@ impl Connection {
         }
     }
 
-    /// A client of one member that does not log in. A login needs a quorum.
+    /// Creates a client for the member at `endpoint` that does not log in. Unlike a login, this works without a quorum.
     pub fn anonymous(&self, endpoint: &str) -> Result<Client, ClientError> {
         Client::new(Config { endpoints: vec![endpoint.to_owned()], credentials: None, ..self.config.clone() })
     }
 
+    /// The TLS settings from the flags, or `None` if connections use no TLS.
     pub fn tls(&self) -> Option<&Tls> {
         self.config.tls.as_ref()
     }
 
+    /// Creates a dialer, which opens a plain or TLS byte stream to `endpoint`, for example for an HTTP request.
     pub fn dialer(&self, endpoint: &str) -> Result<Dialer, ClientError> {
         Dialer::new(endpoint, self.config.tls.as_ref())
     }
 
-    /// Limits the time of a question, with all of its steps.
+    /// Awaits `question`, and fails with `TimedOut` if it takes longer than `self.timeout`. The limit covers all of its
+    /// steps, such as connecting and logging in.
     pub async fn in_time<T>(&self, question: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
         tokio::time::timeout(self.timeout, question).await.unwrap_or(Err(ClientError::TimedOut(self.timeout)))
     }
 
-    /// Asks all endpoints for the members, and returns the first answer. Before a change, the member that answers has a
-    /// quorum, and all others that answer are of the same cluster.
+    /// Asks all endpoints for the member list, and returns the first successful answer.
+    ///
+    /// A command that will change the cluster sets `before_change`. The list is then read linearizably, so the member
+    /// that answers has a quorum, and the call fails if the endpoints belong to different clusters.
     pub async fn members(&self, before_change: bool) -> Result<Contact, ClientError> {
         let ask = async |endpoint: &String| {
             let client = self.client(endpoint)?;
@@ -114,15 +123,16 @@ impl Connection {
     }
 }
 
-/// A member that has just answered.
+/// A member that has just answered [`Connection::members`], together with its answer.
 pub struct Contact {
     pub endpoint: String,
+    /// A client that talks only to this member.
     pub client: Client,
-    /// All members, ordered by name.
+    /// All members of the cluster, ordered by name.
     pub members: Vec<pb::Member>,
 }
 
-/// The member's name, or its id if it has never started.
+/// Returns the name of a member, or its id in hexadecimal if it has no name because it has never started.
 pub fn name(member: &pb::Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }

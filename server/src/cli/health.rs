@@ -1,4 +1,5 @@
-//! `daymark health`: whether members serve, for scripts and the health checks of containers.
+//! `daymark health`: checks whether members can serve requests, and reports that by its exit code. It is meant for
+//! scripts and the health checks of containers. It reads each member's `/health` page, so it needs no password.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -23,6 +24,7 @@ pub struct HealthArgs {
 }
 
 impl HealthArgs {
+    /// Checks the members concurrently and prints the result for each. The exit code is 1 if any member is unhealthy.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let targets: Vec<(Option<String>, Option<String>)> = if self.cluster {
@@ -78,7 +80,8 @@ async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     }
 }
 
-/// The same check for a port without pages, which `--listen-client-http-urls` leaves behind.
+/// Checks a member whose client port serves only gRPC and has no `/health` page. That is the case if the member has
+/// `--listen-client-http-urls`.
 async fn check_by_grpc(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     let alarms = connection.client(endpoint)?.maintenance().alarm_list().await;
     match alarms.map(|answer| answer.alarms.first().map(pb::AlarmMember::alarm)) {

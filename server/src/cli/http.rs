@@ -1,4 +1,5 @@
-//! Reads a page of a member, such as `/health` or `/metrics`. These pages need neither a login nor a quorum.
+//! A minimal HTTP client with which `daymark health` and `daymark status` read a member's `/health` and `/metrics`
+//! pages. Unlike gRPC calls, these pages need no login, so they can be read even if the cluster has no quorum.
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -8,13 +9,14 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-/// The metrics of a member with `--metrics=extensive` have less than 1 MiB.
+/// The largest page that is read. Even with `--metrics=extensive`, the metrics of a member are below 1 MiB.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Gets a page over a connection to the address of `dialer`. The caller limits the time.
+/// Sends a GET request for `path` over `stream`, an open connection to the address of `dialer`, and returns the status
+/// and the body. `agent` is the `User-Agent`, which is sent only without TLS. The caller has to apply a timeout.
 pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> anyhow::Result<(StatusCode, String)> {
     let stream = TokioIo::new(stream);
-    // With TLS the dialer has agreed on HTTP/2. Without it, etcd takes all of HTTP/2 for gRPC.
+    // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.
     let response = if dialer.scheme() == "https" {
         let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
         tokio::spawn(connection);

@@ -1,4 +1,7 @@
-//! `daymark alarm`, `compact` and `defrag`: the three steps that make room in a cluster.
+//! `daymark alarm`, `daymark compact` and `daymark defrag`, which work like their counterparts in etcdctl.
+//!
+//! An operator needs all three when the data has reached its quota: compact the history, defragment to free the space,
+//! and disarm the alarm NOSPACE.
 
 use std::process::ExitCode;
 
@@ -28,6 +31,7 @@ enum AlarmCommand {
 }
 
 impl AlarmArgs {
+    /// Runs `daymark alarm`: lists the active alarms, or disarms all of them.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let Contact { client, members, .. } = connection.members(true).await?;
@@ -70,6 +74,8 @@ pub struct CompactArgs {
 }
 
 impl CompactArgs {
+    /// Runs `daymark compact`, and waits until the history is removed. A revision that is already compacted is no
+    /// error.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let Contact { client, endpoint, .. } = connection.members(true).await?;
@@ -101,6 +107,7 @@ pub struct DefragArgs {
 }
 
 impl DefragArgs {
+    /// Runs `daymark defrag` on one member after the other. The exit code is 1 if it fails on any member.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let members = connection.members(false).await?.members;
@@ -121,7 +128,7 @@ impl DefragArgs {
                         list.push(json!({ "member": member, "size_bytes_before": before, "size_bytes": after }));
                         format!("Defragmented {member}: {} before, {} now.\n", BinaryBytes(before), BinaryBytes(after))
                     }
-                    // All members would say the same.
+                    // Every other member would refuse this user, too.
                     Err(error) if error.to_string().contains("permission denied") => return Err(error.into()),
                     Err(error) => {
                         is_done = false;
@@ -139,8 +146,8 @@ impl DefragArgs {
     }
 }
 
-/// Returns the member's id, and its size before and after. The work has no time limit; if the member freezes
-/// meanwhile, its connection ends with the next ping.
+/// Defragments one member. Returns its id, and its database size in bytes before and after. The work has no timeout; if
+/// the member freezes meanwhile, the next keepalive ping ends the connection.
 async fn defragment(connection: &Connection, endpoint: &str) -> Result<(u64, u64, u64), ClientError> {
     let maintenance = connection.client(endpoint)?.maintenance();
     let before = connection.in_time(maintenance.status(endpoint)).await?;

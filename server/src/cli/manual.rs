@@ -1,5 +1,7 @@
-//! What the program says about itself: the usage, completion for shells and the manual page. All of it is made from
-//! the tree of commands and the table of a member's flags.
+//! Generates the usage text, the completion scripts (`daymark completion`) and the manual page (`daymark man`).
+//!
+//! The argument `tree` of these functions is clap's description of all sub-commands. The flags of a member are not in
+//! it, because clap does not parse them. They come from the table in `config/table.rs`.
 
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, Command};
@@ -14,7 +16,7 @@ can be set by an environment variable instead: ETCD_ and its name, as in ETCD_DA
 file counts.\n\nThe commands that connect to a cluster take the flags of etcdctl, and its variables: \
 ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.";
 
-/// The ways to call the program, with one line for each command.
+/// Returns the usage text: the ways to call the program, with one line for each sub-command.
 pub fn usage(tree: &Command) -> String {
     let mut text = "Usage:
   daymark [flags]            Start a member
@@ -30,7 +32,7 @@ pub fn usage(tree: &Command) -> String {
     text + "  etcdctl put | get | ...    Write and read keys, as with any client of etcd\n"
 }
 
-/// The script that completes commands and flags in a shell.
+/// Returns the script that completes sub-commands and flags in `shell`.
 pub fn completion(tree: Command, shell: Shell) -> String {
     let flags = || member_flags().filter(|flag| flag.get_id() != "version");
     let mut tree = tree
@@ -41,7 +43,7 @@ pub fn completion(tree: Command, shell: Shell) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// One manual page for the member and all commands, in roff.
+/// Returns the manual page in roff. It describes the flags of a member and all sub-commands.
 pub fn page(tree: Command) -> anyhow::Result<String> {
     let mut tree = tree.args(member_flags()).long_about(DESCRIPTION).disable_help_subcommand(true);
     tree.build();
@@ -82,7 +84,7 @@ fn roff(render: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>) -> anyhow::Res
     Ok(String::from_utf8(text)?)
 }
 
-/// A section without the definitions that precede each one.
+/// Renders one section of the manual page, without the roff preamble that `clap_mangen` puts before each section.
 fn body(render: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>) -> anyhow::Result<String> {
     Ok(roff(render)?.split_inclusive('\n').skip_while(|line| !line.starts_with(".SH")).collect())
 }
@@ -91,7 +93,7 @@ fn without_headings(section: &str) -> String {
     section.split_inclusive('\n').filter(|line| !line.starts_with(".SH")).collect()
 }
 
-/// The flags of a member, as clap describes flags.
+/// The flags of a member as clap arguments. They serve only for completion and the manual page, not for parsing.
 fn member_flags() -> impl Iterator<Item = Arg> {
     let flags = GROUPS.iter().flat_map(|group| group.flags.iter().map(|flag| (group.title, flag)));
     flags.filter(|(_, flag)| flag.handling != Handling::Silent).map(|(title, flag)| {

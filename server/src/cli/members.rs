@@ -1,4 +1,6 @@
-//! `daymark member`: lists and changes the members of a cluster, by their names.
+//! `daymark member`: lists, adds, removes, promotes and updates the members of a cluster. It works like
+//! `etcdctl member`, but also accepts the name of a member in place of its id, and retries a change that the cluster
+//! refuses only for the moment.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -61,6 +63,7 @@ enum Command {
 }
 
 impl MemberArgs {
+    /// Runs the sub-command of `daymark member` and prints its result.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         let form = self.connection.write_out;
         self.connection.run(async |connection| self.command.execute(connection, form).await.map(|()| ExitCode::SUCCESS))
@@ -126,7 +129,7 @@ fn find<'a>(members: &'a [pb::Member], wanted: &str) -> anyhow::Result<&'a pb::M
     }
 }
 
-/// Repeats a change while the cluster refuses it for a reason that passes.
+/// Calls `change`, and retries for up to `SETTLE_TIMEOUT` while the cluster refuses it for a temporary reason.
 async fn settled<T>(change: impl AsyncFn() -> Result<T, ClientError>) -> anyhow::Result<T> {
     let begun = Instant::now();
     loop {

@@ -1,4 +1,6 @@
-//! `daymark mirror`: keeps a copy of a prefix in another cluster, which has clients and revisions of its own.
+//! `daymark mirror`: copies the keys with a prefix into another cluster and keeps the copy up to date, like
+//! `etcdctl make-mirror`. The target cluster may serve other clients meanwhile, so the copied keys get other revisions
+//! than in the source. This file checks the arguments; the client library's `Client::mirror` does the copying.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -30,12 +32,12 @@ pub struct MirrorArgs {
 }
 
 impl MirrorArgs {
-    /// Runs until it is stopped, or until a cluster refuses it.
+    /// Mirrors until the process is stopped. Returns only with an error, for example if a cluster refuses a request.
     pub fn run(&self) -> anyhow::Result<()> {
         let (config, token) = self.source.settings()?;
         let target = self.target.settings(&config)?;
         let (prefix, namespace) = (self.prefix.as_bytes(), self.to_namespace.as_bytes());
-        // The library reports outages and retries.
+        // The client library logs outages and retries, so show its log lines.
         tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
         Background::start()?.wait(async {
             let target_token = token.filter(|_| target.credentials.is_none());
@@ -59,6 +61,7 @@ impl MirrorArgs {
     }
 }
 
+/// Counts the keys with `prefix`. The response has the count and the header, but no keys.
 async fn count(client: &Client, prefix: &[u8]) -> Result<RangeResponse, ClientError> {
     let options = GetOptions { count_only: true, ..GetOptions::default() };
     client.kv().get_with(KeyRange::prefix(prefix.to_vec()), options).await

@@ -1,7 +1,10 @@
-//! The command line of `daymark`: the tree of all sub-commands, and the choice between one of them and a member.
+//! The command line of `daymark`. `main` passes its arguments to [`read`], which decides whether they name a
+//! sub-command or are the flags of a member. clap parses the sub-commands, and the module `config::flags` parses the
+//! flags of a member.
 //!
-//! A new command is a variant of [`Command`] and an arm of [`Command::run`]. Help, completion and the manual page
-//! follow from the tree. A command that has [`ClientFlags`] also reads the variables of etcdctl.
+//! To add a sub-command, add a variant to [`Command`] and an arm to [`Command::run`]. The help, the shell completion
+//! and the manual page are generated from these definitions. A command that has [`ClientFlags`] also reads etcdctl's
+//! `ETCDCTL_*` environment variables.
 
 mod bookmark;
 mod check;
@@ -69,7 +72,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command. Its result goes to stdout, and an error to stderr.
+    /// Runs the command and returns the exit code of the process. The result goes to stdout, and an error to stderr.
     pub fn run(self) -> ExitCode {
         let done = |()| ExitCode::SUCCESS;
         let outcome = match self {
@@ -105,12 +108,14 @@ impl Command {
 pub enum Invocation {
     /// Run a member with these flags.
     Member(Given),
+    /// Run this sub-command.
     Command(Box<Command>),
-    /// Help or an error has been printed.
+    /// Exit with this code. The help or an error has already been printed.
     Exit(ExitCode),
 }
 
-/// Reads a command line, without the program's name.
+/// Parses a command line. `given` are the arguments without the program's name, and `variables` is the environment.
+/// Prints the help or a usage error if the arguments call for one.
 pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, OsString)>) -> Invocation {
     let mut tree = tree();
     let arguments = match command_first(&tree, given) {
@@ -139,7 +144,8 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
     }
 }
 
-/// All sub-commands. The flags of a member are not in this tree, because they follow the rules of Go.
+/// Builds clap's description of all sub-commands. The flags of a member are not in it, because they follow the rules of
+/// Go's flag package.
 fn tree() -> clap::Command {
     let root = Command::augment_subcommands(clap::Command::new("daymark"));
     let root = root.about("a replicated key-value store with the API of etcd").long_about(None);
@@ -164,8 +170,8 @@ fn connects(command: &clap::Command) -> bool {
     command.get_arguments().any(|argument| argument.get_id() == "auth_jwt_token" && !argument.is_hide_set())
 }
 
-/// The arguments with the name of their command first; `None` if they name no command. As with etcdctl, the flags of
-/// the connection may precede the name.
+/// Reorders the arguments so that the name of the sub-command comes first. Returns `None` if they name no sub-command.
+/// As with etcdctl, connection flags may precede the name.
 fn command_first(tree: &clap::Command, given: &[OsString]) -> Option<Vec<OsString>> {
     let known = ClientFlags::augment_args(clap::Command::new(""));
     let mut at = 0;
@@ -181,7 +187,7 @@ fn command_first(tree: &clap::Command, given: &[OsString]) -> Option<Vec<OsStrin
     (given[at] == "help" || tree.find_subcommand(&given[at]).is_some()).then(|| [&given[at..], &given[..at]].concat())
 }
 
-/// Adds the variables of etcdctl to the first command on the path that connects to a cluster.
+/// Turns `ETCDCTL_*` variables into flags of the outermost sub-command in `arguments` that connects to a cluster.
 fn with_environment(
     tree: &clap::Command,
     mut arguments: Vec<OsString>,
@@ -236,7 +242,7 @@ fn help() -> Invocation {
 /// The command whose name is most like a mistyped word.
 fn similar_command(word: &str) -> Option<String> {
     match tree().try_get_matches_from(["daymark", word]).err()?.get(ContextKind::SuggestedSubcommand)? {
-        // The best one is the last.
+        // clap puts the best match last.
         ContextValue::Strings(names) => names.last().cloned(),
         _ => None,
     }

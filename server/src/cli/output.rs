@@ -1,4 +1,5 @@
-//! How commands print: tables for people, JSON for programs.
+//! Output helpers for the sub-commands. A command prints its result either as text for people or as JSON for programs,
+//! depending on `--write-out`. This file also lays out tables and wraps paragraphs.
 
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
@@ -14,7 +15,7 @@ pub enum Form {
 }
 
 impl Form {
-    /// Prints the text or the JSON.
+    /// Prints `text` if the format is `Simple`, and `json` on one line if it is `Json`.
     pub fn print(self, text: &str, json: &serde_json::Value) -> anyhow::Result<()> {
         match self {
             Self::Simple => print(text),
@@ -31,7 +32,7 @@ pub fn print(text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// One line for each row, in aligned columns.
+/// Formats `rows` as lines with aligned columns. The caller passes the headings as the first row.
 pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..COLUMNS).map(width).collect();
@@ -42,7 +43,7 @@ pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     rows.iter().map(line).collect()
 }
 
-/// Breaks a text into lines. The first one begins with `label`, and the others are indented as far.
+/// Wraps `text` into lines. The first line begins with `label`, and the others are indented by its width.
 pub fn paragraph(label: &str, text: &str) -> String {
     const COLUMNS: usize = 110;
     let (mut lines, mut column) = (label.to_owned(), label.len());
@@ -57,7 +58,7 @@ pub fn paragraph(label: &str, text: &str) -> String {
     lines + "\n"
 }
 
-/// 0 if all is well, else 1.
+/// Returns exit code 0 if `is_well`, and 1 otherwise.
 pub fn exit_code(is_well: bool) -> ExitCode {
     if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

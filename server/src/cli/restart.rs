@@ -1,4 +1,8 @@
-//! `daymark restart`: restarts one member after the other by a command of the operator, and keeps the quorum.
+//! `daymark restart`: a rolling restart of a cluster.
+//!
+//! The operator supplies a shell command that restarts one member. This file runs it for one member at a time,
+//! followers first, and waits until the member has caught up before it goes on. It moves the leadership away before it
+//! restarts the leader, and it stops if a restart would lose the quorum.
 
 use std::collections::BTreeSet;
 use std::process::{Command, ExitCode};
@@ -45,11 +49,12 @@ struct Rollout<'a> {
     endpoints: Vec<String>,
     /// The ids of the members that are still to be restarted.
     pending: Vec<u64>,
-    /// Name and command of those that are done.
+    /// The name and the shell command of each member that has been restarted.
     done: Vec<(String, String)>,
 }
 
 impl RestartArgs {
+    /// Runs the rolling restart, or with `--dry-run` prints its steps. Stops at the first member that fails.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         let names_member = PLACEHOLDERS.iter().any(|placeholder| self.command.contains(placeholder));
         ensure!(names_member, "--command must name the member by one of {}", PLACEHOLDERS.join(", "));
@@ -67,7 +72,8 @@ impl RestartArgs {
         })
     }
 
-    /// The command for one member. The values come from the cluster, so none may have a meaning for the shell.
+    /// Fills in the placeholders of `--command` for one member. The values come from the cluster, so this refuses
+    /// values with characters that the shell would interpret.
     fn command_for(&self, member: &Member) -> anyhow::Result<String> {
         let url = member.listed.peer_ur_ls.first().and_then(|url| parse_url(url).ok());
         let host = url.as_ref().and_then(|url| url.host_and_port()).map(|(host, _)| host.to_owned());
@@ -112,10 +118,10 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Checks all that can be known before the first restart. Returns the members in their order, and the names of
-    /// those that do not serve.
+    /// Checks everything that can be checked before the first restart. Returns the members in the order of their
+    /// restarts, and a text that names the members that are skipped because they do not serve.
     async fn plan<'s>(&self, survey: &'s Survey) -> anyhow::Result<(Vec<&'s Member>, String)> {
-        // A learner takes no login.
+        // A learner refuses every login, so its failure says nothing about the user.
         for (_, report) in survey.answers().filter(|(member, _)| !member.listed.is_learner) {
             if let Some(Failure::Login(why)) = report.failure.as_ref().filter(|_| report.has_leader()) {
                 bail!("the cluster has users: give --user with a user who has the role root ({why})");
@@ -138,7 +144,7 @@ impl Rollout<'_> {
                 member.name()
             );
         }
-        // This changes nothing, but needs the same rights as the real move.
+        // Moving the leadership to the leader itself changes nothing, but checks the user's permission for a real move.
         self.move_leader(report, leader).await?;
         Ok((members, listing(absent.iter().map(|member| member.name()))))
     }
@@ -209,7 +215,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// Waits until a new process serves, and has applied all that the cluster had committed when it first answered.
+    /// Waits until member `id` runs as a new process, and has applied all entries that were committed when that process
+    /// first served. `started` is the start time of the old process.
     async fn wait_caught_up(&self, id: u64, started: f64, begun: Instant) -> anyhow::Result<()> {
         let mut goal = None;
         loop {
@@ -252,13 +259,14 @@ fn is_leader(member: &Member) -> bool {
     member.answer().is_some_and(Report::is_leader)
 }
 
-/// `None` if a load balancer has led the two questions of the report to different members.
+/// When the member's process started, in seconds since 1970. `None` if the metric is missing, or if a load balancer has
+/// sent the request for metrics and the status call to different members.
 fn start_time(report: &Report) -> Option<f64> {
     let of_metrics = report.metrics.series("etcd_server_id").next()?.id("server_id");
     report.metrics.value("process_start_time_seconds").filter(|_| of_metrics == report.id())
 }
 
-/// Fails if the other voters that serve are no quorum.
+/// Fails if the serving voters other than `member` are fewer than a quorum.
 fn keeps_quorum(survey: &Survey, member: &Member) -> anyhow::Result<()> {
     let others = survey.voters().filter(|other| other.listed.id != member.listed.id);
     let (serving, absent): (Vec<_>, Vec<_>) = others.partition(|other| serves(other));

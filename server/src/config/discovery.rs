@@ -1,5 +1,7 @@
-//! Options of discovery: how the members of a new cluster find each other, by a running cluster or by DNS records.
-//! `bootstrap/discovery` makes the connections.
+//! Parses the `--discovery-*` flags. Discovery lets the members of a new cluster find each other without
+//! `--initial-cluster`, either through another running cluster or through DNS SRV records.
+//!
+//! This file only checks the options. The module `bootstrap::discovery` uses them at the first start of a member.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -18,25 +20,29 @@ pub enum Discovery {
     Dns(DnsOptions),
 }
 
-/// Discovery by DNS.
+/// The options of discovery by DNS SRV records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsOptions {
+    /// The domain whose records name the members (`--discovery-srv`).
     pub domain: String,
-    /// This is appended to the usual name of the service, so a domain can have several clusters. It is empty or
-    /// begins with a dash.
+    /// A dash and the value of `--discovery-srv-name`, or empty. It is appended to the service name, as in
+    /// `_etcd-server-NAME._tcp`, so that one domain can have several clusters.
     pub service_suffix: String,
 }
 
-/// Discovery by a running cluster, the discovery service.
+/// The options of discovery through a running cluster, which is called the discovery service.
 #[derive(Clone, Debug)]
 pub struct DiscoveryOptions {
-    /// Identifies the new cluster. As in etcd, it replaces `--initial-cluster-token` in the derived ids.
+    /// Identifies the new cluster in the discovery service. As in etcd, it replaces `--initial-cluster-token` when the
+    /// ids of cluster and members are derived.
     pub token: String,
-    /// Client URLs, at least one.
+    /// The client URLs of the discovery service, at least one.
     pub endpoints: Vec<String>,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
+    /// The idle time after which the member pings the service.
     pub keepalive_time: Duration,
+    /// How long the member waits for the answer to a ping.
     pub keepalive_timeout: Duration,
     /// `None`: without TLS.
     pub tls: Option<DiscoveryTls>,
@@ -44,12 +50,15 @@ pub struct DiscoveryOptions {
     pub user: Option<DiscoveryUser>,
 }
 
-/// TLS options of the client.
+/// The TLS options for connections to the discovery service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryTls {
+    /// The CA certificates that verify the service.
     pub cacert: Option<PathBuf>,
+    /// The member's client certificate. It is set if and only if `key` is.
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
+    /// Whether to accept any certificate of the service.
     pub insecure_skip_verify: bool,
 }
 
@@ -67,7 +76,8 @@ impl fmt::Debug for DiscoveryUser {
 }
 
 impl Discovery {
-    /// `None` if `--initial-cluster` names the members.
+    /// Reads the discovery flags. Returns `None` if they ask for no discovery. Fails if more than one of
+    /// `--initial-cluster`, `--discovery-srv` and `--discovery-endpoints` is given.
     pub(super) fn from_given(given: &Given) -> Result<Option<Self>, String> {
         // An empty list names no member.
         let names_members = given.has("initial-cluster") && !given.text("initial-cluster").is_empty();
@@ -117,7 +127,7 @@ impl DiscoveryOptions {
     }
 }
 
-/// A duration. Zero means the default.
+/// The value of a duration flag, or its default if the value is zero.
 fn time(given: &Given, flag: &str) -> Duration {
     match duration(given, flag) {
         Duration::ZERO => duration(&Given::default(), flag),

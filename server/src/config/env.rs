@@ -1,17 +1,19 @@
-//! Reads settings from `ETCD_*` environment variables. As in etcd, a setting that is also given as a flag is an error.
+//! Reads the settings of a member from `ETCD_*` environment variables: `ETCD_DATA_DIR` sets `--data-dir`.
+//! `config::gather` calls [`merge`] after the flags are parsed, unless there is a configuration file.
 
 use std::ffi::OsString;
 
 use super::flags::Given;
 use super::table;
 
-/// Variables that begin with `ETCD_` and are no settings.
+/// Variables that begin with `ETCD_` but are not settings. They cause no warning.
 const TOLERATED: &[&str] = &["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY"];
 
 /// The variable that names a configuration file.
 pub const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
 
-/// Adds the variables to the flags. Returns warnings.
+/// Adds the settings from the environment `variables` to `given`, which holds the flags. Returns a warning for each
+/// unknown `ETCD_*` variable. Fails on an invalid value and, as etcd does, on a setting that is also given as a flag.
 pub fn merge(given: &mut Given, variables: impl Iterator<Item = (OsString, OsString)>) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     let on_the_command_line: Vec<&str> = given.names().collect();
@@ -40,7 +42,7 @@ pub fn merge(given: &mut Given, variables: impl Iterator<Item = (OsString, OsStr
     Ok(warnings)
 }
 
-/// The variable for a flag.
+/// Returns the name of the environment variable for a flag: `ETCD_DATA_DIR` for `data-dir`.
 pub fn environment_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }

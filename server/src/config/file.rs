@@ -1,5 +1,7 @@
-//! Reads settings from a YAML file with etcd's keys and types. JSON is a subset of YAML. The result is the
-//! same as that of flags; flags and environment are ignored beside a file.
+//! Reads the settings of a member from the file that `--config-file` names. The file is YAML (or JSON, a subset of
+//! YAML) with etcd's keys and value types. The result is a [`Given`], the same collection of strings that flags
+//! produce, so the later checks are the same for both. With a file, the member ignores its other flags and its
+//! environment.
 
 use std::path::Path;
 
@@ -14,7 +16,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Deepest nesting. etcd's keys need three levels.
 const DEPTH_MAX: usize = 16;
 
-/// Reads a file. Returns the settings, and warnings about unknown keys.
+/// Reads the configuration file at `path`. Returns the settings, and warnings about unknown or duplicate keys.
 pub fn read(path: &Path) -> Result<(Given, Vec<String>), String> {
     let of_file = |why: &dyn std::fmt::Display| format!("--config-file {}: {why}", path.display());
     let size = std::fs::metadata(path).map_err(|error| of_file(&error))?.len();
@@ -48,7 +50,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
     }
 }
 
-/// The settings in a text.
+/// Parses the content of a configuration file. Returns the same as [`read`].
 pub fn parse(text: &str) -> Result<(Given, Vec<String>), String> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut reader = Reader { given: Given::new(Source::File), warnings: Vec::new() };
@@ -63,7 +65,7 @@ pub fn parse(text: &str) -> Result<(Given, Vec<String>), String> {
     }
 }
 
-/// Explains why a text cannot be read, if it contains a character that only looks right.
+/// Returns a hint to append to an error if `text` has a character that only resembles a space, quote or dash.
 fn lookalikes(text: &str) -> String {
     let found = text.lines().zip(1..).find_map(|(line, number)| {
         let setting = line.split('#').next()?;
@@ -87,7 +89,8 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads keys with their values. `above` is the path to them: `discovery-config: client: `.
+    /// Reads the entries of one mapping. `above` is the path of keys to the mapping, such as
+    /// `discovery-config: client: `.
     fn keys(&mut self, above: &str, entries: Vec<(String, Node)>) -> Result<(), String> {
         for (key, node) in entries {
             // As in etcd, case does not matter.
@@ -141,7 +144,7 @@ impl Reader {
 enum Node {
     Null,
     Bool(bool),
-    /// A whole number is in decimal digits.
+    /// A number as text. Whole numbers are converted to decimal digits.
     Number(String),
     Text(String),
     List(Vec<Node>),
@@ -248,7 +251,8 @@ fn node(event: Event<'_>, events: &mut Events<'_>, depth: usize) -> Result<Node,
     }
 }
 
-/// Words and numbers by YAML 1.1, which etcd's library reads. A quoted scalar is a text.
+/// Gives a scalar its type by the rules of YAML 1.1, as etcd's library does. Only a `plain` scalar, without quotes or a
+/// tag, can be anything but text.
 fn scalar(text: &str, plain: bool) -> Node {
     if !plain {
         return Node::Text(text.to_owned());

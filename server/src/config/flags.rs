@@ -1,5 +1,8 @@
-//! Reads flags by the rules of Go's flag package, into [`Given`]: a text for each setting, checked for its
-//! form. [`super::Config`] checks what the values mean together. The flags are in `table.rs`.
+//! Parses the command line of a member by the rules of Go's flag package, as etcd does.
+//!
+//! [`parse`] returns a [`Given`], which holds the value of each setting as a string whose syntax has been checked.
+//! Environment variables and configuration files fill the same type. [`super::Config`] then converts the strings and
+//! checks them against each other. The flags themselves are defined in `table.rs`.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +10,14 @@ use super::gates::FeatureGates;
 use super::table::{self, Flag, GROUPS, Handling, find, find_setting};
 use super::values::{self, NumberError, parse_bool, parse_duration, parse_signed, parse_unsigned, parse_urls};
 
-/// The form of a value.
+/// The type of a setting's value, which determines its syntax.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `true` or `false`; the bare flag means `true`.
     Bool,
     /// A number in Go's notation: digits, or `0x10`, `1_000`.
     Unsigned,
-    /// A number of at most 32 bits.
+    /// An unsigned number of at most 32 bits.
     Unsigned32,
     /// A number that may have a sign.
     Signed,
@@ -26,7 +29,7 @@ pub enum Kind {
     UrlsOrAny,
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// Feature gates: `Name=true,Other=false`. Repeats add up.
+    /// Feature gates: `Name=true,Other=false`. If the flag is repeated, its values are combined.
     Gates,
     /// A log level.
     Level,
@@ -36,8 +39,9 @@ pub enum Kind {
     Retention,
     /// Comma list; a list in a configuration file.
     List,
+    /// Any text.
     Text,
-    /// Any value. Like a boolean, the bare flag needs none.
+    /// Any value, for a flag that is ignored. As with a boolean, the flag may stand without a value.
     Ignored,
 }
 
@@ -51,7 +55,7 @@ pub enum Source {
     File,
 }
 
-/// Values by setting, as given.
+/// The settings that the operator has given, as strings by flag name. It stores no defaults.
 #[derive(Debug, Default)]
 pub struct Given {
     values: BTreeMap<&'static str, String>,
@@ -59,7 +63,7 @@ pub struct Given {
 }
 
 impl Given {
-    /// Without any value.
+    /// Creates an empty set of settings.
     pub fn new(source: Source) -> Self {
         Self { values: BTreeMap::new(), source }
     }
@@ -69,27 +73,30 @@ impl Given {
         self.source
     }
 
-    /// The settings that are given.
+    /// The flag names of the settings that are given.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.values.keys().copied()
     }
 
-    /// Whether a setting is given.
+    /// Whether the setting is given under exactly this name. Its `experimental-` name does not count.
     pub fn has(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// The value of a setting; else that of its `experimental-` name of etcd up to 3.6; else the default.
+    /// Returns the value of the setting `name`. If it is not given, returns the value of its old `experimental-` name
+    /// (etcd up to 3.6), or else the default.
     ///
     /// # Panics
-    /// If there is no such setting, a mistake in this crate.
+    ///
+    /// Panics if the table has no setting of that name, which is a bug in the caller.
     pub fn text(&self, name: &str) -> &str {
         let flag = find_setting(name).unwrap_or_else(|| panic!("no flag is named {name}"));
         let old = || self.values.get(&*format!("experimental-{name}"));
         self.values.get(name).or_else(old).map_or(flag.default, String::as_str)
     }
 
-    /// Sets a value, or returns what is wrong with its form. The last value wins.
+    /// Stores a value, or returns what is wrong with its syntax. It replaces an earlier value, except that feature
+    /// gates accumulate.
     pub fn set(&mut self, flag: &'static Flag, value: String) -> Result<(), String> {
         well_formed(flag.kind, &value).map_err(|why| match values::stray(&value) {
             Some(stray) => format!("{why}; {stray}"),
@@ -103,7 +110,8 @@ impl Given {
         Ok(())
     }
 
-    /// Settings whose values contain characters that nobody types on purpose, with an explanation.
+    /// Finds values that seem to contain copy-and-paste mistakes, such as quotes or invisible characters. Returns the
+    /// name of each such setting with an explanation for the operator.
     pub fn strays(&self) -> impl Iterator<Item = (&'static str, String)> {
         // The other kinds ignore the space around a value, or refuse it.
         let is_text = |name: &str| find_setting(name).is_some_and(|flag| matches!(flag.kind, Kind::Text | Kind::List));
@@ -111,7 +119,7 @@ impl Given {
         texts.filter_map(|(name, value)| Some((*name, values::stray(value)?)))
     }
 
-    /// Flags with a value other than the default.
+    /// The flags that are given with a value other than their default.
     pub fn changed(&self) -> impl Iterator<Item = &'static Flag> {
         table::all().filter(|flag| self.values.get(flag.name).is_some_and(|value| !same(flag, value)))
     }
@@ -122,20 +130,22 @@ impl Given {
 pub enum Parsed {
     /// Start a member.
     Start(Given),
+    /// Print the help.
     Help,
+    /// Print the version.
     Version,
 }
 
 /// Why a command line is refused. The exit code depends on it, as in etcd.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ParseError {
-    /// An unknown flag or a bad value. Exit code 2.
+    /// An unknown flag or a bad value, with the error message. Exit code 2.
     Flag(String),
-    /// An argument that is no flag. Exit code 1.
+    /// An argument that is not a flag, with its text. Exit code 1.
     Positional(String),
 }
 
-/// Reads a command line (without the program's name).
+/// Parses the command line of a member. `arguments` do not include the program's name.
 pub fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Parsed, ParseError> {
     let mut given = Given::default();
     let mut arguments = arguments.into_iter();
@@ -209,7 +219,7 @@ pub fn help() -> String {
     text
 }
 
-/// Checks the form of a value. The error has the words of Go's flag package, and then what is expected.
+/// Checks the syntax of a value. The error has the wording of Go's flag package, followed by what is expected.
 pub fn well_formed(kind: Kind, value: &str) -> Result<(), String> {
     let number = |error: NumberError| match error {
         NumberError::Syntax => "parse error: expected a whole number without a unit, as in 100".to_owned(),
@@ -245,6 +255,7 @@ pub fn well_formed(kind: Kind, value: &str) -> Result<(), String> {
     }
 }
 
+/// Whether `value` means the same as the default of `flag`.
 fn same(flag: &Flag, value: &str) -> bool {
     match flag.kind {
         Kind::Bool => parse_bool(value) == parse_bool(flag.default),

@@ -1,8 +1,12 @@
-//! etcd's feature gates with their defaults and stages. Some have no effect here.
+//! etcd's feature gates: optional features that `--feature-gates=Name=true,Other=false` switches on or off. An enabled
+//! gate is called open.
+//!
+//! The configuration of a member holds a [`FeatureGates`], which other modules ask whether a [`Gate`] is open. Daymark
+//! accepts all of etcd's gates with the same defaults, but some have no effect; [`GATES`] says which, and why.
 
 use super::values::parse_bool;
 
-/// A feature gate. The number is its index in [`GATES`].
+/// One of etcd's feature gates. The discriminant is its index in [`GATES`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Gate {
     CompactHashCheck,
@@ -16,14 +20,16 @@ pub enum Gate {
     TxnModeWriteWithSharedBuffer,
 }
 
-/// The description of a gate.
+/// The name, default and maturity of a gate.
 #[derive(Debug)]
 pub struct GateInfo {
+    /// The name in `--feature-gates`.
     pub name: &'static str,
+    /// Whether the gate is enabled by default.
     pub default: bool,
     /// `ALPHA` or `BETA`, as metrics show it.
     pub stage: &'static str,
-    /// Why the gate has no effect; `None`: it has one.
+    /// Why the gate has no effect in Daymark, or `None` if it has an effect.
     pub no_effect: Option<&'static str>,
 }
 
@@ -47,7 +53,7 @@ const fn gate(name: &'static str, default: bool, stage: &'static str, no_effect:
     GateInfo { name, default, stage, no_effect }
 }
 
-/// The state of all gates.
+/// For each gate, whether it is enabled.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct FeatureGates([bool; GATES.len()]);
 
@@ -58,7 +64,8 @@ impl Default for FeatureGates {
 }
 
 impl FeatureGates {
-    /// Reads `Name=true,Other=false`. A named gate wins over `AllAlpha` and `AllBeta`, in any order.
+    /// Parses `Name=true,Other=false`. Gates that are not named keep their defaults. `AllAlpha` and `AllBeta` set all
+    /// gates of a stage, but a gate's own entry wins over them, in any order.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut named = [None; GATES.len()];
         let mut groups = [None; 2];
@@ -84,17 +91,17 @@ impl FeatureGates {
         Ok(Self(std::array::from_fn(of)))
     }
 
-    /// Whether a gate is open.
+    /// Whether `gate` is enabled.
     pub fn open(&self, gate: Gate) -> bool {
         self.0[gate as usize]
     }
 
-    /// Every gate with its state.
+    /// Every gate, with whether it is enabled.
     pub fn all(&self) -> impl Iterator<Item = (&'static GateInfo, bool)> {
         GATES.iter().zip(self.0)
     }
 
-    /// Refuses contradictions, with etcd's errors.
+    /// Fails, with etcd's message, if a gate is enabled without another gate that it requires.
     pub fn check(&self) -> Result<(), String> {
         if self.open(Gate::LeaseCheckpointPersist) && !self.open(Gate::LeaseCheckpoint) {
             return Err(
@@ -104,14 +111,14 @@ impl FeatureGates {
         Ok(())
     }
 
-    /// A warning for each gate that was changed and has no effect.
+    /// Returns a warning for each gate that differs from its default but has no effect.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let moved = self.all().filter(|(gate, open)| *open != gate.default);
         moved.filter_map(|(gate, _)| Some(format!("feature gate {} has no effect: {}", gate.name, gate.no_effect?)))
     }
 }
 
-/// The lines of `--help`.
+/// Returns the part of `--help` that lists the gates.
 pub fn help() -> String {
     let mut text =
         String::from("  AllAlpha=true|false (ALPHA - default=false)\n  AllBeta=true|false (BETA - default=false)\n");

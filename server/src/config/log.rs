@@ -1,4 +1,5 @@
-//! Options for log lines: level, outputs, format and rotation. Opens no file.
+//! Parses the flags for a member's diagnostic log (not the Raft log): level, outputs, format and rotation. The result,
+//! [`LogOptions`], is part of the member's configuration. The module `logging` opens the outputs and writes the lines.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,14 +7,15 @@ use std::time::Duration;
 use super::flags::Given;
 use super::truth;
 
-/// Options for log lines.
+/// What a member logs, where to, and in which format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
     pub level: LogLevel,
+    /// Every line goes to all of these. Empty if `--log-outputs` names `/dev/null`.
     pub outputs: Vec<LogOutput>,
-    /// One JSON object a line; else text for people.
+    /// Whether each line is a JSON object. Otherwise it is plain text.
     pub json: bool,
-    /// Needs exactly one file among the outputs.
+    /// How the log file is rotated; `None`: never. If this is set, exactly one of the outputs is a file.
     pub rotation: Option<LogRotation>,
 }
 
@@ -38,16 +40,16 @@ pub enum LogOutput {
 /// When a log file is rotated, and how long old files are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRotation {
-    /// A larger file is rotated.
+    /// The size above which the file is rotated.
     pub file_bytes_max: u64,
-    /// Older files are removed; `None`: never.
+    /// Rotated files that are older than this are removed. `None`: no limit.
     pub age_max: Option<Duration>,
-    /// The number of old files to keep; `None`: all.
+    /// The number of rotated files to keep. `None`: all.
     pub files_max: Option<usize>,
 }
 
 impl LogOptions {
-    /// Reads the options, and adds warnings.
+    /// Reads the logging flags, and appends to `warnings` what has no effect.
     pub(super) fn from_given(given: &Given, warnings: &mut Vec<String>) -> Result<Self, String> {
         match given.text("logger") {
             "zap" => {}
@@ -77,7 +79,7 @@ impl LogOptions {
     }
 }
 
-/// Reads a level as zap does.
+/// Parses the value of `--log-level`. It accepts the names of zap, etcd's logging library.
 pub fn level(text: &str) -> Result<LogLevel, String> {
     match text.to_ascii_lowercase().as_str() {
         "debug" => Ok(LogLevel::Debug),

@@ -1,9 +1,10 @@
-//! The configuration of a member. Flags and environment, or a file, become texts ([`flags::Given`]) and then values
-//! ([`Config`]). Everything that needs neither disk nor network is checked here. The only files that are read are the
-//! configuration file and the keys of tokens.
+//! The configuration of a member.
 //!
-//! Reading order: `table` (every setting in one row), `flags`, `env` and `file` (where texts come from), this
-//! file (what they mean together).
+//! A member reads it at its start in two steps. [`gather`] collects the settings as strings ([`Given`]), from flags and
+//! environment variables or from a configuration file. [`Config::from_given`] parses these strings and makes every
+//! check that needs neither disk nor network. This module reads no files except the configuration file and JWT keys.
+//!
+//! The module `table` defines all settings. `flags`, `env` and `file` read them from their sources.
 
 pub mod discovery;
 pub mod env;
@@ -35,109 +36,134 @@ use values::{Founders, Url, parse_bool, parse_duration, parse_signed, parse_unsi
 const REQUEST_BYTES_RECOMMENDED: usize = 10 << 20;
 /// A request that takes longer is logged, if nothing else is configured.
 const WARNING_UNARY_REQUEST: Duration = Duration::from_millis(300);
-/// grpc-go's default for the time without traffic after which a server pings.
+/// The default time without traffic after which the server pings a client. It is the same as in grpc-go.
 pub const KEEPALIVE_INTERVAL_DEFAULT: Duration = Duration::from_secs(2 * 3600);
 const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 /// Time between progress notifications: the default and the minimum.
 const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The configuration of one member.
+/// The parsed and checked configuration of one member. Most fields hold the value of the etcd flag with a similar name;
+/// `docs/settings.md` describes the flags.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// The directory of the log, if it is not inside `data_dir`.
+    /// The directory of the write-ahead log. `None`: the log is inside `data_dir`.
     pub wal_dir: Option<PathBuf>,
 
     pub listen_client: Vec<Url>,
     pub listen_peer: Vec<Url>,
-    /// Listeners for HTTP only. If there are any, `listen_client` serves gRPC only.
+    /// Client URLs that serve only HTTP. If there are any, `listen_client` serves only gRPC.
     pub listen_client_http: Vec<Url>,
+    /// Additional URLs that serve metrics and health.
     pub listen_metrics: Vec<Url>,
-    /// Listeners for the console. Without any, it is off.
+    /// The URLs of the console, Daymark's web interface. If there are none, the console is off.
     pub listen_console: Vec<Url>,
+    /// Whether users of the console may change keys and delete bookmarks.
     pub console_allows_writes: bool,
+    /// The URLs at which clients are told to reach this member.
     pub advertise_client: Vec<Url>,
+    /// The URLs at which the other members are told to reach this member.
     pub advertise_peer: Vec<Url>,
     pub socket: SocketOptions,
-    /// `None`: there is no certificate, and no listener with TLS.
+    /// TLS for client connections. `None`: there is no certificate, and no listener uses TLS.
     pub client_tls: Option<TlsOptions>,
     /// TLS between members. `None`: there is no certificate for it.
     pub peer_tls: Option<PeerTlsOptions>,
 
-    /// The members by `--initial-cluster`. They matter at the first start only.
+    /// The members in `--initial-cluster`. They matter only at the first start.
     pub initial_cluster: Founders,
-    /// How this member finds the other founders. If this is set, `initial_cluster` has only this member.
+    /// How this member finds the other initial members if `--initial-cluster` does not name them. If this is set,
+    /// `initial_cluster` has only this member.
     pub discovery: Option<Discovery>,
+    /// Whether `--initial-cluster-state` is `new`, as opposed to `existing`.
     pub cluster_is_new: bool,
+    /// The token that goes into the ids of the cluster and its initial members: `--initial-cluster-token`, or
+    /// `--discovery-token` if a discovery service is used.
     pub cluster_token: String,
 
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
+    /// The election timeout.
     pub election: Duration,
-    /// `None`: no quota.
+    /// The size of the data above which writes that add data are refused. `None`: no quota.
     pub quota_backend_bytes: Option<u64>,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
     pub transport: TransportOptions,
     pub unsafe_no_fsync: bool,
     pub auto_compaction: AutoCompaction,
+    /// The interval between progress notifications to watchers that have asked for them.
     pub watch_progress_interval: Duration,
+    /// A unary request that takes longer than this is logged.
     pub warning_unary_request: Duration,
-    /// Commands and reads that take longer are logged. Zero logs all of them.
+    /// Applying commands or serving a read is logged if it takes longer than this. Zero logs all of them.
     pub warning_apply: Duration,
-    /// Time between comparisons of all records among members; `None`: never.
+    /// The interval of the corruption check that compares all records among the members. `None`: no such check.
     pub corrupt_check_interval: Option<Duration>,
+    /// The interval at which members compare their hashes if the feature gate `CompactHashCheck` is enabled.
     pub compact_hash_check_interval: Duration,
+    /// The value of `--downgrade-check-time`, which has no effect.
     pub downgrade_check_interval: Duration,
+    /// The maximum number of learners in the cluster.
     pub learners_max: usize,
-    /// Refuse changes of members that endanger the quorum.
+    /// Whether membership changes that endanger the quorum are refused (`--strict-reconfig-check`).
     pub strict_changes: bool,
+    /// Whether to restart as a cluster of one member that keeps its data. All other members are removed.
     pub force_new_cluster: bool,
+    /// The state of etcd's feature gates (`--feature-gates`).
     pub gates: FeatureGates,
 
-    /// The kind of tokens. `auth_token_ttl` is the life of simple ones.
+    /// The kind of authentication tokens, simple or JWT, with its options.
     pub auth_token: TokenSpec,
+    /// How long a simple token stays valid after its last use.
     pub auth_token_ttl: Duration,
-    /// bcrypt's cost of a password.
+    /// The bcrypt cost factor for hashing passwords.
     pub bcrypt_cost: u32,
 
-    /// Allowed origins; empty: all. `host_whitelist` does the same for `Host` names.
+    /// The origins whose web pages may call the HTTP endpoints. Empty: all origins.
     pub cors: Vec<String>,
+    /// The names that the `Host` header of a request without TLS may have. Empty: all names.
     pub host_whitelist: Vec<String>,
-    /// Serve the API as JSON, too.
+    /// Whether the gRPC gateway is on, which serves the API as JSON over HTTP.
     pub gateway: bool,
 
     pub log: LogOptions,
-    /// Measure the duration of calls by method.
+    /// Whether the metrics include the duration of calls by gRPC method (`--metrics=extensive`).
     pub metrics_extensive: bool,
 
+    /// The memory that the member should use, most of it for caches. 0: derive it from the machine's memory.
     pub memory_budget_bytes: u64,
+    /// The number of threads that serve client connections. 0: one for each core.
     pub net_threads: usize,
 }
 
 /// Options of listening sockets.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct SocketOptions {
+    /// Whether to set `SO_REUSEPORT`.
     pub reuse_port: bool,
 }
 
 /// Options of client connections.
 #[derive(Copy, Clone, Debug)]
 pub struct TransportOptions {
+    /// The maximum number of concurrent HTTP/2 streams of one connection.
     pub max_concurrent_streams: u32,
-    /// Largest message from a client.
+    /// The size of the largest gRPC message that a client may send.
     pub message_bytes_max: usize,
     /// The server pings after this time without traffic, and waits `keepalive_timeout` for the answer.
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
-    /// Shortest time between pings of a client with an open call; zero: grpc-go's default.
+    /// The shortest time that a client with an open call must leave between its pings. Zero: grpc-go's default.
     pub keepalive_min_time: Duration,
 }
 
-/// What the member compacts by itself.
+/// How much history automatic compaction keeps (`--auto-compaction-mode` and `--auto-compaction-retention`).
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
+    /// Do not compact automatically.
     Off,
     /// Keep the history of this much time.
     Periodic(Duration),
@@ -145,8 +171,8 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// Merges flags and environment. If one of them names a configuration file, only the file counts. Also
-/// returns warnings.
+/// Adds the `ETCD_*` environment variables in `variables` to the flags in `given`. If a flag or a variable names a
+/// configuration file, the settings of that file replace both. Returns the settings, and warnings to log.
 pub fn gather(
     mut given: Given,
     variables: impl Iterator<Item = (OsString, OsString)>,
@@ -171,8 +197,8 @@ pub fn gather(
 }
 
 impl Config {
-    /// Turns texts into values. An error says what is wrong and what to do. Also returns warnings, which are
-    /// logged when the log is open.
+    /// Parses and checks the settings. Returns the configuration, and warnings that the caller logs once logging is set
+    /// up. An error says what is wrong and how to fix it.
     pub fn from_given(given: &Given) -> Result<(Self, Vec<String>), String> {
         let mut warnings = refuse_and_warn(given)?;
         // The order of the checks is that of etcd, so that both report the same one of two mistakes.
@@ -299,7 +325,7 @@ impl Config {
     }
 }
 
-/// Refuses settings that are not served, and warns of those without effect.
+/// Fails if an unsupported setting is given. Returns warnings about settings that have no effect or look mistyped.
 fn refuse_and_warn(given: &Given) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     for flag in given.changed() {
@@ -318,7 +344,7 @@ fn refuse_and_warn(given: &Given) -> Result<Vec<String>, String> {
     Ok(warnings)
 }
 
-/// Reads the key files, if there are any.
+/// Parses `--auth-token`. For JWT, this reads the key files.
 fn auth_token(given: &Given) -> Result<TokenSpec, String> {
     let text = given.text("auth-token");
     text.parse().map_err(|error| format!("invalid value {text:?} for flag -auth-token: {error}"))
@@ -334,6 +360,7 @@ fn bcrypt_cost(given: &Given, warnings: &mut Vec<String>) -> Result<u32, String>
     Ok(effective)
 }
 
+/// The value of a boolean setting.
 fn truth(given: &Given, flag: &str) -> bool {
     parse_bool(given.text(flag)).unwrap_or_default()
 }
@@ -350,7 +377,7 @@ fn duration(given: &Given, flag: &str) -> Duration {
     parse_duration(given.text(flag)).unwrap_or_default()
 }
 
-/// Gates by `--feature-gates`, or by the flags that they were until etcd 3.6.
+/// Combines `--feature-gates` with the `experimental-` flags that switched the same features until etcd 3.6.
 fn feature_gates(given: &Given) -> Result<FeatureGates, String> {
     let mut gates = String::new();
     for flag in table::all().filter(|flag| given.has(flag.name)) {
@@ -362,6 +389,7 @@ fn feature_gates(given: &Given) -> Result<FeatureGates, String> {
     FeatureGates::parse(&(gates + given.text("feature-gates")))
 }
 
+/// Splits a comma-separated list. Returns an empty list, which allows everything, if an item is `*`.
 fn list_or_all(text: &str) -> Vec<String> {
     let items: Vec<String> =
         text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect();
@@ -400,7 +428,7 @@ fn listen_urls(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
     Ok(urls)
 }
 
-/// A console without TLS can open keys to more people than the ports for clients do.
+/// Warns of a console without TLS that may expose keys to more people than the client ports do.
 fn warn_of_open_console(urls: &[Url], needs_certificates: bool, warnings: &mut Vec<String>) {
     let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
     for url in urls.iter().filter(|url| !url.scheme.is_secure()) {
@@ -463,8 +491,9 @@ fn advertise_client(given: &Given, warnings: &mut Vec<String>) -> Result<Vec<Url
     Ok(urls)
 }
 
-/// Without the flag, this member is the only one. As in etcd the list is empty if `--discovery-srv` was
-/// forgotten beside `--discovery-srv-name`: the start then fails, instead of a cluster of one member.
+/// Parses `--initial-cluster`. Without the flag, this member is the only one. As in etcd, the list is empty if
+/// `--discovery-srv-name` is given without `--discovery-srv`, so that the start fails instead of creating a cluster of
+/// one member.
 fn initial_cluster(given: &Given, name: &str, advertised: &[Url]) -> Result<Founders, String> {
     if !given.has("initial-cluster") {
         if given.source() == Source::CommandLine && !given.text("discovery-srv-name").is_empty() {
@@ -479,6 +508,7 @@ fn initial_cluster(given: &Given, name: &str, advertised: &[Url]) -> Result<Foun
     })
 }
 
+/// Returns the heartbeat interval and the election timeout.
 fn raft_times(given: &Given) -> Result<(Duration, Duration), String> {
     let heartbeat = number(given, "heartbeat-interval")?;
     let election = number(given, "election-timeout")?;
@@ -503,7 +533,8 @@ fn quota(given: &Given) -> Result<Option<u64>, String> {
     })
 }
 
-/// A log entry limits the size of a request. Requests above the recommended size already slow down a cluster.
+/// Returns `--max-request-bytes`, capped at what fits into a log entry. Warns above the recommended size, because such
+/// requests slow down a cluster.
 fn max_request_bytes(given: &Given, warnings: &mut Vec<String>) -> Result<usize, String> {
     let wanted = number(given, "max-request-bytes")?;
     let bytes = wanted.min(limits::REQUEST_BYTES_MAX as u64);

@@ -1,31 +1,34 @@
-//! Values of the configuration that requests depend on.
+//! The part of a member's configuration that request handling needs. The member builds one [`Settings`] at its start,
+//! from its flags and the size of the machine. The code that checks requests, proposes writes and serves reads uses it
+//! instead of the whole `Config`.
 
 use std::time::Duration;
 
 use crate::limits;
 
-/// Limits and times of requests, and choices of the operator that change what services do.
+/// Limits, timeouts and options for handling requests. They do not change while the member runs.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Most bytes of a replicated request.
+    /// The maximum size of a request that goes through Raft (`--max-request-bytes`).
     pub max_request_bytes: usize,
-    /// Most bytes of an answer.
+    /// The maximum size of a response.
     pub response_bytes_max: usize,
-    /// Most operations of a transaction.
+    /// The maximum number of operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
-    /// Most memory that one delete may take.
+    /// The maximum memory that applying one delete may take.
     pub delete_memory_bytes_max: u64,
-    /// Election timeout.
+    /// The election timeout.
     pub election: Duration,
     /// Size of the data above which writes that add data are refused. A negative number means no limit.
     pub quota_bytes: i64,
-    /// bcrypt's cost of a password.
+    /// The bcrypt cost factor for hashing passwords.
     pub bcrypt_cost: u32,
-    /// Whether leases are revoked even when other commands are refused because too many wait.
+    /// Whether lease revocations are still accepted when other writes are refused because too many are waiting (the
+    /// feature gate `PriorityRequest`).
     pub revokes_first: bool,
-    /// Most learners.
+    /// The maximum number of learners in the cluster (`--max-learners`).
     pub learners_max: usize,
-    /// Whether changes of members that endanger the quorum are refused.
+    /// Whether membership changes that endanger the quorum are refused (`--strict-reconfig-check`).
     pub strict_changes: bool,
 }
 

@@ -1,6 +1,9 @@
-//! Every setting in one row: its flag, its kind, its default, its meaning, what a member does with it, and its key in
-//! a configuration file. The environment variable follows from the name. There are the settings of etcd and a few of
-//! Daymark's own. Settings of older releases of etcd are included, because scripts still use them.
+//! The table of all settings of a member. Each row, a [`Flag`], has the name, value type, default and help text of one
+//! setting, what Daymark does with it, and its key in a configuration file. The parsers for flags, environment
+//! variables and files all work from this table, and so do `--help` and the manual page.
+//!
+//! The table has all of etcd's settings and a few of Daymark's own. It includes settings of older etcd releases,
+//! because scripts still use them.
 
 use super::flags::Kind::{
     self, Bool, Choice, Duration, Gates, Ignored, Level, List, Members, Retention, Signed, Text, Unsigned, Unsigned32,
@@ -12,37 +15,41 @@ use super::flags::Kind::{
 pub enum Handling {
     /// The setting has its documented effect.
     Used,
-    /// It opens this feature gate, unless `--feature-gates` names the gate.
+    /// The setting is an old flag that switches the feature gate of this name, unless `--feature-gates` names the gate.
     Gate(&'static str),
-    /// It has no effect, for this reason. A value other than the default causes a warning.
+    /// The setting has no effect; the text says why. A value other than the default causes a warning.
     Accepted(&'static str),
-    /// It has no effect and causes no warning, as in etcd.
+    /// The setting has no effect and causes no warning, as in etcd.
     Silent,
-    /// With a value other than the default the member does not start. The text is the remedy.
+    /// The setting is not supported: with a value other than the default, the member does not start. The text is the
+    /// remedy.
     Refused(&'static str),
 }
 
 /// One setting.
 #[derive(Debug)]
 pub struct Flag {
-    /// The flag without dashes.
+    /// The name of the flag, without the leading dashes.
     pub name: &'static str,
+    /// The type of the value.
     pub kind: Kind,
-    /// As a user would write it.
+    /// The default value, written as on the command line.
     pub default: &'static str,
-    /// For `--help`.
+    /// The description in `--help`.
     pub meaning: &'static str,
     pub handling: Handling,
-    /// The key in a configuration file, with the keys above it; empty if there is none.
+    /// The key in a configuration file, after the keys that it is nested in, as in `socket-options: reuse-port`. Empty
+    /// if a file cannot have this setting.
     pub key: &'static str,
 }
 
 impl Flag {
-    /// In a configuration file, etcd has this setting below another key.
+    /// Sets the key in a configuration file, for a setting whose key in etcd is not the name of its flag.
     const fn at(self, key: &'static str) -> Self {
         Self { key, ..self }
     }
 
+    /// Marks a setting that a configuration file cannot have.
     const fn flag_only(self) -> Self {
         self.at("")
     }
@@ -310,7 +317,7 @@ const IGNORED: &[Flag] = &[
     silent("test.outputdir"),
 ];
 
-/// All flags in the order of `--help`.
+/// All flags, grouped and ordered as in `--help`.
 pub const GROUPS: &[Group] = &[
     Group { title: "Member", flags: MEMBER },
     Group { title: "Clustering", flags: CLUSTER },
@@ -328,22 +335,22 @@ pub const GROUPS: &[Group] = &[
 const FILE_ONLY: &[Flag] = &[used("client-cert-allowed-cn", List, "", "allowed common names of clients, comma list")
     .at("client-transport-security: allowed-cn")];
 
-/// Every flag.
+/// Every setting that has a command-line flag.
 pub fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
-/// The flag of that name.
+/// Looks up a command-line flag by its name, without the leading dashes.
 pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-/// Every setting that a flag or a configuration file can have.
+/// Every setting: the flags, and the settings that only a configuration file can have.
 pub fn settings() -> impl Iterator<Item = &'static Flag> {
     all().chain(FILE_ONLY)
 }
 
-/// The setting of that name.
+/// Like [`find`], but also finds the settings that only a configuration file can have.
 pub fn find_setting(name: &str) -> Option<&'static Flag> {
     settings().find(|flag| flag.name == name)
 }

@@ -1,4 +1,7 @@
-//! TLS options for clients and members: files, versions and cipher suites. Opens no file.
+//! Parses and checks the TLS flags of a member: certificate files, accepted names, versions and cipher suites.
+//!
+//! `Config::from_given` calls [`client_tls`] for client connections and [`peer_tls`] for connections between members.
+//! The results hold only paths. The listeners and the peer transport read the files later.
 
 use std::path::PathBuf;
 
@@ -6,21 +9,24 @@ use super::flags::Given;
 use super::values::Url;
 use super::{number, truth};
 
-/// TLS for client connections.
+/// The TLS options of a listener. For a peer listener, "client" means the member that connects.
 #[derive(Clone, Debug)]
 pub struct TlsOptions {
+    /// The certificate that this member presents.
     pub certificate: CertificateSource,
-    /// CAs of client certificates. If there are any, each client must show a certificate.
+    /// The file with the CAs that verify client certificates. If it is set, each client must present a certificate.
     pub trusted_ca: Option<PathBuf>,
-    /// The common name of a client certificate is the user (`--client-cert-auth`).
+    /// Whether the common name of a client certificate is taken as the user name (`--client-cert-auth`).
     pub client_cert_auth: bool,
-    /// Revoked client certificates.
+    /// The file with the certificate revocation list for client certificates.
     pub revocations: Option<PathBuf>,
-    /// A client certificate must have one of these names; empty: any name.
+    /// A client certificate must be valid for one of these host names. Empty: any name.
     pub allowed_hostnames: Vec<String>,
-    /// The same for common names. At most one of the two lists has entries.
+    /// A client certificate must have one of these common names. Empty: any name. Only one of this list and
+    /// `allowed_hostnames` may have entries.
     pub allowed_common_names: Vec<String>,
-    /// Cipher suites of TLS 1.2; empty: all that are served. As in Go, those of TLS 1.3 are always on.
+    /// The enabled cipher suites of TLS 1.2. Empty: all of [`SERVED_SUITES`]. As in Go, the suites of TLS 1.3 are
+    /// always enabled.
     pub cipher_suites: Vec<&'static str>,
     pub versions: Versions,
 }
@@ -28,12 +34,13 @@ pub struct TlsOptions {
 /// TLS for connections between members, in both directions.
 #[derive(Clone, Debug)]
 pub struct PeerTlsOptions {
-    /// For both directions, except that revocations apply to incoming connections only. Without CAs
-    /// (`--peer-auto-tls`), members do not check certificates.
+    /// The options of the peer listener. Outgoing connections use them too, except for `revocations`. If there are no
+    /// CAs, as with `--peer-auto-tls`, members do not verify each other's certificates.
     pub server: TlsOptions,
-    /// Certificate and key for outgoing connections, if they differ.
+    /// The certificate file and the key file for outgoing connections. `None`: use the certificate of `server`.
     pub client_certificate: Option<(PathBuf, PathBuf)>,
-    /// Accept a member from an address that its certificate does not name.
+    /// Whether to accept a member that connects from an address that its certificate does not name
+    /// (`--peer-skip-client-san-verification`).
     pub skip_origin_check: bool,
 }
 
@@ -41,12 +48,15 @@ pub struct PeerTlsOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateSource {
     Files {
+        /// The PEM file with the certificate chain.
         certificate: PathBuf,
+        /// The PEM file with the private key.
         key: PathBuf,
     },
-    /// Created at the first start and kept in `directory`.
+    /// A self-signed certificate (`--auto-tls`, `--peer-auto-tls`), created at the first start and kept in `directory`.
     SelfMade {
         directory: PathBuf,
+        /// The host names and IP addresses of the listen URLs, which the certificate names.
         hosts: Vec<String>,
         validity_years: u32,
     },
@@ -59,7 +69,7 @@ pub struct Versions {
     pub tls13: bool,
 }
 
-/// Cipher suites of TLS 1.2 that are served.
+/// The cipher suites of TLS 1.2 that Daymark supports.
 pub const SERVED_SUITES: [&str; 6] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -98,7 +108,8 @@ const NOT_SERVED: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// TLS for clients, if there is a certificate. `listen` includes `--listen-client-http-urls`.
+/// Reads the TLS options for client connections. Returns `None` if no certificate is configured. `listen` are the URLs
+/// of `--listen-client-urls` and `--listen-client-http-urls`. A self-signed certificate is kept below `data_dir`.
 pub fn client_tls(
     given: &Given,
     listen: &[&Url],
@@ -156,7 +167,8 @@ pub fn client_tls(
     Ok(Some(options))
 }
 
-/// TLS between members, if there is a certificate.
+/// Reads the TLS options for connections between members. Returns `None` if no certificate is configured. `listen` are
+/// the URLs of `--listen-peer-urls`. A self-signed certificate is kept below `data_dir`.
 pub fn peer_tls(
     given: &Given,
     listen: &[&Url],

@@ -1,10 +1,12 @@
-//! Parses single values: Go's booleans, numbers and durations, and URLs. It opens no file and resolves no name.
+//! Parsers for the values of flags: booleans, numbers, durations, URLs and member lists. They accept the same syntax as
+//! Go's standard library and etcd, so that existing command lines keep working. The configuration of a member and the
+//! sub-commands both use them. They check syntax only, and resolve no host names.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Go's `strconv.ParseBool`.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -16,11 +18,13 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 /// Why a text is not a number.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum NumberError {
+    /// The text does not have the syntax of a number.
     Syntax,
+    /// The number does not fit into the type.
     Range,
 }
 
-/// Go's `strconv.ParseUint` with base 0: digits, or with a prefix as in `0x1F`, `0b1`, `0o7`, `07`; `1_000` too.
+/// Parses a number like Go's `strconv.ParseUint` with base 0: `31`, `0x1F`, `0b1`, `0o7`, `07` (octal) or `1_000`.
 pub fn parse_unsigned(text: &str) -> Result<u64, NumberError> {
     let lower = text.to_ascii_lowercase();
     let (base, digits) = match lower.as_bytes() {
@@ -40,7 +44,7 @@ pub fn parse_unsigned(text: &str) -> Result<u64, NumberError> {
     u64::from_str_radix(&digits, base).map_err(|_| NumberError::Range)
 }
 
-/// Go's `strconv.ParseInt` with base 0.
+/// Like [`parse_unsigned`], with an optional sign. This is Go's `strconv.ParseInt` with base 0.
 pub fn parse_signed(text: &str) -> Result<i64, NumberError> {
     let (negative, digits) = match text.as_bytes() {
         [b'-', ..] => (true, &text[1..]),
@@ -51,7 +55,8 @@ pub fn parse_signed(text: &str) -> Result<i64, NumberError> {
     i64::try_from(if negative { -size } else { size }).map_err(|_| NumberError::Range)
 }
 
-/// Go's `time.ParseDuration` without negative durations: `1h30m`, `1.5s`, `100ms`, `0`.
+/// Parses a duration like Go's `time.ParseDuration`: `1h30m`, `1.5s`, `100ms`, `0`. Returns `None` if the text is
+/// invalid or negative.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {
@@ -97,9 +102,9 @@ pub fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// Finds characters in a value that nobody types on purpose, but that remain when text is copied from other programs
-/// and web pages. They would change a name or a path. Returns an explanation for the operator; `None` if there are no
-/// such characters.
+/// Looks for copy-and-paste mistakes in a value: typographic or invisible characters, quotes or spaces around it, or a
+/// trailing comment. They would silently change a name or a path. Returns an explanation for the operator, or `None` if
+/// the value looks right.
 pub fn stray(text: &str) -> Option<String> {
     if let Some((character, name)) = text.chars().find_map(|character| Some((character, lookalike(character)?))) {
         return Some(format!("{name} (U+{:04X}) is part of the value: type it anew", u32::from(character)));
@@ -117,7 +122,8 @@ pub fn stray(text: &str) -> Option<String> {
     (text.trim() != text).then(|| "the space around it is part of the value: leave it out".into())
 }
 
-/// The name of a character that only looks like a space, a quote, a hyphen or nothing.
+/// If `character` is invisible, or easily mistaken for an ASCII space, quote or hyphen, returns a description such as
+/// "a typographic dash".
 pub fn lookalike(character: char) -> Option<&'static str> {
     Some(match character {
         '\u{a0}' | '\u{202f}' => "a no-break space",
@@ -135,6 +141,7 @@ pub enum Scheme {
     Http,
     Https,
     Unix,
+    /// TLS over a Unix socket.
     Unixs,
 }
 
@@ -185,17 +192,19 @@ impl fmt::Display for Url {
     }
 }
 
-/// A comma list of at least one URL. As in etcd the result is sorted, because ids depend on the order.
+/// Parses a comma-separated list of at least one URL. As in etcd, the result is sorted, because member ids are derived
+/// from the URLs in this order.
 pub fn parse_urls(text: &str) -> Result<Vec<Url>, String> {
     let mut urls = text.split(',').map(|url| parse_url(url.trim())).collect::<Result<Vec<_>, _>>()?;
     urls.sort_by_key(Url::to_string);
     Ok(urls)
 }
 
-/// The members of a new cluster with their peer URLs, both sorted.
+/// The initial members of a new cluster, as in `--initial-cluster`: each name with its peer URLs. Names and URLs are
+/// sorted.
 pub type Founders = Vec<(String, Vec<Url>)>;
 
-/// Reads `name=url,name=url`. A name may repeat. As in etcd, an extra comma is ignored.
+/// Parses `name=url,name=url`. A name repeats if its member has several URLs. As in etcd, an extra comma is ignored.
 pub fn parse_founders(text: &str) -> Result<Founders, String> {
     let mut members = BTreeMap::<String, Vec<Url>>::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -211,7 +220,7 @@ pub fn parse_founders(text: &str) -> Result<Founders, String> {
     Ok(members.into_iter().collect())
 }
 
-/// Reads the value of `--cors`: a comma list of URLs, or `*`.
+/// Parses the value of `--cors`, a comma-separated list of URLs. `*` gives an empty list, which allows all origins.
 pub fn parse_origins(text: &str) -> Result<Vec<String>, String> {
     match text {
         "" | "*" => Ok(Vec::new()),
@@ -219,7 +228,8 @@ pub fn parse_origins(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// One URL by the rules of etcd's `types.NewURLs`: the scheme in any case, and a Unix socket also as `unix:/path`.
+/// Parses one URL by the rules of etcd's `types.NewURLs`: `scheme://host:port` without a path, or a Unix socket as
+/// `unix://name` or `unix:/path`. The scheme is case-insensitive.
 pub fn parse_url(text: &str) -> Result<Url, String> {
     let (scheme, rest) = text.split_once(':').unwrap_or_default();
     let scheme = match scheme.to_ascii_lowercase().as_str() {

@@ -1,5 +1,6 @@
-//! The command line of `daymark snapshot save`, `status` and `restore`, with the flags of `etcdctl snapshot` and
-//! `etcdutl snapshot`.
+//! The command line of `daymark snapshot save`, `status` and `restore`, which accept the flags of `etcdctl snapshot`
+//! and `etcdutl snapshot`. The program's main parser calls [`arguments`] to put the arguments in order, and [`run`] to
+//! execute the parsed command.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -47,9 +48,11 @@ pub(super) enum Form {
     Protobuf,
 }
 
-/// The arguments of `daymark snapshot`, with the sub-command first; `None` if another command is called. Like
-/// etcd's tools, it takes flags anywhere: `--endpoints 10.0.0.1:2379 snapshot save backup.db`. As with etcdctl,
-/// `save` also reads environment variables.
+/// Recognises a call of `daymark snapshot` in the command line `given`. Returns the arguments without the word
+/// `snapshot` and with the sub-command first, or `None` if this is another command.
+///
+/// As with etcd's tools, flags may stand anywhere: `--endpoints 10.0.0.1:2379 snapshot save backup.db`. For `save`, the
+/// `ETCDCTL_*` entries of the environment `variables` are added as flags.
 pub fn arguments(
     given: &[OsString],
     variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -91,6 +94,7 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     }
 }
 
+/// Parses the value of a numeric flag for clap, in Go's notation.
 pub(super) fn unsigned(text: &str) -> Result<u64, String> {
     values::parse_unsigned(text).map_err(|_| "a number is expected".to_owned())
 }

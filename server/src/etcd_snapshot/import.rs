@@ -1,5 +1,8 @@
-//! Builds the replicated state of a restored member from a snapshot file and the changes after it. This file knows
-//! nothing of flags or of the log.
+//! Builds the RocksDB database of a restored member from an etcd snapshot file: keys with their history, leases, users,
+//! alarms and the member list. For `daymark backup restore`, it also applies the changes that were recorded after the
+//! snapshot.
+//!
+//! The caller, `restore.rs`, handles the flags and creates the rest of the data directory, including the Raft log.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -27,7 +30,8 @@ use crate::limits;
 use crate::published::leases::LeaseRecord;
 use crate::source::ENDED_LEASE_TTL_SECS;
 
-/// Disk space that is needed in addition to the state, for the first log file and the temporary files of merges.
+/// The disk space that a restore needs in addition to the database: for the first file of the write-ahead log, and for
+/// the temporary files of RocksDB's compactions.
 pub const ROOM_BESIDE_STATE_BYTES: u64 = limits::WAL_SEGMENT_BYTES + (128 << 20);
 
 /// Memory for sorting. A file of 8 GiB makes 128 runs, each an open file.
@@ -38,24 +42,31 @@ const SORT_OVERHEAD_BYTES: usize = 128;
 /// The revision at which a restored cluster continues.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Numbering {
-    /// That of the last change. History is kept.
+    /// Continue at the revision of the last restored change, and keep the history.
     Keep,
-    /// A revision that is higher by this number. All earlier ones count as compacted.
+    /// Add this number to the revision of the last restored change. All earlier revisions count as compacted.
     RaiseBy(i64),
-    /// This revision. All earlier ones count as compacted.
+    /// Continue at this revision, or at least one above the last restored change. All earlier revisions count as
+    /// compacted.
     RaiseTo(i64),
 }
 
-/// The changes that follow those of a snapshot file.
+/// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
+/// a continuous backup has recorded.
 pub trait LaterChanges {
-    /// A revision that the restored state reaches at least.
+    /// The revision up to which the changes are applied. If the snapshot is newer, there are none to apply.
     fn last_revision(&self) -> i64;
 
-    /// Visits the changes after `revision` in order. Returns the leases that they name.
+    /// Calls `visit` for each change after `revision`, in order. Returns the leases that the changed keys are attached
+    /// to.
     fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>>;
 }
 
-/// Creates the state. Returns its revision and its digest.
+/// Creates a database in `dir` from the snapshot `file` and the `later` changes. `members` replace the members in the
+/// snapshot, and `applied` is recorded as the last applied log entry.
+///
+/// Returns the revision at which the cluster continues, and a digest of the state. Members that are restored from the
+/// same input get the same digest.
 pub fn import(
     file: &EtcdFile,
     later: Option<&dyn LaterChanges>,
@@ -84,7 +95,7 @@ pub fn import(
     let progress = Progress::begin("restoring", file.reader.byte_len());
     file.changes(|change| {
         progress.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
-        // etcd's tools raise a revision with such a record.
+        // etcd's tools raise the revision by adding a record with an empty key.
         let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
         if is_filler { Ok(()) } else { changes.add(change) }
     })?;
@@ -169,8 +180,8 @@ impl Changes<'_> {
     }
 }
 
-/// The digest of everything that all members have in common. The small tables contain the hash of the
-/// keyspace, so the keys need not be read.
+/// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
+/// be read.
 fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
     let (everything, mut hash) = (Span { start: b"", end: None }, Sha1::new());
     for family in [Family::Lease, Family::Meta] {

@@ -1,5 +1,6 @@
-//! The input of a restore. A snapshot is read in any order, so one that comes as a stream is first copied to a
-//! temporary file.
+//! Opens the snapshot that `daymark snapshot restore` or `status` reads, which may be a file, a pipe or standard input.
+//! Reading a snapshot needs random access, so a stream is first copied to a [`TemporaryFile`]. Backups and migrations
+//! use the same type for snapshots that they download.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, IsTerminal, Read, Write};
@@ -12,7 +13,8 @@ use anyhow::{Context, ensure};
 use super::progress::Progress;
 use super::reader::{Checksum, EtcdFile, Integrity};
 
-/// Opens a file, a pipe, or `-` for standard input. The copy of a stream takes space in `dir`.
+/// Opens the snapshot at `path`, which is a file, a pipe, or `-` for standard input. A stream is copied to a temporary
+/// file in `dir`. Returns the snapshot, and whether its checksum is verified.
 pub fn open(path: &Path, dir: &Path, checksum: Checksum) -> anyhow::Result<(EtcdFile, Integrity)> {
     let mut stream: Box<dyn Read> = if path == Path::new("-") {
         ensure!(!io::stdin().is_terminal(), "standard input is a terminal: name a file");
@@ -39,11 +41,12 @@ pub fn open(path: &Path, dir: &Path, checksum: Checksum) -> anyhow::Result<(Etcd
     copy.open(checksum).with_context(|| format!("the snapshot from {}", path.display()))
 }
 
-/// A file without a name. The system removes it when it is closed, also after a crash.
+/// A temporary file that is unlinked right after its creation. The system frees it when it is closed, even after a
+/// crash.
 pub struct TemporaryFile(File);
 
 impl TemporaryFile {
-    /// Creates the file on the volume of `dir`, and `dir` if it is missing.
+    /// Creates an empty file on the volume of `dir`. Creates `dir` too, if it is missing.
     pub fn create(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(format!(".daymark-{:016x}", rand::random::<u64>()));
         let create = || {
@@ -60,7 +63,7 @@ impl TemporaryFile {
         (&self.0).write_all(bytes).map_err(|error| io::Error::new(error.kind(), format!("temporary file: {error}")))
     }
 
-    /// Opens what was written as a snapshot.
+    /// Opens the written bytes as a snapshot, like [`EtcdFile::open`].
     pub fn open(self, checksum: Checksum) -> anyhow::Result<(EtcdFile, Integrity)> {
         EtcdFile::open(Path::new(&format!("/proc/self/fd/{}", self.0.as_raw_fd())), checksum)
     }

@@ -1,6 +1,9 @@
-//! etcd's snapshot file: the state of a cluster in the format of etcd's own database, so that the tools
-//! of both read it. A member writes one for `Snapshot` calls (`writer`); `daymark snapshot` saves,
-//! checks and restores one (`cli`). The format is described in `docs/formats/etcd-snapshot.md`.
+//! Reads and writes etcd's snapshot file, a bbolt database with the state of a cluster. Daymark stores its data in
+//! RocksDB, but uses etcd's format for backups, so that each of the two can restore the snapshots of the other. These
+//! files are not the snapshots that Raft sends to a member that is far behind.
+//!
+//! A member creates the file for the `Snapshot` call with `writer`. The sub-command `daymark snapshot` (`cli`) saves,
+//! checks and restores such files. `docs/formats/etcd-snapshot.md` describes the format.
 
 #![allow(
     clippy::disallowed_methods,

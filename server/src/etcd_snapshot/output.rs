@@ -1,5 +1,7 @@
-//! The output of `daymark snapshot save`. A file has a temporary name until it is complete; symbolic links are
-//! followed. A pipe or device gets the data as it comes.
+//! The destination to which `daymark snapshot save`, a backup or a migration writes a file.
+//!
+//! A regular file is written as `NAME.part` and renamed when it is complete, so a failed run never replaces a good
+//! file. Symbolic links are followed. A pipe, a device or standard output gets the data directly.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, IsTerminal};
@@ -12,16 +14,17 @@ use anyhow::{Context, bail, ensure};
 /// Most symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// An open output.
+/// An open destination. After writing, call [`Output::keep`] or [`Output::discard`].
 pub enum Output {
-    /// A file with its temporary name `part`.
+    /// A regular file. It is written under the temporary name `part`, and renamed to `path` at the end.
     File { file: File, part: PathBuf, path: PathBuf },
     /// Standard output, a pipe or a device.
     Stream(File),
 }
 
 impl Output {
-    /// Opens the path; `-` means standard output.
+    /// Opens `path` for writing; `-` means standard output. Refuses a terminal, a directory, and a file that another
+    /// run is writing.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         if path == Path::new("-") {
             let stream = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -82,7 +85,7 @@ impl Output {
         }
     }
 
-    /// Completes the output: syncs a file and gives it its name.
+    /// Completes the output: syncs a regular file and renames it to its final name. Does nothing for a stream.
     pub fn keep(self) -> anyhow::Result<()> {
         if let Self::File { file, part, path } = self {
             file.sync_all()?;
@@ -92,7 +95,7 @@ impl Output {
         Ok(())
     }
 
-    /// Removes an incomplete file.
+    /// Removes the incomplete file. Does nothing for a stream.
     pub fn discard(self) {
         if let Self::File { part, .. } = self {
             // The caller reports the first error.
@@ -105,7 +108,7 @@ fn dir_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The path of a new file. A link may point to a file that does not exist yet.
+/// Follows symbolic links to the path of a file that does not exist yet, which `fs::canonicalize` cannot do.
 fn behind_links(path: &Path) -> anyhow::Result<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {

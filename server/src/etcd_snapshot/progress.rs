@@ -1,4 +1,5 @@
-//! Shows the progress of a long command: a bar on a terminal, else a line every few seconds.
+//! Shows on stderr how far a long step of a snapshot or backup command has come, measured in bytes. A terminal gets a
+//! progress bar. Otherwise, as in a log file, a line is printed every five seconds.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use super::status::size;
 /// Time between two lines.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The progress of a command. It is shown until it is dropped.
+/// The progress display of one step. It is shown until this value is dropped.
 pub struct Progress {
     bar: ProgressBar,
     /// Dropping it ends the thread that writes lines.
@@ -18,7 +19,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Starts to show progress under the label `what`. `bytes` is the total; 0: not known yet.
+    /// Starts to show progress under the label `what`. `bytes` is the total, or 0 if that is not known.
     pub fn begin(what: &'static str, bytes: u64) -> Self {
         let style = ProgressStyle::with_template("{msg} [{bar:40}] {bytes}/{total_bytes} {eta}");
         // The template is valid.
@@ -39,12 +40,12 @@ impl Progress {
         Self { bar, _running: running }
     }
 
-    /// Adds finished bytes.
+    /// Records that `bytes` more bytes are done.
     pub fn add(&self, bytes: u64) {
         self.bar.inc(bytes);
     }
 
-    /// Sets the number of all bytes.
+    /// Sets the total number of bytes, once it is known.
     pub fn set_length(&self, bytes: u64) {
         self.bar.set_length(bytes);
     }

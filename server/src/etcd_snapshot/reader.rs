@@ -1,4 +1,8 @@
-//! Reads a snapshot file: changes, leases, users and alarms. `storage::bbolt` reads and checks the pages.
+//! Reads an etcd snapshot file, for restores, `daymark snapshot status` and migrations.
+//!
+//! The file is a bbolt database, normally followed by its SHA-256. [`EtcdFile`] verifies that checksum and decodes
+//! etcd's buckets: the changes of keys, leases, users and alarms. [`BboltReader`] reads and checks the pages below
+//! them.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -33,18 +37,23 @@ const PACKED: [(&[u8], &str); 6] = [
     (b"PK\x03\x04", "unzip"),
 ];
 
-/// An open file.
+/// An open snapshot file.
 pub struct EtcdFile {
+    /// Reads the raw content of the buckets.
     pub reader: BboltReader,
+    /// The top-level buckets of the database.
     pub buckets: Vec<Bucket>,
     path: PathBuf,
-    /// The result of [`Checksum::Meanwhile`].
+    /// With [`Checksum::Meanwhile`], the result of the background check: an error text, or `None` if the checksum
+    /// matches.
     damage: Option<Arc<OnceLock<Option<String>>>>,
 }
 
-/// One change of a key.
+/// A put or a delete of one key.
 pub struct Change {
+    /// The revision of the change, and its position within that revision.
     pub at: Revision,
+    /// The key after the change. For a delete, only `key` is meaningful.
     pub kv: mvccpb::KeyValue,
     pub is_delete: bool,
 }
@@ -52,27 +61,29 @@ pub struct Change {
 /// How the checksum of a file is checked.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Checksum {
-    /// It must exist and match.
+    /// The file must have a checksum, which is verified before [`EtcdFile::open`] returns.
     Required,
-    /// It must exist. Another thread compares it, and [`EtcdFile::check`] has the result.
+    /// The file must have a checksum, which another thread verifies while the file is read. The caller must get the
+    /// result from [`EtcdFile::check`].
     Meanwhile,
-    /// If it exists, it must match.
+    /// The checksum is verified if the file has one.
     IfThere,
-    /// It is not checked.
+    /// The checksum is not verified, and may be missing.
     Ignored,
 }
 
 /// Whether the checksum of a file was checked.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// The checksum matches.
+    /// The checksum matches. With [`Checksum::Meanwhile`], this holds only once [`EtcdFile::check`] has succeeded.
     Checked,
-    /// There is none, or it was not checked.
+    /// The file has no checksum, or it was ignored.
     Unknown,
 }
 
 impl EtcdFile {
-    /// Opens a file. To check the checksum it reads the whole file.
+    /// Opens the snapshot at `path`, which must be a regular file, and says whether its checksum is verified. Verifying
+    /// it reads the whole file.
     pub fn open(path: &Path, checksum: Checksum) -> anyhow::Result<(Self, Integrity)> {
         let disk = RealDisk::new();
         if let Ok(found) = std::fs::metadata(path) {
@@ -105,7 +116,8 @@ impl EtcdFile {
         Ok((Self { reader, buckets, path: path.into(), damage }, integrity))
     }
 
-    /// Waits for the comparison of the checksum, if that still runs. Nothing that was read may be kept before.
+    /// Waits for the background check of [`Checksum::Meanwhile`], and fails if the file is damaged. Do not make
+    /// anything from the file permanent before this has succeeded. In the other modes it succeeds at once.
     pub fn check(&self) -> anyhow::Result<()> {
         match self.damage.as_ref().and_then(|damage| damage.wait().as_ref()) {
             Some(damage) => bail!("{damage}"),
@@ -133,7 +145,7 @@ impl EtcdFile {
         }
     }
 
-    /// All changes in order.
+    /// Calls `visit` for each change in the file, in the order of revisions. Stops at the first error.
     pub fn changes(&self, mut visit: impl FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<()> {
         ensure!(self.bucket("key").is_some(), "{} has no bucket of keys: it is no snapshot", self.path.display());
         self.rows("key", |key, value| {
@@ -143,7 +155,7 @@ impl EtcdFile {
         })
     }
 
-    /// The revision of the state.
+    /// The revision of the snapshot: that of its last change, or the compact revision if that is higher.
     pub fn revision(&self) -> anyhow::Result<i64> {
         let last = match self.bucket("key").map(|bucket| self.reader.last_key(bucket)).transpose()?.flatten() {
             Some(key) => revision(&key).with_context(|| format!("{key:02x?} is no revision"))?.0.main,
@@ -152,7 +164,7 @@ impl EtcdFile {
         Ok(last.max(self.compact_revision()?))
     }
 
-    /// The compact revision; -1: none.
+    /// The compact revision, or -1 if the history was never compacted.
     pub fn compact_revision(&self) -> anyhow::Result<i64> {
         let mut compact = -1;
         self.rows("meta", |key, value| {
@@ -164,7 +176,7 @@ impl EtcdFile {
         Ok(compact)
     }
 
-    /// The version of the schema, if the file has one.
+    /// etcd's storage version, such as `3.6.0`, or `None` if the file does not record one.
     pub fn version(&self) -> anyhow::Result<Option<String>> {
         let mut version = None;
         self.rows("meta", |key, value| {
@@ -267,7 +279,7 @@ fn compare(file: &dyn DiskFile, length: u64, progress: Option<&Progress>) -> any
     Ok(())
 }
 
-/// Two hexadecimal digits for each byte.
+/// Formats `bytes` as lower-case hexadecimal digits, two for each byte.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

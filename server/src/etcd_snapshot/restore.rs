@@ -1,8 +1,11 @@
-//! `daymark snapshot restore`: creates the data directory of one member from a snapshot file. It keeps the
-//! history after the compact revision, leases, users and alarms. The members are those of the new cluster.
+//! `daymark snapshot restore`: creates the data directory of one member from an etcd snapshot file.
+//! `daymark backup restore` uses the same code through [`NewDirectory`].
 //!
-//! To restore a cluster, each member is restored from the same file with the same flags, and so starts with
-//! the same state. The cluster id depends on that state: members with different states do not connect.
+//! The restore keeps the keys with their history after the compact revision, leases, users and alarms. The member list
+//! comes from `--initial-cluster`, not from the file.
+//!
+//! To restore a cluster, the operator restores each member from the same file, so that all start with the same state.
+//! The cluster id depends on that state, so members with different states refuse to connect to each other.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -99,14 +102,17 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
 }
 
 impl RestoreArgs {
+    /// Whether `--skip-hash-check` is given.
     pub(super) fn skips_checksum(&self) -> bool {
         self.skip_hash_check == Some(true)
     }
 }
 
-/// A data directory that is empty or missing, and the member that it is meant for.
+/// The target of a restore: a data directory that is empty or missing, and the configuration of its future member.
+/// [`NewMember::directory`] creates this value.
 pub struct NewDirectory {
     config: Config,
+    /// The cluster id and member id that follow from the flags alone.
     founder: Identity,
     members: Vec<MemberInfo>,
     wal_dir: PathBuf,
@@ -118,7 +124,8 @@ impl NewDirectory {
         &self.config.data_dir
     }
 
-    /// Opens a snapshot file. One that comes through a pipe is kept on the volume of the directory.
+    /// Opens the snapshot at `path`, and verifies its checksum unless `skips_checksum` is set. A snapshot from a pipe
+    /// or from standard input (`-`) is first copied to a temporary file in this directory.
     pub fn open(&self, path: &Path, skips_checksum: bool) -> anyhow::Result<EtcdFile> {
         let checksum = if skips_checksum { Checksum::Ignored } else { Checksum::Required };
         let (file, integrity) = input::open(path, self.path(), checksum)?;
@@ -128,7 +135,9 @@ impl NewDirectory {
         Ok(file)
     }
 
-    /// Writes the state and the log of the member. After a failure the directory is empty.
+    /// Performs the restore: writes the member's database from `file` and the `later` changes, and creates its empty
+    /// Raft log. `numbering` chooses the revision at which the cluster continues. If writing fails, this removes what
+    /// it has written.
     pub fn fill(&self, file: &EtcdFile, later: Option<&dyn LaterChanges>, numbering: Numbering) -> anyhow::Result<()> {
         let Self { config, founder, members, wal_dir } = self;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
@@ -171,7 +180,7 @@ impl NewDirectory {
 }
 
 impl NewMember {
-    /// Checks the flags, and that nothing would be overwritten.
+    /// Checks the flags and returns the target of the restore. Fails if the restore would overwrite anything.
     pub fn directory(&self) -> anyhow::Result<NewDirectory> {
         let config = self.config()?;
         let mut names = HostNames::of_system();
@@ -229,7 +238,8 @@ fn warn_of_low_disk_space(disk: &dyn Disk, dir: &Path, file_bytes: u64) {
     }
 }
 
-/// Creates an empty log that starts after the entries in the state. The member continues in its first segment.
+/// Creates an empty write-ahead log that begins after the entry `begins_behind`. The member continues in its first
+/// segment.
 #[allow(clippy::disallowed_methods, reason = "each member has a salt of its own")]
 fn make_log(disk: Arc<dyn Disk>, dir: &Path, identity: Identity, begins_behind: LogId) -> anyhow::Result<()> {
     let (segment_bytes, salt) = (limits::WAL_SEGMENT_BYTES, rand::random());

@@ -1,4 +1,6 @@
-//! `daymark snapshot save`: saves the state of a running member, and checks it while it arrives.
+//! `daymark snapshot save`: downloads a snapshot from a running member with the `Snapshot` call, and verifies its
+//! SHA-256 while it arrives. Continuous backups and migrations download their snapshots with the same functions,
+//! [`receive`] and [`save_to`].
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -19,7 +21,7 @@ use crate::client_flags::ClientFlags;
 
 const CHECKSUM_BYTES: usize = 32;
 
-/// The remedy for a missing permission.
+/// The hint that is added to "permission denied" when a snapshot is refused.
 pub const NEEDS_ROOT: &str = "only a user with the role root may save the state";
 
 #[derive(Args, Clone, Debug)]
@@ -60,10 +62,12 @@ pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes one piece of a snapshot, and the number of bytes that follow it.
+/// A function that writes a file piece by piece. Its arguments are the next piece and the number of bytes that are
+/// still to come after it.
 pub type PieceWriter<'a> = dyn FnMut(&[u8], u64) -> std::io::Result<()> + 'a;
 
-/// Lets `fill` write into the output. The output is kept only if that succeeds.
+/// Calls `fill` with a function that writes to `output`, and returns the result of `fill`. The file is kept only if
+/// `fill` succeeds. The first write fails if the disk has too little space for the whole file.
 pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let mut has_begun = false;
     let filled = fill(&mut |piece, remaining| {
@@ -79,8 +83,10 @@ pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow:
     filled
 }
 
-/// Receives a snapshot from one member, and checks it. Returns the version of the member. `write` may block, so the
-/// client must belong to a [`Background`] runtime.
+/// Downloads a snapshot from the member at `endpoint`, passes it to `write`, and verifies its checksum. Returns the
+/// version that the member reports, which may be empty.
+///
+/// `write` may block, so `client` must belong to a [`Background`] runtime, which keeps the connection alive meanwhile.
 pub async fn receive(client: &Client, endpoint: &str, write: &mut PieceWriter<'_>) -> anyhow::Result<String> {
     let mut tail = Tail::default();
     let progress = Progress::begin("saving", 0);

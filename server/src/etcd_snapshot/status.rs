@@ -1,5 +1,5 @@
-//! `daymark snapshot status`: reads and checks a whole file, and prints what `etcdutl snapshot status` prints,
-//! including the hash.
+//! `daymark snapshot status`: reads and checks a whole snapshot file, and summarises it. The figures, including the
+//! hash, and the output formats are those of `etcdutl snapshot status`.
 
 use std::path::Path;
 
@@ -9,20 +9,22 @@ use hashbrown::HashSet;
 use super::input;
 use super::reader::{Checksum, Integrity};
 
-/// A summary of a file.
+/// The summary of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// CRC-32C of all names, keys and values.
+    /// The CRC-32C of all bucket names, keys and values.
     pub hash: u32,
+    /// The revision of the last change in the file, or 0 if there is none.
     pub revision: i64,
+    /// The number of keys that exist at that revision.
     pub total_keys: usize,
     /// The size of the database.
     pub total_bytes: u64,
-    /// The version of the schema; empty if the file has none.
+    /// etcd's storage version. Empty if the file does not record one.
     pub version: String,
 }
 
-/// Reads and checks the whole file, and returns its summary.
+/// Reads and checks the whole snapshot at `path` (a file, a pipe, or `-` for standard input), and returns its summary.
 pub fn status(path: &Path) -> anyhow::Result<Status> {
     let (file, integrity) = input::open(path, &std::env::temp_dir(), Checksum::IfThere)?;
     if integrity == Integrity::Unknown {
@@ -64,12 +66,12 @@ impl Status {
         ]
     }
 
-    /// One line.
+    /// Formats the summary for `--write-out=simple`: one line of comma-separated values.
     pub fn simple(&self) -> String {
         self.row().join(", ")
     }
 
-    /// The JSON of etcdutl.
+    /// Formats the summary for `--write-out=json`.
     pub fn json(&self) -> String {
         format!(
             "{{\"hash\":{},\"revision\":{},\"totalKey\":{},\"totalSize\":{},\"version\":{}}}",
@@ -81,7 +83,7 @@ impl Status {
         )
     }
 
-    /// One line for each field.
+    /// Formats the summary for `--write-out=fields`: one line for each field.
     pub fn fields(&self) -> String {
         format!(
             "\"Hash\" : {}\n\"Revision\" : {}\n\"Keys\" : {}\n\"Size\" : {}\n\"Version\" : {}",
@@ -89,7 +91,7 @@ impl Status {
         )
     }
 
-    /// A table with borders.
+    /// Formats the summary for `--write-out=table`: a table with borders.
     pub fn table(&self) -> String {
         let heads = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
         let row = self.row();
@@ -111,7 +113,7 @@ impl Status {
     }
 }
 
-/// A readable size in steps of a thousand: `25 kB`, `1.2 MB`.
+/// Formats a number of bytes with a decimal unit: `25 kB`, `1.2 MB`.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {

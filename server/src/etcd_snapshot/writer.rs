@@ -1,8 +1,10 @@
-//! Writes the state of this member as a file of etcd: bbolt's format with etcd's buckets. The file shows the state at
-//! one moment, while writes go on. The caller decides where the file goes.
+//! Writes the state of this member as an etcd snapshot file: a bbolt database with etcd's buckets. The service for the
+//! `Snapshot` call uses it, and sends the bytes to the client. The file shows the state at one revision, while the
+//! member goes on applying writes.
 //!
-//! The size of a bbolt file must be known before its first page is written. So all data is read twice: first
-//! for a draft that only counts pages, then for the file.
+//! The size of a bbolt file must be known before its first page is written. So there are two passes over the data:
+//! [`Export::prepare`] makes a draft that only counts pages, and [`Exported::write`] produces the file. The buckets
+//! are:
 //!
 //! ```text
 //! key                      revision (main u64 BE, "_", sub u64 BE, "t" for a delete) -> KeyValue
@@ -32,34 +34,38 @@ use crate::version::CLUSTER_VERSION;
 
 /// Bytes that are read from the history at once.
 const PIECE_BYTES: usize = 4 << 20;
-/// The writer checks whether to go on after so many records.
+/// The writer checks for cancellation after this many records.
 const CHECK_RECORDS: u64 = 4096;
 /// Values up to this size are sorted with their keys. A second read would cost more than their space.
 const SMALL_VALUE_BYTES: usize = 128;
 
-/// The state to write, and the resources for it.
+/// The input of an export: the state to write, and the memory and disk space that the export may use.
 pub struct Export<'a> {
+    /// The file system for the temporary files.
     pub disk: &'a dyn Disk,
     /// The directory for the temporary files that sort the keys by revision.
     pub dir: &'a Path,
-    /// Memory for the sort.
+    /// The memory that sorting the keys may use.
     pub memory_bytes: usize,
-    /// Disk space in `dir` for history that would otherwise be read twice. Keys that must be sorted and do not fit into
-    /// memory go to `dir` even beyond this limit.
+    /// The disk space in `dir` that may be used to keep history between the two passes, so that it is read only once.
+    /// Keys that must be sorted and do not fit into memory go to `dir` even beyond this limit.
     pub room_bytes: u64,
+    /// The keys with their history. Leases, users and alarms are read through it, too.
     pub keyspace: &'a Keyspace,
+    /// The member list to write into the file.
     pub members: &'a MemberList,
-    /// This is called regularly. An error ends the export.
+    /// [`Export::prepare`] calls this regularly, and stops if it returns an error.
     pub may_go_on: &'a GoOn<'a>,
 }
 
 /// A callback that cancels the export by returning an error.
 pub type GoOn<'a> = dyn Fn() -> Result<(), Error> + 'a;
 
-/// Receives the pages of the file in order.
+/// A callback that receives the bytes of the file in order, several pages at a time. An error cancels the export.
 pub type PassOn<'a> = dyn FnMut(Vec<u8>) -> Result<(), Error> + 'a;
 
-/// A file that is ready to be written. As long as it exists, the history that it needs is kept.
+/// A prepared export: its size is known, and it is ready to be written. As long as this value exists, the member keeps
+/// the history that the file needs, even if clients compact it.
 pub struct Exported {
     content: Content,
     extent: Extent,
@@ -67,25 +73,29 @@ pub struct Exported {
 
 /// What is kept of the state between the draft and the file.
 struct Content {
+    /// Keeps the needed history from being dropped.
     pin: Pin,
     revision: i64,
-    /// 0 if never compacted.
+    /// The compact revision, or 0 if the history was never compacted.
     compact: i64,
     leases: Vec<Lease>,
+    /// The buckets other than `key` and `lease`, by name.
     small: Vec<(&'static str, Rows)>,
-    /// The start of the bucket `key`.
+    /// The first records of the bucket `key`, sorted by revision.
     keys: Sorted,
     /// The bucket continues with the history from this revision on.
     next_revision: i64,
 }
 
-/// etcd's record of a lease.
+/// A lease as etcd stores it in the bucket `lease` (`leasepb.Lease`).
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Lease {
     #[prost(int64, tag = "1")]
     pub id: i64,
+    /// The granted TTL in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
+    /// The seconds that were left at the last lease checkpoint. 0 means the whole TTL.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
@@ -94,8 +104,11 @@ pub struct Lease {
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl Export<'_> {
-    /// Reads the whole state once and computes the size of the file. A failed read is [`Error::Internal`], a
-    /// failed sort [`Error::File`].
+    /// Makes the first pass: fixes the revision of the snapshot, reads the whole state and computes the size of the
+    /// file.
+    ///
+    /// A failed read of the state is [`Error::Internal`]. A failed temporary file is [`Error::File`], or
+    /// [`Error::NoSpaceForSnapshot`] if the disk is full.
     pub fn prepare(&self) -> Result<Exported, Error> {
         (self.may_go_on)()?;
         let pin = self.keyspace.pin();
@@ -110,8 +123,8 @@ impl Export<'_> {
         Ok(Exported { content, extent })
     }
 
-    /// The start of the bucket `key`, and the revision at which it ends. If the disk space is not enough, the
-    /// rest is read from the history again.
+    /// Returns the first records of the bucket `key`, as many as `room_bytes` allows, and the first revision that they
+    /// do not include. Each pass reads the rest from the history.
     fn keys(&self, pin: &Pin, revision: i64, compact: i64) -> Result<(Sorted, i64), Error> {
         let mut sorter = Sorter::new(self.disk, self.dir, self.memory_bytes, self.room_bytes);
         if compact > 0 {
@@ -209,7 +222,8 @@ impl Exported {
         self.content.revision
     }
 
-    /// Writes the file to `pass_on`. Fails like [`Export::prepare`].
+    /// Makes the second pass, and passes the bytes of the file to `pass_on`. The caller appends the checksum. This
+    /// calls `may_go_on` regularly and stops if it returns an error. Other errors are as in [`Export::prepare`].
     pub fn write(&self, may_go_on: &GoOn<'_>, pass_on: &mut PassOn<'_>) -> Result<(), Error> {
         let mut out = PageWriter { may_go_on, pass_on, records: 0 };
         let (written, rest) = self.content.fill(BboltWriter::new(self.extent), &mut out)?;
@@ -423,12 +437,13 @@ fn member_row(member: &pb::Member) -> (Vec<u8>, Vec<u8>) {
     (hex(member.id), row.to_string().into_bytes())
 }
 
-/// The state is pinned, so this is a fault. The file gets no checksum.
+/// The error for data that differs between the two passes. The revision is fixed, so this is a bug or damage. The
+/// client then gets no checksum, and so rejects the file.
 fn changed(what: &str) -> Error {
     Error::File(format!("{what} was not the same when it was read again for a snapshot"))
 }
 
-/// A failed temporary file does not stop the member.
+/// Converts the error of a temporary file. Unlike an error of the database, it does not stop the member.
 fn file_error(error: StorageError) -> Error {
     match error {
         StorageError::Full { .. } => Error::NoSpaceForSnapshot,

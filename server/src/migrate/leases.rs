@@ -1,5 +1,8 @@
-//! The leases of the new cluster. None may expire before the switch, because that would delete keys at a revision of its
-//! own. So they are renewed here, and the replay deletes the keys of those that end in the old cluster.
+//! Manages the leases of the new cluster while `daymark migrate` copies the old cluster into it.
+//!
+//! Clients still renew their leases in the old cluster only. But no lease may expire in the new cluster: deleting its
+//! keys would create a revision that the old cluster does not have. So [`Leases`] renews all leases there. When a lease
+//! ends in the old cluster, the deletes of its keys are copied like any other change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::source::{self, LEASE_CALLS_MAX};
 
-/// Time between two looks for leases that are due.
+/// The interval between checks for leases that need a renewal.
 const TICK: Duration = Duration::from_millis(100);
 /// A renewal that takes longer is repeated, at another member.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,7 +22,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// When each lease is renewed next.
 type Renewals = Arc<Mutex<BTreeMap<i64, Instant>>>;
 
-/// Keeps the leases of the new cluster alive until the process ends.
+/// Grants and revokes leases in the new cluster to match the old one, and keeps them alive until the process ends.
 pub struct Leases {
     old: Client,
     new: Client,
@@ -27,14 +30,14 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Begins with the leases that the new cluster has.
+    /// Starts a task that renews all leases that the new cluster has now or gets through [`Leases::grant`].
     pub async fn keep(old: &Client, new: &Client) -> Result<Self, ClientError> {
         let renewals = Arc::new(Mutex::new(ids(new).await?.into_iter().map(|id| (id, Instant::now())).collect()));
         tokio::spawn(renew(new.clone(), Arc::clone(&renewals)));
         Ok(Self { old: old.clone(), new: new.clone(), renewals })
     }
 
-    /// Grants those of the leases that the new cluster lacks, with their ids and TTLs.
+    /// Grants in the new cluster those of `ids` that it lacks, with the same ids and TTLs as in the old cluster.
     pub async fn grant(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), ClientError> {
         let missing = ids.into_iter().filter(|id| !self.renewals.lock().contains_key(id)).collect();
         let grant = async |(id, ttl_secs)| {
@@ -50,8 +53,9 @@ impl Leases {
         ttls.map(Ok).try_for_each_concurrent(LEASE_CALLS_MAX, grant).await
     }
 
-    /// Grants the leases without keys, which no event names. Revokes those that have ended and have no keys left, which
-    /// takes no revision. No transaction may be under way.
+    /// Brings the set of leases in the new cluster in line with the old one. It grants the missing leases, such as
+    /// those without keys, which no event names. It revokes those that have ended and have no keys left, which creates
+    /// no revision. The caller must not have a transaction in flight.
     pub async fn align(&self) -> Result<(), ClientError> {
         let alive = ids(&self.old).await?;
         let ended: Vec<_> = self.renewals.lock().keys().copied().filter(|id| !alive.contains(id)).collect();
@@ -65,7 +69,7 @@ impl Leases {
         stream::iter(ended).map(Ok).try_for_each_concurrent(LEASE_CALLS_MAX, revoke).await
     }
 
-    /// Revokes a lease, if it exists.
+    /// Revokes the lease `id` in the new cluster, if it exists, and stops renewing it.
     pub async fn revoke(&self, id: i64) -> Result<(), ClientError> {
         match self.new.lease().revoke(id).await {
             Err(error) if !source::says(&error, "not found") => return Err(error),

@@ -1,8 +1,12 @@
-//! `daymark migrate`: moves a running cluster into another one, from etcd to Daymark or back, with every revision.
+//! `daymark migrate`: moves a running cluster into a new one, from etcd to Daymark or back, and preserves every
+//! revision number. It uses only etcd's API on both sides.
 //!
-//! The new cluster starts from a snapshot of the old one. Then each revision of the old cluster becomes one transaction
-//! in the new one, which so gives it the same number. Both sides only use etcd's API. For the switch, the alarm CORRUPT
-//! stops the old cluster: no other state of etcd refuses deletes and the expiry of leases, too.
+//! The new cluster is restored from a snapshot of the old one. The command then watches the old cluster and replays
+//! each revision as one transaction in the new one, so the revision gets the same number there.
+//!
+//! The last step is the switch: the command stops all writes to the old cluster, waits until the new one has caught up,
+//! and tells the operator to move the clients. It stops the writes by raising the alarm CORRUPT, because nothing else
+//! in etcd also stops deletes and the expiry of leases.
 
 mod compare;
 mod leases;
@@ -38,9 +42,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const LAG_MAX: Duration = Duration::from_millis(500);
 /// If the new cluster has not caught up after this time, the old one takes writes again.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long the end of the alarm is attempted, for example during an election.
+/// How long the command tries to disarm its alarm in the old cluster, for example during an election.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time between two looks for the new cluster. Its shortest leases expire two seconds after its start.
+/// The pause between attempts to reach the new cluster. It is short because leases there may expire two seconds after
+/// its start, and must be renewed before that.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The flags of `daymark migrate`.
@@ -67,12 +72,12 @@ struct Clusters {
     old: Client,
     old_endpoints: Vec<String>,
     new: Client,
-    /// The alarm that may stop the old cluster.
+    /// The alarm that this command has raised to stop the old cluster, until it is disarmed.
     fence: Cell<Option<AlarmMember>>,
 }
 
 impl MigrateArgs {
-    /// Follows the old cluster until the switch. Messages go to stderr.
+    /// Runs the migration, and returns after the switch. Progress goes to stderr, and the final result to stdout.
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = Background::start()?;
         runtime.wait(self.migrate(&runtime))
@@ -134,7 +139,7 @@ impl MigrateArgs {
         let mut replay = Replay::new(&clusters.old, members, backlog, leases, position);
         let switch = async {
             let paused_at = tokio::select! {
-                // This one ends when the replay has nothing left to do.
+                // This branch ends once the old cluster is stopped and its last revision is replayed.
                 stopped = self.stop_old(&clusters, applied.clone(), users, is_compared) => stopped?,
                 Err(error) = replay.follow() => return Err(error),
                 never = clusters.report(applied.clone()) => match never {},
@@ -156,8 +161,8 @@ impl MigrateArgs {
         self.then.as_deref().map_or(Ok(()), run_command)
     }
 
-    /// Waits for the order to switch, stops the writes of the old cluster, and waits for its last revision. Returns
-    /// when the writes stopped.
+    /// Waits for the operator's order to switch, stops the writes of the old cluster, and waits until the new cluster
+    /// has its last revision. Returns the time at which the writes were stopped.
     async fn stop_old(
         &self,
         clusters: &Clusters,
@@ -227,7 +232,7 @@ impl Clusters {
         Ok(move |write: &mut save::PieceWriter| runtime.wait(save::receive(&client, &endpoint, write)).map(drop))
     }
 
-    /// The first answer of the new cluster.
+    /// Returns the header of the new cluster's first response. With `may_wait`, retries until that cluster is up.
     async fn wait_for_new(&self, may_wait: bool) -> anyhow::Result<ResponseHeader> {
         let mut reported_at = Instant::now();
         loop {
@@ -270,6 +275,7 @@ impl Clusters {
         Ok(timeout(limit, applied.wait_for(|applied| *applied >= revision)).await.is_ok())
     }
 
+    /// Makes one attempt at the switch. Returns the time at which the writes of the old cluster were stopped.
     async fn switch(&self, applied: &mut watch::Receiver<i64>, users: &mut Users) -> anyhow::Result<Instant> {
         users.copy(self).await?;
         while !self.catches_up(applied, LAG_MAX).await? {}
@@ -288,7 +294,7 @@ impl Clusters {
         Ok(paused_at)
     }
 
-    /// Lets the old cluster take writes again, if it was stopped.
+    /// Disarms the alarm that this command has raised, if any, so that the old cluster takes writes again.
     async fn release(&self) -> anyhow::Result<()> {
         let Some(fence) = self.fence.get() else { return Ok(()) };
         let begun = Instant::now();
@@ -303,7 +309,7 @@ impl Clusters {
         Ok(())
     }
 
-    /// Tells how far the new cluster is.
+    /// Prints regularly how far the new cluster is behind.
     async fn report(&self, applied: watch::Receiver<i64>) -> Infallible {
         loop {
             let revision = *applied.borrow();
@@ -320,7 +326,7 @@ impl Clusters {
 
 /// Whether another attempt may succeed.
 fn may_pass(error: &anyhow::Error) -> bool {
-    // The last two follow changes of users.
+    // The last two occur after a change of users or roles.
     const PASSING: [&str; 4] = ["too many requests", "has been compacted", "auth store is old", "invalid auth token"];
     error.downcast_ref::<ClientError>().is_some_and(|error| {
         error.outcome_unknown()

@@ -1,21 +1,26 @@
-//! Sends transactions so that most of them arrive in order. No server promises that. On one connection, calls to Daymark
-//! mostly stay in order for dozens at a time; etcd often reorders those that arrive together.
+//! Controls how fast `daymark migrate` sends transactions to the new cluster.
+//!
+//! For throughput, the migration has many transactions in flight, but they must be applied in order. One that overtakes
+//! its predecessor fails its comparison and is sent again. No server promises to keep the order: on one connection,
+//! Daymark mostly keeps it for dozens of calls, while etcd often reorders calls that arrive together. So [`Pace`]
+//! adapts the size of a batch, and the pause between its transactions, to how many stay in order.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::coop::unconstrained;
 
-/// The most transactions that are under way at once. They share the syncs of the new cluster.
+/// The maximum number of transactions in flight. Concurrent transactions share the disk syncs of the new cluster.
 pub const WINDOW_MAX: usize = 256;
-/// The bounds of the gap between two transactions, if there is one.
+/// The bounds of the pause between two transactions, unless the pause is zero.
 const GAP_MIN: Duration = Duration::from_micros(20);
 const GAP_MAX: Duration = Duration::from_micros(400);
 /// If at least this many stay in order, it is cheaper to repeat the rest than to leave gaps.
 const IN_ORDER_MIN: usize = 16;
 
-/// How many transactions are under way at once, and the time between two of them.
+/// The current batch size, and the pause between two transactions of a batch.
 pub struct Pace {
+    /// The maximum number of transactions in the next batch.
     pub window: usize,
     gap: Duration,
 }
@@ -27,7 +32,8 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Starts the calls in order, and waits for all of them. This blocks the thread during gaps.
+    /// Starts `calls` in order, with the current pause before each, and waits for all of them. Returns their results in
+    /// the same order. The pauses block the calling thread.
     pub async fn send<T>(&self, calls: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
         let paced = async |call| {
             // The timers of the runtime are too coarse. The connections have their own thread.
@@ -38,7 +44,8 @@ impl Pace {
         unconstrained(join_all(calls.map(paced))).await
     }
 
-    /// Adapts to a batch of which the first `applied` transactions have stayed in order.
+    /// Adjusts the batch size and the pause after a batch of `sent` transactions, of which the first `applied` were
+    /// applied in order.
     pub fn adapt(&mut self, sent: usize, applied: usize) {
         let is_reordered = applied < sent;
         self.window = WINDOW_MAX.min(if is_reordered { 2 * applied + 2 } else { self.window.max(2 * sent) });

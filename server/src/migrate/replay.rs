@@ -1,5 +1,9 @@
-//! Applies the revisions of the old cluster to the new one, in order and each once. The answer to each transaction has
-//! to name the expected revision, so a write by anybody else ends the migration.
+//! The core of `daymark migrate`: applies each revision of the old cluster to the new cluster, in order and exactly
+//! once.
+//!
+//! A [`Backlog`] watches the old cluster and buffers its revisions. [`Replay`] sends each of them to the new cluster as
+//! one transaction. The response must have the same revision number, so a write to the new cluster by any other client
+//! ends the migration with an error.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -21,20 +25,20 @@ use crate::source;
 /// The remedy if the new cluster is no copy of the old one.
 pub const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";
 
-/// Memory for revisions that wait: a quarter of an hour at 1,000 writes of 1 KiB a second. Later ones wait in the history
-/// of the old cluster.
+/// The memory for buffered revisions: a quarter of an hour at 1,000 writes of 1 KiB a second. When it is full, the
+/// watch is no longer read, and later revisions stay in the history of the old cluster.
 const BACKLOG_BYTES_MAX: u32 = 1 << 30;
-/// The most bytes that are under way at once.
+/// A batch of transactions ends once its keys and values exceed this size.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
-/// Time between two alignments of leases and of the compact revision.
+/// How often the set of leases and the compact revision are copied to the new cluster.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The revisions that have arrived from the old cluster, with the memory that they take.
+/// A queue of the revisions that have arrived from the old cluster and wait to be replayed. Its memory is bounded.
 pub struct Backlog(mpsc::UnboundedReceiver<Result<(Revision, OwnedSemaphorePermit), ClientError>>);
 
 impl Backlog {
-    /// Collects the revisions after this one.
+    /// Starts a task that watches all keys of the cluster `old` and queues every revision after `revision`.
     pub async fn after(old: &Client, revision: i64) -> anyhow::Result<Self> {
         let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
         let mut watcher: Watcher = old.watch().start(KeyRange::All, options).await.context("the old cluster")?;
@@ -57,7 +61,7 @@ impl Backlog {
     }
 }
 
-/// Makes the new cluster follow the old one.
+/// Applies the revisions of a [`Backlog`] to the new cluster, and copies leases and compactions from the old one.
 pub struct Replay {
     old: Client,
     /// The members of the new cluster. The first one is used until it fails.
@@ -66,6 +70,7 @@ pub struct Replay {
     leases: Leases,
     /// The revision of the new cluster. `next` begins right after it.
     position: watch::Sender<i64>,
+    /// The revisions that have been taken from the backlog but are not known to be applied.
     next: VecDeque<Revision>,
     pace: Pace,
     /// Whether transactions may have been applied beyond `position`.
@@ -75,7 +80,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// `position` holds the revision of the new cluster. The replay advances it.
+    /// Creates a replay. `members` has one client for each member of the new cluster. `position` must hold the current
+    /// revision of the new cluster; the replay advances it, so that its receivers see the progress.
     pub fn new(
         old: &Client,
         members: VecDeque<Client>,
@@ -87,7 +93,8 @@ impl Replay {
         Self { old, members, backlog, leases, position, next, pace: Pace::default(), is_in_doubt: false, compacted: 1 }
     }
 
-    /// Follows through restarts and elections of both clusters. Ends only if the new cluster cannot be a copy any more.
+    /// Replays revisions as they arrive, and retries through restarts and elections of both clusters. Returns only with
+    /// an error that a retry cannot fix, for example because the clusters have diverged.
     pub async fn follow(&mut self) -> anyhow::Result<Infallible> {
         let (mut aligned_at, mut last_failure) = (Instant::now(), String::new());
         loop {
@@ -113,7 +120,8 @@ impl Replay {
         }
     }
 
-    /// Copies what takes no revision, after the last revision of the stopped old cluster.
+    /// Completes the copy after the old cluster has been stopped and its last revision has been replayed. Copies the
+    /// leases and the compact revision once more, and checks that both clusters are at the same revision.
     pub async fn finish(&mut self) -> anyhow::Result<()> {
         loop {
             match self.try_to_finish().await {
@@ -212,7 +220,8 @@ impl Replay {
             if revision.is_large() || bytes > WINDOW_BYTES_MAX {
                 return before.max(1);
             }
-            // The key may be missing because its put has not been applied either, so this is no witness for the next one.
+            // The next transaction would check that this key is missing. But the key is also missing if its put in this
+            // batch has not been applied yet. So the batch ends here.
             let witness = revision.witness();
             if witness.is_delete && touched.contains(&witness.kv.key) {
                 return before + 1;
@@ -223,7 +232,8 @@ impl Replay {
         candidates().count()
     }
 
-    /// Finds out which revisions were applied without an answer.
+    /// Reads the new cluster to find out which revisions were applied although no response said so, and advances past
+    /// them.
     async fn settle(&mut self) -> anyhow::Result<()> {
         let found = source::header(self.new_cluster()).await?.revision;
         while let Some(revision) = self.next.front().filter(|revision| revision.number <= found) {
@@ -267,7 +277,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Only a refused watch names it. The read comes first, because a watch that is accepted reads history.
+    /// Returns the compact revision of the old cluster. The API reveals it only when it refuses a watch. So this first
+    /// checks with a read that the watch will be refused, because an accepted watch would read history.
     async fn compact_revision_of_old(&self) -> Result<i64, ClientError> {
         let (key, revision) = (KeyRange::Key(source::ANY_KEY), self.compacted);
         match self.old.kv().get_with(key.clone(), GetOptions { revision, ..GetOptions::default() }).await {

@@ -1,7 +1,9 @@
-//! Turns the events of one revision into a transaction that has the same events.
+//! Turns the events of one revision of the old cluster into a transaction that causes the same events in the new
+//! cluster. `daymark migrate` replays the old cluster with these transactions.
 //!
-//! Many transactions are under way at once, and a server may reorder them. So each one has two guards: it runs only
-//! after the one before it, and only once.
+//! Many transactions are in flight at once, a server may reorder them, and they are sent again after errors. So each
+//! has up to two comparisons as guards: it succeeds only after its predecessor, and only once. The guards test one
+//! changed key of a revision, its [witness](Revision::witness).
 
 use bytes::Bytes;
 use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
@@ -9,14 +11,14 @@ use daymark_client::kv::{DeleteOptions, GetOptions, PutOptions};
 use daymark_client::txn::{Compare, Is, Op, Txn};
 use daymark_client::{Client, ClientError, KeyRange};
 
-/// The default of `--max-txn-ops`. A transaction and those above it share this number.
+/// The default of `--max-txn-ops`. The operations of a nested transaction and of those around it count together.
 const OPS_MAX: usize = 128;
 /// The operations of each level of a nested transaction. Four levels fit.
 const OPS_OF_LEVEL: usize = 32;
-/// Fewer deletes than this are not worth the question whether they are a range.
+/// For fewer deletes than this, it is not worth a read to find out whether one range delete can replace them.
 const RANGE_KEYS_MIN: usize = 8;
 
-/// The changes of one revision. There is at least one.
+/// One revision of the old cluster with its changes, of which there is at least one.
 pub struct Revision {
     pub number: i64,
     pub changes: Vec<Change>,
@@ -24,12 +26,13 @@ pub struct Revision {
 
 /// The put or the delete of a key.
 pub struct Change {
+    /// The key as the watch event has it. For a delete, only `key` and `mod_revision` are set.
     pub kv: KeyValue,
     pub is_delete: bool,
 }
 
 impl Revision {
-    /// Splits the events of whole revisions.
+    /// Groups watch events by revision. `events` must be in order and must not end in the middle of a revision.
     pub fn split(events: Vec<Event>) -> Vec<Self> {
         let mut revisions: Vec<Self> = Vec::new();
         for event in events {
@@ -42,23 +45,28 @@ impl Revision {
         revisions
     }
 
-    /// The size of its keys and values, with what surrounds them in memory.
+    /// The approximate memory that the changes take, in bytes.
     pub fn bytes(&self) -> usize {
         self.changes.iter().map(|change| change.kv.key.len() + change.kv.value.len() + size_of::<Change>()).sum()
     }
 
-    /// Whether it has too many changes for a plain transaction. It is then sent alone.
+    /// Whether the revision has more changes than a plain transaction may have. Such a revision is sent alone, with
+    /// [`Revision::large_transaction`].
     pub fn is_large(&self) -> bool {
         self.changes.len() > OPS_MAX
     }
 
-    /// The change that shows best that this revision was applied: a put, if there is one.
+    /// The change whose key is tested to see whether this revision has been applied: the first put, or else the first
+    /// delete.
     pub fn witness(&self) -> &Change {
         self.changes.iter().find(|change| !change.is_delete).unwrap_or(&self.changes[0])
     }
 
-    /// The transaction, guarded against a repetition, and against overtaking `previous`. If the witness of that one is a
-    /// delete, its key must exist already.
+    /// Builds the transaction for this revision. Its comparisons fail if it has already been applied, or if `previous`,
+    /// the revision before it in the same batch, has not been applied yet.
+    ///
+    /// If the witness of `previous` is a delete, its key must exist in the new cluster when the batch is sent.
+    /// Otherwise the missing key would not prove that `previous` has been applied.
     pub fn transaction(&self, previous: Option<&Self>) -> Txn {
         let after = previous.map(|previous| match previous.witness() {
             Change { kv, is_delete: true } => Compare::missing(kv.key.clone()),
@@ -67,8 +75,9 @@ impl Revision {
         self.guarded(self.changes.iter().map(op).collect()).when(after)
     }
 
-    /// The transaction of a large revision, in which deletes of neighbouring keys are ranges. It reads the keys of
-    /// `cluster`, which must be at the revision before.
+    /// Builds the transaction for a revision that [is large](Revision::is_large). It replaces deletes of neighbouring
+    /// keys by range deletes, and nests transactions if there are still too many operations. It reads from `cluster`,
+    /// the new cluster, which must be at the previous revision.
     pub async fn large_transaction(&self, cluster: &Client) -> Result<Txn, ClientError> {
         let mut ops = Vec::new();
         let ascend = |one: &Change, next: &Change| one.is_delete && next.is_delete && one.kv.key < next.kv.key;
@@ -98,8 +107,8 @@ impl Revision {
         Ok(self.guarded(ops))
     }
 
-    /// The lease whose end deletes exactly the keys of this revision in `cluster`, if there is one. Its keys may be
-    /// more than fit into a request.
+    /// Returns the id of a lease in `cluster` whose keys are exactly those that this revision deletes, if there is one.
+    /// Revoking that lease replays the revision, even if the keys would not fit into one request.
     pub async fn ended_lease(&self, cluster: &Client) -> Result<Option<i64>, ClientError> {
         let first = cluster.kv().get(KeyRange::Key(self.changes[0].kv.key.clone())).await?.kvs.pop();
         let Some(id) = first.map(|kv| kv.lease).filter(|id| *id != 0) else { return Ok(None) };
@@ -109,6 +118,7 @@ impl Revision {
         Ok(deleted.eq(keys.iter().map(|key| Some(&key[..]))).then_some(id))
     }
 
+    /// Wraps `ops` in a transaction whose comparison fails once this revision has been applied.
     fn guarded(&self, ops: Vec<Op>) -> Txn {
         let Change { kv, is_delete } = self.witness();
         let key = KeyRange::Key(kv.key.clone());

@@ -1,5 +1,9 @@
-//! Copies the changes of users and roles before the switch. No watch reports them, and only a snapshot has the hashes of
-//! passwords.
+//! Copies users and roles for `daymark migrate`. The new cluster gets them with its initial snapshot, but they may
+//! change in the old cluster afterwards, and no watch reports that.
+//!
+//! So before the clients switch over, [`Users::copy`] checks for changes. If there are any, it takes another snapshot
+//! of the old cluster, because only a snapshot has the password hashes, and applies the differences through the Auth
+//! API.
 
 use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -17,23 +21,26 @@ use crate::source;
 /// The users and roles that the new cluster is known to have.
 #[derive(Default)]
 pub struct Users {
+    /// The users and roles that were copied last. `None` if they are unknown, as when a migration is resumed.
     copied: Option<PinnedAuth>,
     /// The version of users and roles in the old cluster when they were last found equal.
     version: Option<u64>,
 }
 
 impl Users {
-    /// Those of the snapshot that the new cluster is restored from.
+    /// Records that the new cluster has the users and roles `auth`, which were read from a snapshot.
     pub fn copied(auth: PinnedAuth) -> Self {
         Self { version: Some(source::auth_version_of(auth.revision, auth.is_enabled)), copied: Some(auth) }
     }
 
-    /// Whether nothing has changed since [`Users::copy`], as far as the old cluster tells.
+    /// Whether the users and roles of the cluster `old` are unchanged since [`Users::copy`]. Always true for etcd 3.4,
+    /// which cannot tell.
     pub async fn are_current(&self, old: &Client) -> anyhow::Result<bool> {
         Ok(source::auth_version(old).await?.is_none_or(|version| Some(version) == self.version))
     }
 
-    /// Makes the users and roles of the new cluster equal to those of the old one.
+    /// Makes the users and roles of the new cluster equal to those of the old one, and enables or disables
+    /// authentication to match.
     pub(super) async fn copy(&mut self, clusters: &Clusters) -> anyhow::Result<()> {
         let version = source::auth_version(&clusters.old).await?;
         if version.is_some() && version == self.version {

@@ -1,11 +1,13 @@
-//! Discovery by DNS, as in etcd: a domain has one SRV record for each founder. A member recognises its own record by
-//! the address. It uses numbers as names of the others until they have started and publish their names. The records
-//! must exist before the members start.
+//! Discovery by DNS (`--discovery-srv`), as in etcd. The domain has one SRV record for each founder, that is, each
+//! initial member of the new cluster. The records must exist before the members start. Each record gives a peer URL:
 //!
 //! ```text
 //! _etcd-server-ssl._tcp.example.org  SRV  0 0 2380 m1.example.org     https://m1.example.org:2380
 //! _etcd-server._tcp.example.org      SRV  0 0 2380 m1.example.org     http://m1.example.org:2380
 //! ```
+//!
+//! A member recognises its own record by the IP address and port. The records have no member names, so it calls the
+//! other members `0`, `1` and so on until they have started and published their names.
 
 use std::net::SocketAddr;
 
@@ -26,7 +28,7 @@ struct Peer {
     addresses: Vec<SocketAddr>,
 }
 
-/// Finds all members in the records, including `me`.
+/// Looks up the SRV records and returns the members that they name. Fails if no record leads to this member, `me`.
 pub async fn find_founders(options: &DnsOptions, me: &MemberInfo) -> Result<Founders, StartError> {
     let mut own = Vec::new();
     for url in &me.peer_urls {
@@ -91,7 +93,8 @@ fn name_members(peers: Vec<Result<Peer, String>>, me: &str, own: &[Peer]) -> Vec
     peers.into_iter().map(|peer| peer.and_then(&mut member)).collect()
 }
 
-/// The cluster of these members, which must include `me`. As in etcd, members with errors are left out.
+/// Builds the member list from `name=url` entries, which must include `me`. As in etcd, entries with errors are
+/// skipped.
 fn founders(options: &DnsOptions, me: &str, members: Vec<Result<String, String>>) -> Result<Founders, StartError> {
     let missing: Vec<_> = members.iter().filter_map(|member| member.as_ref().err().cloned()).collect();
     let found: Vec<_> = members.into_iter().flatten().collect();

@@ -1,4 +1,6 @@
-//! Finds the founders of a new cluster if the flags do not name them.
+//! Finds the founders of a new cluster, that is, its initial members, if `--initial-cluster` does not name them. As in
+//! etcd, there are two ways: a discovery service (`service`) and DNS SRV records (`dns`). A member uses
+//! [`find_founders`] at its first start, and then goes on as if the result were its `--initial-cluster`.
 
 mod dns;
 mod service;
@@ -9,7 +11,8 @@ use crate::bootstrap::start_error::StartError;
 use crate::config::discovery::Discovery;
 use crate::config::values::Founders;
 
-/// Finds all founders, including `me`. With a discovery service it waits until all have registered.
+/// Returns the names and peer URLs of all founders, including this member, `me`. With a discovery service, this
+/// registers `me` and blocks until all founders have registered.
 pub fn find_founders(discovery: &Discovery, me: &MemberInfo) -> Result<Founders, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| StartError::new(error, "see the limits of this process"))?;

@@ -1,12 +1,13 @@
-//! Discovery by a service, as in etcd: the members of a new cluster register in a running cluster, of etcd or
-//! Daymark, and wait until all have registered.
+//! Discovery through a discovery service (`--discovery-endpoints`), as in etcd. The service is any running cluster of
+//! etcd or Daymark. At its first start, each member of the new cluster registers there and waits for the others:
 //!
 //! ```text
 //! /_etcd/registry/<token>/_config/size     the number of founders; the operator writes it
 //! /_etcd/registry/<token>/members/<id>     name=url,name=url of one member; the member writes it
 //! ```
 //!
-//! All members see the same order of create revisions. So they agree on which members came first and are the founders.
+//! The first `size` members to register become the founders, the initial members of the new cluster. All members agree
+//! on who they are, because all see the same create revisions.
 
 use std::future::Future;
 use std::time::Duration;
@@ -36,7 +37,8 @@ const LASTING: [&str; 3] = [
     "etcdserver: user name is empty",
 ];
 
-/// Registers `me` and waits for the others, without a timeout.
+/// Registers this member, `me`, and waits without a timeout until all founders have registered. Returns the founders.
+/// Fails if the cluster is already full or another member has the same name.
 pub async fn find_founders(options: &DiscoveryOptions, me: &MemberInfo) -> Result<Founders, StartError> {
     let client = Client::new(client_config(options)).map_err(|error| {
         let remedy = "correct the --discovery flags; with TLS they need --discovery-cacert";
@@ -61,10 +63,10 @@ fn client_config(options: &DiscoveryOptions) -> Config {
     }
 }
 
-/// The client of one member.
+/// The client with which one member reads and writes the keys of its new cluster in the discovery service.
 struct RegistryClient {
     client: Client,
-    /// For the log.
+    /// The endpoints of the service, for log lines and errors.
     endpoints: String,
     /// The prefix of the keys of this cluster.
     prefix: String,

@@ -1,4 +1,7 @@
-//! Checks whether this machine can run a member: files, ports, space and peers. It changes nothing.
+//! The part of `daymark check` that tests whether a member with a given configuration could start on this machine.
+//!
+//! [`Inspection::run`] checks the certificates, the data directory, free space, ports and log files. For a new member
+//! it also asks the peers about their cluster. It writes no file, and binds the ports only for a moment.
 
 use std::fmt::{Debug, Write};
 use std::fs::File;
@@ -32,31 +35,37 @@ use crate::{limits, peers};
 #[derive(Serialize)]
 pub struct Check {
     pub outcome: Outcome,
+    /// What was checked, such as `ports` or `data directory`.
     pub subject: &'static str,
+    /// What was found. For a failure, this includes the remedy.
     pub text: String,
 }
 
+/// How a check ended.
 #[derive(Serialize, Clone, Copy, PartialEq)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     Ok,
+    /// The member would start, but the operator should look at something.
     Warning,
     /// The member would not start, or nobody could use it.
     Failed,
 }
 
-/// The checks of one configuration.
+/// Runs the checks for one configuration and holds their results.
 pub struct Inspection<'a> {
     config: &'a Config,
-    /// The member may run now, and hold its ports and its data directory.
+    /// Whether `--for-restart` is given: the member may be running now, and hold its ports and its data directory.
     for_restart: bool,
     disk: RealDisk,
+    /// The results, in the order of the checks.
     pub checks: Vec<Check>,
-    /// Whether the data directory belongs to a cluster already.
+    /// Whether the data directory already holds a member. The `--initial-*` flags have no effect then.
     pub is_initialized: bool,
 }
 
 impl<'a> Inspection<'a> {
+    /// Runs all checks. With `for_restart`, ports and a data directory that are in use are no failure.
     pub fn run(config: &'a Config, for_restart: bool) -> Self {
         let mut this = Self { config, for_restart, disk: RealDisk::new(), checks: Vec::new(), is_initialized: false };
         this.step("certificates", Self::client_certificate);
@@ -69,7 +78,8 @@ impl<'a> Inspection<'a> {
         this
     }
 
-    /// Runs one check. The checks share code with the start, so what that code logs becomes a result, too.
+    /// Runs one check, which returns the text for a success, or `None` if it has nothing to report. The checks share
+    /// code with the real start, so the warnings and errors that this code logs become results, too.
     fn step(&mut self, subject: &'static str, check: fn(&mut Self) -> Result<Option<String>, StartError>) {
         let logged = LoggedLines::default();
         let subscriber = tracing_subscriber::registry().with(logged.clone());
@@ -203,7 +213,8 @@ impl<'a> Inspection<'a> {
         Ok(None)
     }
 
-    /// Asks the peers of a new member what it would ask them at its start.
+    /// Asks the peers of a new member the same questions as a real start, to see whether it could found or join a
+    /// cluster.
     fn cluster(&mut self) -> Result<Option<String>, StartError> {
         let config = self.config;
         if self.is_initialized {
@@ -236,7 +247,8 @@ impl<'a> Inspection<'a> {
     }
 }
 
-/// Checks the files of one side. `open` reads them as the start does, and logs what is wrong with their dates.
+/// Checks the certificate files for clients or for peers. `open` reads them as the start does, and logs what is wrong
+/// with their dates.
 fn certificate(
     flag: &str,
     options: &TlsOptions,
@@ -277,7 +289,7 @@ fn check_writable(path: &Path, depth: u32) -> Result<(), StartError> {
     })
 }
 
-/// Collects warnings and errors of the log, each as one text.
+/// A tracing layer that collects logged warnings and errors, each as one text.
 #[derive(Clone, Default)]
 struct LoggedLines(Arc<Mutex<Vec<(Outcome, String)>>>);
 

@@ -1,6 +1,8 @@
-//! `daymark check`: a dry run of a member's start.
+//! `daymark check`: a dry run of a member's start. It takes the flags of a member, prints the resulting settings, and
+//! says whether the member would start.
 //!
-//! `settings` says what counts and why, and `machine` whether it would work.
+//! The module `settings` lists the effective value of each setting, its source, and the settings that are ignored. The
+//! module `machine` checks certificates, directories, ports and peers.
 
 mod machine;
 mod settings;
@@ -36,6 +38,7 @@ struct Options {
     for_restart: bool,
 }
 
+/// The result of the command. Its fields are those of the JSON output.
 #[derive(Default, Serialize)]
 struct DryRun {
     ok: bool,
@@ -45,6 +48,7 @@ struct DryRun {
 }
 
 impl CheckArgs {
+    /// Runs `daymark check` and prints the result. The exit code is 1 if any check has failed.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         // The options of this command may also stand between the flags of the member.
         let (mut own, mut flags, mut rest) = (vec!["daymark check"], Vec::new(), self.flags.iter());
@@ -70,13 +74,14 @@ impl CheckArgs {
 }
 
 impl DryRun {
-    /// Takes the steps of a start. An error is a mistake in the settings.
+    /// Goes through the steps of a member's start and records the results. Returns an error if the settings are
+    /// invalid.
     fn inspect(&mut self, flags: Vec<String>, for_restart: bool) -> Result<(), String> {
         let given = match flags::parse(flags) {
             Ok(Parsed::Start(given)) => given,
             Ok(Parsed::Help | Parsed::Version) => return Err("with --help or --version, no member starts".into()),
             Err(ParseError::Flag(message)) => return Err(message),
-            // It may be a part of a password.
+            // The message does not quote the argument, which may be part of a password.
             Err(ParseError::Positional(_)) => {
                 return Err("an argument is not a valid flag; flags have the form --name=value".into());
             }
@@ -87,7 +92,7 @@ impl DryRun {
         let (config, more) = Config::from_given(&given)?;
         self.settings = settings::effective(&given, &flags, &config);
         warnings.extend(more);
-        // These are in the list of what is ignored.
+        // `self.ignored` already has what these warnings say.
         warnings.retain(|text| !text.starts_with("flags and environment are ignored") && !text.starts_with("flag --"));
         self.checks.extend(warnings.into_iter().map(|text| Check {
             outcome: Outcome::Warning,
@@ -111,7 +116,7 @@ impl DryRun {
             // The value comes last, because some are long.
             let row = |setting: &Setting| [setting.name.to_owned(), setting.source.to_owned(), setting.value.clone()];
             let mut rows: Vec<_> = self.settings.iter().map(row).collect();
-            // What the operator has set stands next to the results.
+            // The settings that the operator has given come last, next to the results of the checks.
             rows.sort_by_key(|[_, source, _]| source != "default");
             rows.insert(0, ["SETTING", "SOURCE", "VALUE"].map(String::from));
             text += &(output::table(&rows) + "\n");
@@ -131,7 +136,8 @@ impl DryRun {
     }
 }
 
-/// An error about a key of the file quotes its value.
+/// Removes the value from an error about the user name or password in a configuration file. Such errors quote the
+/// value.
 fn hide_password_of_file(error: String) -> String {
     match error.find("auth: password").or(error.find("auth: username")) {
         Some(at) => format!("{}: write the value in quotes", &error[..at + "auth: password".len()]),

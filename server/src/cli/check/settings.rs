@@ -1,4 +1,5 @@
-//! The settings of a member as it would use them: each value with its source, and what is ignored.
+//! The part of `daymark check` that describes the settings of a member. [`effective`] lists the value that the member
+//! would use for each setting and where the value comes from. [`ignored`] lists the given settings that have no effect.
 
 use std::ffi::OsString;
 
@@ -11,24 +12,30 @@ use crate::config::values::{Url, duration_text};
 use crate::config::{AutoCompaction, Config};
 use crate::member;
 
+/// The text that replaces a password in the output.
 const HIDDEN: &str = "(hidden)";
 
+/// One setting with the value that the member would use.
 #[derive(Serialize)]
 pub struct Setting {
+    /// The name of the flag, without the leading dashes.
     pub name: &'static str,
     pub value: String,
-    /// `flag`, `variable`, `file` or `default`.
+    /// Where the value comes from: `flag`, `variable`, `file` or `default`.
     pub source: &'static str,
 }
 
-/// Something that is given, and has no effect.
+/// A flag or environment variable that is given but has no effect.
 #[derive(Serialize)]
 pub struct Ignored {
+    /// The flag with its dashes, or the name of the variable.
     pub name: String,
+    /// Why it has no effect.
     pub why: String,
 }
 
-/// All settings that have an effect. `flags` are the names on the command line.
+/// Lists all settings that have an effect, including those left at their defaults. `given` holds the merged values from
+/// all sources, and `config` is built from it. `flags` are the names of the flags on the command line.
 pub fn effective(given: &Given, flags: &[&str], config: &Config) -> Vec<Setting> {
     let counts = |flag: &&Flag| match flag.handling {
         Handling::Used => !flag.name.starts_with("experimental-") && !["version", "config-file"].contains(&flag.name),
@@ -48,7 +55,7 @@ pub fn effective(given: &Given, flags: &[&str], config: &Config) -> Vec<Setting>
     table::all().filter(counts).map(setting).collect()
 }
 
-/// A value as the member understands it, without passwords.
+/// Formats the value of the setting `name` as the member interprets it, with passwords hidden. `text` is the raw value.
 fn value(name: &str, text: &str, config: &Config) -> String {
     let urls = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",");
     match name {
@@ -81,7 +88,9 @@ fn value(name: &str, text: &str, config: &Config) -> String {
     }
 }
 
-/// The settings without effect, by the table of flags and the rule for a configuration file.
+/// Lists the given settings that have no effect: those that Daymark accepts only for compatibility, old names whose new
+/// name is given too, and all flags and variables if there is a configuration file. `flags` are the names of the flags
+/// on the command line, and `variables` is the environment.
 pub fn ignored(given: &Given, flags: &[&str], variables: &[(OsString, OsString)]) -> Vec<Ignored> {
     let mut ignored = Vec::new();
     for flag in table::all() {
@@ -108,7 +117,7 @@ pub fn ignored(given: &Given, flags: &[&str], variables: &[(OsString, OsString)]
     ignored
 }
 
-/// Removes the user and the password of URLs from a message.
+/// Returns `text` with the `user:password` part of each URL in it hidden.
 pub fn without_passwords(text: &str) -> String {
     let mut parts = text.split("://");
     let mut clean = parts.next().unwrap_or_default().to_owned();

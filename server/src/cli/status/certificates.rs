@@ -1,4 +1,5 @@
-//! Finds certificates that have expired or soon will: those of the members, and those that the operator has given.
+//! The check of `daymark status` for certificates that have expired or will expire within 30 days. It covers the
+//! members' certificates for clients and for peers, and the files that the operator passes as `--cert` and `--cacert`.
 
 use daymark_tls::{Authorities, Certificate, Time};
 use futures_util::future::join_all;
@@ -10,10 +11,13 @@ use super::survey::Survey;
 use crate::cli::connection::Connection;
 use crate::machine::unix_secs;
 
-/// As in the log of a member.
+/// How long before its expiry a certificate causes a warning. A member's log warns equally early.
 const NOTICE_SECS: i64 = 30 * 24 * 3600;
+/// The metric in which a Daymark member reports when its certificates expire.
 const EXPIRY: &str = "daymark_certificate_expiry_timestamp_seconds";
 
+/// Returns a problem for each expired certificate, and a warning for each that expires soon. If a member's metrics
+/// cannot tell when its peer certificate expires, as with etcd, this connects to its peer URL to see the certificate.
 pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> {
     let of_members = survey.members.iter().map(async |member| {
         let mut ends = member.report.as_ref().map(ends_of).unwrap_or_default();
@@ -58,13 +62,14 @@ pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> 
     findings
 }
 
-/// The ends of a member's certificates, by their use.
+/// The expiry times of a member's certificates, each with its `use` label, such as `server` or `peer`.
 fn ends_of(report: &Report) -> Vec<(&str, Time)> {
     let told = report.metrics.series(EXPIRY).map(|series| (series.label("use"), Time(series.value as i64)));
     let unseen = told.filter(|(usage, _)| *usage != "server" || report.certificate_end.is_none());
     report.certificate_end.map(|end| ("server", end)).into_iter().chain(unseen).collect()
 }
 
+/// Returns a finding if the certificate called `title`, which is valid until `end`, has expired or expires soon.
 fn judge(title: &str, end: Time, effect: &str, remedy: &str) -> Option<Finding> {
     let left = end.0 - unix_secs() as i64;
     let time = span(left.unsigned_abs());

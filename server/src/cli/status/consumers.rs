@@ -1,4 +1,8 @@
-//! Finds consumers that lag: bookmarks by name, and watchers by their number.
+//! The check of `daymark status` for clients that fall behind with their events.
+//!
+//! There are two kinds. A bookmark is a named position in the events of a key range, which its consumer advances as it
+//! handles them; a bookmark that lags is reported by name. Ordinary watchers have no names, so only the number of slow
+//! watchers on each member is reported.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,10 +15,12 @@ use super::finding::{Finding, count, span};
 use super::survey::Survey;
 use crate::cli::connection::Connection;
 
-/// The most bookmarks that get a finding of their own.
+/// The maximum number of bookmarks that get a finding of their own. One further finding counts the rest.
 const NAMED_MAX: usize = 10;
 
-/// The bookmarks, those that lag most first. Without a login or a quorum, the metrics name those that are not lost.
+/// Fetches the bookmarks of the cluster. Lost bookmarks, which have exceeded their maximum lag, come first, then those
+/// whose events have waited longest. If the list call is not possible (no login, no quorum), the names and lags come
+/// from the metrics, which do not name lost bookmarks.
 pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark> {
     let Some((_, report)) = survey.leader().or(survey.answers().next()) else { return Vec::new() };
     let list = async { connection.client(&report.endpoint)?.bookmarks().list().await };
@@ -41,8 +47,11 @@ pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark
     bookmarks
 }
 
-/// `earlier` is a survey of a moment ago. Watchers count only if both have slow ones, because each new watcher is slow
-/// while it catches up.
+/// Returns findings for lagging or lost bookmarks and for slow watchers. A bookmark lags if an event has waited for
+/// `lag_max`, or if it has reached half of its own maximum lag.
+///
+/// `earlier` is a survey taken a moment before `survey`. Slow watchers are reported only if both surveys show some,
+/// because every new watcher is slow while it catches up.
 pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark], lag_max: Duration) -> Vec<Finding> {
     let mut findings: Vec<_> = bookmarks.iter().filter_map(|bookmark| of_bookmark(bookmark, lag_max)).collect();
     let states = survey.answers().flat_map(|(_, report)| report.metrics.series("daymark_bookmarks"));

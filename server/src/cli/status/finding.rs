@@ -1,28 +1,34 @@
-//! One thing that `daymark status` has found.
+//! [`Finding`], a problem or warning that `daymark status` reports. The checks in the neighbouring files create
+//! findings, and the command prints them below its table of members. The functions here help to word them.
 
 use serde::Serialize;
 
-/// Something that is wrong, or soon will be.
+/// Something that is wrong with the cluster, or soon will be.
 #[derive(Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    /// A stable name for programs. docs/commands.md lists them.
+    /// A stable identifier for programs, such as `disk-full`. `docs/commands.md` lists all of them.
     pub kind: &'static str,
+    /// What is wrong, in a sentence or two.
     pub summary: String,
+    /// Why it is wrong, or how it shows.
     pub cause: String,
+    /// What the operator should do.
     pub remedy: String,
 }
 
+/// How serious a finding is. Problems sort before warnings.
 #[derive(Serialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// It makes the exit code 1.
+    /// Something is wrong now. The command exits with 1.
     Problem,
+    /// Something needs attention, but does not change the exit code.
     Warning,
 }
 
 impl Severity {
-    /// A finding of this severity.
+    /// Creates a finding of this severity.
     pub fn of(
         self,
         kind: &'static str,
@@ -34,19 +40,19 @@ impl Severity {
     }
 }
 
-/// Names as in a sentence: `a, b and c`.
+/// Joins names as in a sentence: `a, b and c`.
 pub fn listing(names: impl IntoIterator<Item = String>) -> String {
     let mut names: Vec<_> = names.into_iter().collect();
     let last = names.pop().unwrap_or_default();
     if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
 }
 
-/// A number with its noun: `1 voter`, `2 voters`.
+/// Formats a number with a noun in the singular or plural: `1 voter`, `2 voters`.
 pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A span of time in its largest unit.
+/// Formats a number of seconds in a convenient unit, rounded down: `90 seconds`, `5 minutes`, `3 days`.
 pub fn span(secs: u64) -> String {
     match secs {
         ..120 => count(secs, "second"),

@@ -1,5 +1,8 @@
-//! The connections of `daymark status` for metrics. Unlike those of a client, they return the end of the server's
-//! certificate, and carry the mark that a waiting member lets through.
+//! Opens the connections over which `daymark status` reads metrics and inspects certificates.
+//!
+//! It does its own TLS handshake instead of using the client library, for two reasons. It needs the expiry time of the
+//! server's certificate. And it offers [`STATUS_MARK`] as an ALPN protocol: a member that still waits for its cluster
+//! answers only connections with that mark.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +16,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::net::listen::early::STATUS_MARK;
 
-/// Opens a connection to an endpoint. With TLS, also returns the end of the server's certificate.
+/// Connects to the endpoint of `dialer`. Returns the stream and, with TLS, the time at which the server's certificate
+/// expires.
 pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Option<Time>)> {
     let Some(tls) = tls.filter(|_| dialer.scheme() == "https") else { return Ok((dialer.connect().await?, None)) };
     let plain = Dialer::new(&dialer.to_string(), None).map_err(io::Error::other)?;
@@ -25,7 +29,8 @@ pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Opt
     Ok((Box::new(stream), end))
 }
 
-/// The same settings for any certificate of a server. No password may travel over such a connection.
+/// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. Never
+/// send a password over such a connection.
 pub fn unverified(tls: Option<&Tls>) -> Tls {
     Tls { insecure_skip_verify: true, ..tls.cloned().unwrap_or_default() }
 }

@@ -1,10 +1,11 @@
-//! Reads a page of metrics in Prometheus' text format. Knows no metric.
+//! A small parser for Prometheus' text format. `daymark status` uses it to read the `/metrics` page of a member and to
+//! look up values by metric name. The callers know what the metrics mean.
 
-/// The series of one page.
+/// All samples of one `/metrics` page.
 #[derive(Default)]
 pub struct Metrics(Vec<Series>);
 
-/// One line of a page.
+/// One line of the page: a metric name, its labels and the current value.
 pub struct Series {
     name: String,
     labels: Vec<(String, String)>,
@@ -12,21 +13,22 @@ pub struct Series {
 }
 
 impl Metrics {
-    /// Lines that are no series are left out.
+    /// Parses a page. Comments and lines that cannot be parsed are skipped.
     pub fn parse(page: &str) -> Self {
         Self(page.lines().filter(|line| !line.starts_with('#')).filter_map(Series::parse).collect())
     }
 
+    /// Returns all series of the metric `name`, one for each combination of labels.
     pub fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Series> {
         self.0.iter().filter(move |series| series.name == name)
     }
 
-    /// The value of a metric that has one series.
+    /// Returns the value of the first series of the metric `name`, or `None` if the page lacks the metric.
     pub fn value(&self, name: &str) -> Option<f64> {
         self.series(name).next().map(|series| series.value)
     }
 
-    /// A label of a metric that has one series.
+    /// Returns the value of `label` in the first series of the metric `name`, or `None` if the page lacks the metric.
     pub fn label<'a>(&'a self, name: &'a str, label: &str) -> Option<&'a str> {
         self.series(name).next().map(|series| series.label(label))
     }
@@ -43,7 +45,7 @@ impl Series {
                 match letters.next()? {
                     '"' => break,
                     '\\' => value.push(letters.next().map(|escaped| if escaped == 'n' { ' ' } else { escaped })?),
-                    // A terminal would obey them.
+                    // Drop control characters, because the value may be printed to a terminal.
                     letter if letter.is_control() => {}
                     letter => value.push(letter),
                 }
@@ -55,12 +57,12 @@ impl Series {
         Some(Self { name: name.to_owned(), labels, value })
     }
 
-    /// The value of a label. As in Prometheus, a missing one is empty.
+    /// Returns the value of the label `name`. As in Prometheus, a missing label is the empty string.
     pub fn label(&self, name: &str) -> &str {
         self.labels.iter().find(|(label, _)| label == name).map_or("", |(_, value)| value)
     }
 
-    /// A label that holds the id of a member or a cluster.
+    /// Parses the value of `label` as a hexadecimal member id or cluster id. `None` if it is missing or no such number.
     pub fn id(&self, label: &str) -> Option<u64> {
         u64::from_str_radix(self.label(label), 16).ok()
     }

@@ -1,7 +1,9 @@
-//! `daymark status`: a table of the members, and below it what is wrong, with cause and remedy.
+//! `daymark status`: prints a table of the members, and below it the problems that it finds, each with its cause and
+//! remedy. It works with clusters of Daymark and of etcd.
 //!
-//! Reading order: `probe` asks one endpoint, `survey` asks all members, and `certificates`, `space`, `peers` and
-//! `consumers` judge the answers. This file prints.
+//! The module `probe` queries one endpoint and returns a `Report`. `survey` collects the reports of all members.
+//! `certificates`, `space`, `peers` and `consumers` look for problems in them and return `Finding`s. This file runs
+//! these steps and prints the result.
 
 mod certificates;
 mod consumers;
@@ -29,7 +31,8 @@ use finding::{Finding, Severity, count};
 use probe::{Failure, Report};
 use survey::{Member, Survey};
 
-/// The time before a second look at what may be over in a moment.
+/// The pause before the members are queried again if the first answers show a lag or slow watchers. Both are often over
+/// in a moment.
 const SECOND_LOOK: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
@@ -42,9 +45,10 @@ pub struct StatusArgs {
 }
 
 impl StatusArgs {
+    /// Runs `daymark status`. The exit code is 1 if it finds a problem; warnings leave it at 0.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
-            // A mistake in the flags is no finding.
+            // An invalid endpoint or TLS flag is an error of the command, not a finding about the cluster.
             connection.endpoints().iter().try_for_each(|endpoint| connection.dialer(endpoint).map(drop))?;
             let (mut survey, mut earlier) = (Survey::take(connection, connection.endpoints()).await, None);
             let may_pass =

@@ -1,4 +1,6 @@
-//! Finds what keeps members apart: different clusters, a lost quorum, members that are down, cut off or behind.
+//! The check of `daymark status` for problems between members: members that belong to different clusters, a missing
+//! leader or quorum, and members that are down, cut off from the leader or far behind it. It only evaluates the answers
+//! in a [`Survey`], and makes no calls itself.
 
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, listing};
@@ -6,15 +8,19 @@ use super::metrics::Series;
 use super::probe::{Failure, Report};
 use super::survey::{Member, Survey};
 
-/// A member lags if it is further behind the leader, in log entries. etcd refuses writes at such a gap.
+/// A member is reported as lagging if it is more than this many log entries behind the leader. etcd refuses writes when
+/// its applied index is this far behind.
 pub const LAG_ENTRIES_MAX: u64 = 5000;
-/// Strangers that ask for longer are no new members, which ask for at most 5 s.
+/// If unknown members keep calling a member for this long, they belong to another cluster. A new member that starts
+/// asks for at most 5 s.
 const ASKING_SECS_MAX: f64 = 8.0;
+/// The metric in which a member reports the peers that it cannot reach, with cause and remedy as labels.
 const UNREACHABLE: &str = "daymark_peer_unreachable";
 const CERTIFICATES_FIRST: &str = "Replace the expired certificates first. ";
 const SAME_FLAGS: &str = "the same --initial-cluster and --initial-cluster-token as the others";
 
-/// `after_certificates` says that an expired certificate has been found, which may be the cause of the rest.
+/// Returns the findings about the members in `survey`. Set `after_certificates` if an expired certificate has already
+/// been found. It may be the cause of these problems, so the remedies then say to replace it first.
 pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
     let mut findings = other_clusters(survey);
     // The absent members and the missing leader follow from the wrong flags, and their remedies would mislead.
@@ -47,7 +53,7 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
     findings
 }
 
-/// Members whose flags have founded different clusters.
+/// Reports members that have formed different clusters because their `--initial-*` flags differed.
 fn other_clusters(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut explained = Vec::new();
@@ -57,7 +63,7 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
             .filter_map(|series| {
                 Some((survey.members.iter().find(|other| Some(other.listed.id) == series.id("id"))?, series))
             })
-            // A follower does not try again, so its reason may be outdated.
+            // A follower does not retry a failed connection, so the reason that it reports may be outdated.
             .filter(|(other, _)| !survey.runs(other) && !explained.contains(&other.listed.id))
             .collect();
         others.sort_by_key(|(other, series)| (series.label("cause").is_empty(), other.name()));
@@ -182,7 +188,8 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
                 ),
             ));
         }
-        // Its address needs a login. Only a leader stays connected to all members.
+        // The member was not asked, because listing its address needs a login. So rely on the leader, which alone stays
+        // connected to all members.
         let is_lost =
             survey.leader().is_some_and(|(_, leader)| leader.is_connected_to(member.listed.id) == Some(false));
         let (summary, cause) = (format!("{name} is down."), format!("The leader has no connection to it.{why}"));
@@ -217,7 +224,7 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
     }
 }
 
-/// Why an endpoint has not answered. `more` is added to the cause.
+/// Returns the finding for an endpoint that has not answered. `more` is appended to the cause.
 fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
     let endpoint = &report.endpoint;
     Some(match report.failure.as_ref()? {
@@ -253,9 +260,9 @@ fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
     })
 }
 
-/// A sentence, with a space before it, that says why another member cannot reach this one.
+/// Returns a sentence, with a leading space, that says why another member cannot reach `member`.
 fn why_unreachable(survey: &Survey, member: &Member) -> Option<String> {
-    // A follower does not try again, so its reason may be outdated.
+    // A follower does not retry a failed connection, so the reason that it reports may be outdated.
     let mut reporters = survey.answers().filter(|(_, report)| report.is_leader() || !report.has_leader());
     reporters.find_map(|(reporter, report)| {
         let series = report.metrics.series(UNREACHABLE).find(|series| series.id("id") == Some(member.listed.id))?;

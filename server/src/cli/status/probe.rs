@@ -1,5 +1,8 @@
-//! Asks one endpoint, of Daymark or etcd, what it knows. The metrics come first, because they need no login, and a
-//! login needs a quorum. Then gRPC adds what it can.
+//! Queries one endpoint, of Daymark or etcd, for `daymark status` and `daymark restart`. The result is a [`Report`].
+//!
+//! The probe reads the `/metrics` page first, because that needs no login and so works without a quorum. Then it makes
+//! the gRPC calls `MemberList` and `Status`. Most methods of the report take a value from the gRPC status if there is
+//! one, and from the metrics otherwise. They return `None` if neither has it.
 
 use std::io::ErrorKind;
 
@@ -15,38 +18,41 @@ use crate::cli::connection::Connection;
 use crate::cli::http;
 use crate::net::listen::early::STATUS_MARK;
 
-/// What one endpoint has said.
+/// Everything that one endpoint has answered. Any part may be missing.
 #[derive(Default)]
 pub struct Report {
     pub endpoint: String,
+    /// The `/metrics` page. Empty if it could not be read.
     pub metrics: Metrics,
+    /// The answer to the `Status` call, if that has succeeded.
     pub status: Option<pb::StatusResponse>,
-    /// The members, by gRPC. Empty if the call has failed.
+    /// The answer to the `MemberList` call. Empty if the call has failed.
     pub listed: Vec<pb::Member>,
-    /// The end of the certificate that the endpoint shows.
+    /// When the endpoint's TLS certificate expires. `None` without TLS.
     pub certificate_end: Option<Time>,
-    /// Why there is no `status`.
+    /// Why there is no `status`. `None` if there is one.
     pub failure: Option<Failure>,
 }
 
-/// Why an endpoint has not told its status.
+/// Why an endpoint has not returned its status. The strings are details for the operator.
 #[derive(Debug, PartialEq)]
 pub enum Failure {
-    /// Nothing listens there, or the way there is broken.
+    /// The connection fails: nothing listens at the address, or the network is broken.
     Down(String),
-    /// It gives no answer in time.
+    /// The endpoint does not answer in time.
     Silent,
-    /// It runs, but has not served since its start.
+    /// The member runs, but still waits for its cluster and does not serve clients yet.
     Waiting,
+    /// The endpoint's certificate has expired. Its metrics were read without verifying the certificate.
     ExpiredCertificate,
-    /// The connection is refused because of TLS.
+    /// The TLS settings of the command and of the endpoint do not match.
     Tls(String),
-    /// It has users, and the login is missing or has failed.
+    /// The member has refused the call. Usually authentication is enabled, and the login is missing or has failed.
     Login(String),
 }
 
 impl Report {
-    /// Asks an endpoint. This takes at most twice the timeout of the connection.
+    /// Queries `endpoint`. This takes at most twice `connection.timeout`. An error is recorded in `failure`.
     pub async fn of(connection: &Connection, endpoint: &str) -> Self {
         let mut report = Self { endpoint: endpoint.to_owned(), ..Self::default() };
         let mut outcome = timeout(connection.timeout, report.read_metrics(connection)).await;
@@ -103,12 +109,13 @@ impl Report {
         Ok(())
     }
 
-    /// The member that has answered in any way.
+    /// The id of the member at this endpoint. `None` if neither the status nor the metrics could be read.
     pub fn id(&self) -> Option<u64> {
         let of_metrics = || self.metrics.series("etcd_server_id").next()?.id("server_id");
         self.header().map(|header| header.member_id).or_else(of_metrics)
     }
 
+    /// The id of the member's cluster. The metrics of etcd do not have it.
     pub fn cluster_id(&self) -> Option<u64> {
         let of_metrics = || self.metrics.series("daymark_member_info").next()?.id("cluster_id");
         self.header().map(|header| header.cluster_id).or_else(of_metrics)
@@ -118,7 +125,8 @@ impl Report {
         self.status.as_ref()?.header.as_ref()
     }
 
-    /// The members as this one knows them. Metrics have no peer URLs, and those of etcd have only ids.
+    /// The members of the cluster as this member knows them, each with whether it has ever served clients. If the list
+    /// has to come from the metrics, it lacks the peer URLs, and for etcd it has only the ids.
     pub fn members(&self) -> Vec<(pb::Member, bool)> {
         if !self.listed.is_empty() {
             return self.listed.iter().map(|member| (member.clone(), !member.client_ur_ls.is_empty())).collect();
@@ -142,15 +150,17 @@ impl Report {
         members
     }
 
-    /// A figure of the status, or else of the metrics.
+    /// Returns `of_status` of the gRPC status if there is one, and otherwise the value of `metric`.
     fn figure(&self, of_status: fn(&pb::StatusResponse) -> u64, metric: &str) -> Option<u64> {
         self.status.as_ref().map(of_status).or_else(|| self.metrics.value(metric).map(|value| value as u64))
     }
 
+    /// Whether the member knows a leader.
     pub fn has_leader(&self) -> bool {
         self.figure(|status| status.leader, "etcd_server_has_leader").is_some_and(|leader| leader != 0)
     }
 
+    /// Whether the member considers itself the leader.
     pub fn is_leader(&self) -> bool {
         match &self.status {
             Some(status) => Some(status.leader) == self.id(),
@@ -158,39 +168,46 @@ impl Report {
         }
     }
 
+    /// The member's current revision.
     pub fn revision(&self) -> Option<u64> {
         let revision = |status: &pb::StatusResponse| status.header.as_ref().map_or(0, |header| header.revision as u64);
         self.figure(revision, "etcd_debugging_mvcc_current_revision")
     }
 
+    /// The index of the last log entry that the member knows to be committed.
     pub fn committed_index(&self) -> Option<u64> {
         self.figure(|status| status.raft_index, "etcd_server_proposals_committed_total")
     }
 
+    /// The index of the last log entry that the member has applied.
     pub fn applied_index(&self) -> Option<u64> {
         self.figure(|status| status.raft_applied_index, "etcd_server_proposals_applied_total")
     }
 
+    /// The size of the member's database.
     pub fn size_bytes(&self) -> Option<u64> {
         self.figure(|status| status.db_size as u64, "etcd_mvcc_db_total_size_in_bytes")
     }
 
-    /// `None` if there is no quota. The status of etcd has it from 3.6 on, and only if it is not the default.
+    /// The member's `--quota-backend-bytes`; `None` if there is no quota or it is unknown. The metric is preferred,
+    /// because etcd's status has the quota only from 3.6 on, and only if it is not the default.
     pub fn quota_bytes(&self) -> Option<u64> {
         let of_status = || self.status.as_ref().map(|status| status.db_size_quota as f64);
         let quota = self.metrics.value("etcd_server_quota_backend_bytes").or_else(of_status);
         quota.filter(|bytes| *bytes > 0.0).map(|bytes| bytes as u64)
     }
 
+    /// The free space on the volume of the data directory. Only Daymark reports it.
     pub fn free_bytes(&self) -> Option<u64> {
         self.metrics.value("daymark_disk_free_bytes").map(|bytes| bytes as u64)
     }
 
+    /// The number of watchers on this member that are behind; 0 if it is unknown.
     pub fn slow_watchers(&self) -> u64 {
         self.metrics.value("etcd_debugging_mvcc_slow_watcher_total").unwrap_or(0.0) as u64
     }
 
-    /// The program and its version.
+    /// The program and its version, such as `etcd 3.5.21`. If the program is unknown, only the version of the API.
     pub fn version(&self) -> Option<String> {
         if let Some(version) = self.metrics.label("daymark_member_info", "version") {
             return Some(format!("Daymark {version}"));
@@ -205,13 +222,14 @@ impl Report {
         })
     }
 
-    /// Whether this member has a connection to another one, if it says so.
+    /// Whether this member has a connection to the member `id`. `None` if its metrics do not say.
     pub fn is_connected_to(&self, id: u64) -> Option<bool> {
         let mut peers = self.metrics.series("etcd_network_active_peers");
         peers.find(|series| series.id("Remote") == Some(id)).map(|series| series.value > 0.0)
     }
 
-    /// Whether an alarm is active in the cluster.
+    /// Whether the alarm `name`, such as `NOSPACE`, is active in the cluster. An empty name matches any alarm in the
+    /// gRPC status, but none in the metrics.
     pub fn has_alarm(&self, name: &str) -> bool {
         match &self.status {
             Some(status) => status.errors.iter().any(|error| error.contains(&format!("alarm:{name}"))),
@@ -230,7 +248,7 @@ fn failure(error: ClientError) -> Failure {
         ClientError::Unreachable(text) | ClientError::Unavailable(text) => text,
         other => other.to_string(),
     };
-    // The first cause names a layer of the client.
+    // "transport error" only names a layer of the client, and tells the operator nothing.
     let cause = text.trim_start_matches("transport error: ").trim_end_matches(": transport error");
     match ["TLS", "certificate", "refuses the connection"].iter().any(|word| cause.contains(word)) {
         true => Failure::Tls(cause.to_owned()),
@@ -242,7 +260,8 @@ fn down(cause: &str) -> Failure {
     Failure::Down(cause.split(" (os error").next().unwrap_or_default().to_lowercase())
 }
 
-/// The expiry of the certificate at a peer URL, for members that have no metric for it.
+/// Connects to the peer URL `url` and returns when its certificate expires. This serves for members that have no metric
+/// for it. `None` if the URL has no TLS or the handshake fails.
 pub async fn peer_certificate_end(connection: &Connection, url: &str) -> Option<Time> {
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;

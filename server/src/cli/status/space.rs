@@ -1,4 +1,5 @@
-//! Finds full disks, a reached quota, and the other troubles that a member reports about its data.
+//! The check of `daymark status` for problems with storage: a disk that is full or nearly full, data at or near its
+//! quota, the alarm CORRUPT, and other errors in a member's status. It only evaluates the answers in a [`Survey`].
 
 use indicatif::BinaryBytes;
 
@@ -7,13 +8,14 @@ use super::finding::Severity::{Problem, Warning};
 use super::probe::Report;
 use super::survey::Survey;
 
-/// Less free space is a warning. A member keeps up to this much for itself.
+/// Less free disk space than this causes a warning. A member reserves up to this much for its own work.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// A larger share of the quota is a warning.
+/// Data that fills at least this percentage of the quota causes a warning.
 const QUOTA_PERCENT_MAX: u64 = 80;
 const SHRINK: &str = "Run `daymark compact`, then `daymark defrag --cluster`";
 const SHRINK_MORE: &str = "If that frees too little, delete keys first, or raise --quota-backend-bytes on all members.";
 
+/// Returns the findings about disks, the quota, alarms and errors of the members that have answered.
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let mut findings: Vec<_> = survey.answers().filter_map(|(member, report)| disk(&member.name(), report)).collect();
     findings.extend(quota(survey));

@@ -1,4 +1,7 @@
-//! Asks all members of a cluster, beginning with some endpoints. It judges nothing.
+//! Collects the state of all members of a cluster for `daymark status` and `daymark restart`.
+//!
+//! [`Survey::take`] queries the given endpoints, learns the member list from their answers, and then queries the
+//! remaining members at their client URLs. The callers decide what the answers mean.
 
 use daymark_api::etcdserverpb as pb;
 use futures_util::StreamExt;
@@ -8,39 +11,43 @@ use futures_util::stream::FuturesUnordered;
 use super::probe::{Failure, Report};
 use crate::cli::connection::{self, Connection};
 
-/// A cluster at one moment.
+/// The members of a cluster and their answers at one moment.
 pub struct Survey {
+    /// The id of the cluster. `None` if no endpoint has reported it.
     pub cluster_id: Option<u64>,
-    /// Ordered by name.
+    /// All members of the cluster, ordered by name. Empty if no endpoint has answered.
     pub members: Vec<Member>,
-    /// Given endpoints that lead to none of these members: they do not answer, or belong to another cluster.
+    /// The reports of given endpoints that match none of `members`. They do not answer, or belong to another cluster.
     pub strays: Vec<Report>,
 }
 
-/// A member, and what it has said.
+/// One member of the cluster, and the result of querying it.
 pub struct Member {
+    /// The member's entry in the member list.
     pub listed: pb::Member,
-    /// Whether it has ever served in this cluster.
+    /// Whether the member has ever served clients in this cluster.
     pub has_served: bool,
-    /// `None` if its address is unknown.
+    /// The result of the query, which may be a failure. `None` if the member's client URL is unknown.
     pub report: Option<Report>,
 }
 
 impl Member {
+    /// The member's name, or its id in hexadecimal if it has no name yet.
     pub fn name(&self) -> String {
         connection::name(&self.listed)
     }
 
-    /// Its report, if it has answered in any way.
+    /// The member's report if it has answered, by gRPC or with its metrics. `None` if it has not.
     pub fn answer(&self) -> Option<&Report> {
         self.report.as_ref().filter(|report| report.id().is_some())
     }
 }
 
 impl Survey {
+    /// Queries `endpoints`, and then all other members of their cluster. Failures are recorded in the reports.
     pub async fn take(connection: &Connection, endpoints: &[String]) -> Self {
         let mut reports = join_all(endpoints.iter().map(|endpoint| Report::of(connection, endpoint))).await;
-        // If the endpoints disagree, a cluster that works counts.
+        // If the endpoints disagree about the members, prefer one that has a leader.
         let weight = |report: &&Report| {
             (report.has_leader(), report.members().len(), !report.listed.is_empty(), report.applied_index())
         };
@@ -64,36 +71,40 @@ impl Survey {
         Self { cluster_id, members, strays: reports }
     }
 
-    /// The members that have answered.
+    /// The members that have answered, each with its report.
     pub fn answers(&self) -> impl Iterator<Item = (&Member, &Report)> {
         self.members.iter().filter_map(|member| Some((member, member.answer()?)))
     }
 
-    /// A deposed leader may not know it yet, so the newest term counts.
+    /// The leader, if it has answered. A deposed leader may not know it yet, so if several members claim to lead, this
+    /// returns the one with the highest term.
     pub fn leader(&self) -> Option<(&Member, &Report)> {
         let leaders = self.answers().filter(|(_, report)| report.is_leader());
         leaders.max_by_key(|(_, report)| report.status.as_ref().map(|status| status.raft_term))
     }
 
+    /// Whether any member that has answered knows a leader. The leader itself need not have answered.
     pub fn has_leader(&self) -> bool {
         self.answers().any(|(_, report)| report.has_leader())
     }
 
+    /// All members that are not learners, whether they have answered or not.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.listed.is_learner)
     }
 
-    /// The number of voters that a cluster needs.
+    /// The number of voters that form a majority.
     pub fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
-    /// The log entries that the leader has applied and this member has not.
+    /// How many log entries the leader has applied that the member of `report` has not. `None` if the applied index of
+    /// either is unknown.
     pub fn lag(&self, report: &Report) -> Option<u64> {
         Some(self.leader()?.1.applied_index()?.saturating_sub(report.applied_index()?))
     }
 
-    /// Whether a member answers, or another member has a connection to it.
+    /// Whether `member` seems to be running: it has answered, or another member has a connection to it.
     pub fn runs(&self, member: &Member) -> bool {
         let is_connected = || self.answers().any(|(_, report)| report.is_connected_to(member.listed.id) == Some(true));
         match member.report.as_ref() {
