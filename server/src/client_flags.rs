@@ -85,7 +85,7 @@ pub struct ClientFlags {
 
 impl ClientFlags {
     /// Returns the value of `--command-timeout`, if it is given.
-    pub fn limit(&self) -> Option<Duration> {
+    pub fn command_timeout(&self) -> Option<Duration> {
         self.command_timeout
     }
 

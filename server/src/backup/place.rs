@@ -90,7 +90,7 @@ impl Place {
     /// The checksum is verified in the background, so the caller must call [`EtcdFile::check`].
     pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
         if let Self::Directory(dir) = self {
-            return Ok(EtcdFile::open(&dir.join(name), Checksum::Meanwhile).map(|(file, _)| file));
+            return Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground).map(|(file, _)| file));
         }
         let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin("downloading", bytes));
         self.read(name, &mut |piece| {
@@ -98,7 +98,7 @@ impl Place {
             copy.write(piece)
         })?;
         drop(progress);
-        Ok(copy.open(Checksum::Meanwhile).map(|(file, _)| file))
+        Ok(copy.open(Checksum::InBackground).map(|(file, _)| file))
     }
 
     /// Deletes a file, if it exists.

@@ -200,7 +200,7 @@ impl Bucket {
                 Ok(answer) if answer.status() == StatusCode::NOT_FOUND && method == Method::DELETE => {
                     return Ok(answer);
                 }
-                Ok(answer) if may_pass(&answer) => refusal(&answer),
+                Ok(answer) if is_transient(&answer) => refusal(&answer),
                 Ok(answer) => return Err(refusal(&answer)),
                 Err(error) => error.context(format!("the object store at {} is not reachable", self.server.authority)),
             };
@@ -332,7 +332,7 @@ fn address(endpoint: Option<String>, region: &str, bucket: &str) -> anyhow::Resu
 }
 
 /// Whether another attempt may succeed.
-fn may_pass(answer: &Response<Bytes>) -> bool {
+fn is_transient(answer: &Response<Bytes>) -> bool {
     answer.status().is_server_error()
         || matches!(answer.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
         || text_of(answer.body(), "Code").is_some_and(|code| code == "RequestTimeout")

@@ -92,7 +92,7 @@ impl BookmarkArgs {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let done = runtime.block_on(async {
             let bookmarks = self.reach.client()?.bookmarks();
-            let limit = self.reach.limit().unwrap_or(Duration::MAX);
+            let limit = self.reach.command_timeout().unwrap_or(Duration::MAX);
             tokio::time::timeout(limit, self.execute(&bookmarks)).await.context("--command-timeout has passed")?
         });
         done.or_else(|error| match error.downcast::<ClientError>() {

@@ -34,7 +34,7 @@ impl ConnectionArgs {
     /// it fails with an error of the client, this adds a remedy for the operator.
     pub fn run(&self, command: impl AsyncFnOnce(&Connection) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
         let (mut config, token) = self.flags.settings()?;
-        let timeout = self.flags.limit().unwrap_or(ANSWER_TIMEOUT);
+        let timeout = self.flags.command_timeout().unwrap_or(ANSWER_TIMEOUT);
         (config.request_timeout, config.read_retries) = (Some(timeout), 0);
         let connection = Connection { config, token: token.map(str::to_owned), timeout };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -44,7 +44,7 @@ pub struct EtcdFile {
     /// The top-level buckets of the database.
     pub buckets: Vec<Bucket>,
     path: PathBuf,
-    /// With [`Checksum::Meanwhile`], the result of the background check: an error text, or `None` if the checksum
+    /// With [`Checksum::InBackground`], the result of the background check: an error text, or `None` if the checksum
     /// matches.
     damage: Option<Arc<OnceLock<Option<String>>>>,
 }
@@ -65,9 +65,9 @@ pub enum Checksum {
     Required,
     /// The file must have a checksum, which another thread verifies while the file is read. The caller must get the
     /// result from [`EtcdFile::check`].
-    Meanwhile,
+    InBackground,
     /// The checksum is verified if the file has one.
-    IfThere,
+    IfPresent,
     /// The checksum is not verified, and may be missing.
     Ignored,
 }
@@ -75,7 +75,7 @@ pub enum Checksum {
 /// Whether the checksum of a file was checked.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// The checksum matches. With [`Checksum::Meanwhile`], this holds only once [`EtcdFile::check`] has succeeded.
+    /// The checksum matches. With [`Checksum::InBackground`], this holds only once [`EtcdFile::check`] has succeeded.
     Checked,
     /// The file has no checksum, or it was ignored.
     Unknown,
@@ -95,7 +95,7 @@ impl EtcdFile {
         let has_checksum = length % SECTOR_BYTES == CHECKSUM_BYTES;
         let database = if has_checksum { length - CHECKSUM_BYTES } else { length };
         ensure!(
-            has_checksum || matches!(checksum, Checksum::IfThere | Checksum::Ignored),
+            has_checksum || matches!(checksum, Checksum::IfPresent | Checksum::Ignored),
             "snapshot missing hash but --skip-hash-check=false; a file that was copied out of a data directory has none, \
              give --skip-hash-check for one"
         );
@@ -103,7 +103,7 @@ impl EtcdFile {
             true => Integrity::Checked,
             false => Integrity::Unknown,
         };
-        let damage = (checksum == Checksum::Meanwhile).then(Arc::<OnceLock<_>>::default);
+        let damage = (checksum == Checksum::InBackground).then(Arc::<OnceLock<_>>::default);
         if let Some(damage) = damage.clone() {
             std::thread::spawn(move || {
                 damage.set(compare(&*file, database, None).err().map(|error| error.to_string()))
@@ -116,7 +116,7 @@ impl EtcdFile {
         Ok((Self { reader, buckets, path: path.into(), damage }, integrity))
     }
 
-    /// Waits for the background check of [`Checksum::Meanwhile`], and fails if the file is damaged. Do not make
+    /// Waits for the background check of [`Checksum::InBackground`], and fails if the file is damaged. Do not make
     /// anything from the file permanent before this has succeeded. In the other modes it succeeds at once.
     pub fn check(&self) -> anyhow::Result<()> {
         match self.damage.as_ref().and_then(|damage| damage.wait().as_ref()) {

@@ -45,7 +45,7 @@ pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     let is_file = output.dir().is_some();
     let version = save_to(output, |writer| {
         let answer = receive(&client, args.reach.endpoint()?, writer);
-        let limit = args.reach.limit().unwrap_or(Duration::MAX);
+        let limit = args.reach.command_timeout().unwrap_or(Duration::MAX);
         let answer = runtime.wait(async { tokio::time::timeout(limit, answer).await });
         answer.with_context(|| format!("no snapshot within the {limit:?} of --command-timeout"))?.map_err(|error| {
             match error.downcast() {

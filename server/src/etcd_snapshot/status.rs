@@ -26,7 +26,7 @@ pub struct Status {
 
 /// Reads and checks the whole snapshot at `path` (a file, a pipe, or `-` for standard input), and returns its summary.
 pub fn status(path: &Path) -> anyhow::Result<Status> {
-    let (file, integrity) = input::open(path, &std::env::temp_dir(), Checksum::IfThere)?;
+    let (file, integrity) = input::open(path, &std::env::temp_dir(), Checksum::IfPresent)?;
     if integrity == Integrity::Unknown {
         eprintln!(
             "the file has no checksum, so that a damaged value would not be noticed; a saved snapshot has one unless it was cut \

@@ -55,14 +55,14 @@ pub struct Export<'a> {
     /// The member list to write into the file.
     pub members: &'a MemberList,
     /// [`Export::prepare`] calls this regularly, and stops if it returns an error.
-    pub may_go_on: &'a GoOn<'a>,
+    pub may_go_on: &'a CancelCheck<'a>,
 }
 
 /// A callback that cancels the export by returning an error.
-pub type GoOn<'a> = dyn Fn() -> Result<(), Error> + 'a;
+pub type CancelCheck<'a> = dyn Fn() -> Result<(), Error> + 'a;
 
 /// A callback that receives the bytes of the file in order, several pages at a time. An error cancels the export.
-pub type PassOn<'a> = dyn FnMut(Vec<u8>) -> Result<(), Error> + 'a;
+pub type PageSink<'a> = dyn FnMut(Vec<u8>) -> Result<(), Error> + 'a;
 
 /// A prepared export: its size is known, and it is ready to be written. As long as this value exists, the member keeps
 /// the history that the file needs, even if clients compact it.
@@ -224,7 +224,7 @@ impl Exported {
 
     /// Makes the second pass, and passes the bytes of the file to `pass_on`. The caller appends the checksum. This
     /// calls `may_go_on` regularly and stops if it returns an error. Other errors are as in [`Export::prepare`].
-    pub fn write(&self, may_go_on: &GoOn<'_>, pass_on: &mut PassOn<'_>) -> Result<(), Error> {
+    pub fn write(&self, may_go_on: &CancelCheck<'_>, pass_on: &mut PageSink<'_>) -> Result<(), Error> {
         let mut out = PageWriter { may_go_on, pass_on, records: 0 };
         let (written, rest) = self.content.fill(BboltWriter::new(self.extent), &mut out)?;
         if written != self.extent {
@@ -325,8 +325,8 @@ impl Content {
 
 /// The receiver of finished pages.
 struct PageWriter<'a> {
-    may_go_on: &'a GoOn<'a>,
-    pass_on: &'a mut PassOn<'a>,
+    may_go_on: &'a CancelCheck<'a>,
+    pass_on: &'a mut PageSink<'a>,
     /// Records so far.
     records: u64,
 }

@@ -191,7 +191,7 @@ impl MigrateArgs {
             };
             match attempt.await {
                 Ok(stopped) => return Ok(stopped),
-                Err(error) if may_pass(&error) || error.is::<Postponed>() => eprintln!("not switched: {error:#}"),
+                Err(error) if is_transient(&error) || error.is::<Postponed>() => eprintln!("not switched: {error:#}"),
                 Err(error) => return Err(error),
             }
             clusters.release().await?;
@@ -237,7 +237,7 @@ impl Clusters {
         let mut reported_at = Instant::now();
         loop {
             match source::header(&self.new).await.context("the new cluster") {
-                Err(error) if may_wait && may_pass(&error) => {
+                Err(error) if may_wait && is_transient(&error) => {
                     if reported_at.elapsed() >= 6 * REPORT_INTERVAL {
                         eprintln!("still waiting for {error:#}");
                         reported_at = Instant::now();
@@ -255,7 +255,7 @@ impl Clusters {
             let Err(error) = compare::all_keys(&self.old, &self.new, revision).await else { return Ok(true) };
             match error.downcast_ref::<ClientError>() {
                 Some(cause) if source::is_compacted(cause) => return Ok(false),
-                Some(_) if may_pass(&error) => eprintln!("comparing again: {error:#}"),
+                Some(_) if is_transient(&error) => eprintln!("comparing again: {error:#}"),
                 Some(cause) if !source::says(cause, "future revision") => return Err(error),
                 _ => return Err(error.context(replay::START_AGAIN)),
             }
@@ -299,7 +299,7 @@ impl Clusters {
         let Some(fence) = self.fence.get() else { return Ok(()) };
         let begun = Instant::now();
         while let Err(error) = self.old.maintenance().alarm_disarm(fence).await.map_err(anyhow::Error::from) {
-            if !may_pass(&error) || begun.elapsed() > RELEASE_TIMEOUT {
+            if !is_transient(&error) || begun.elapsed() > RELEASE_TIMEOUT {
                 return Err(error.context("the old cluster may still refuse writes: run daymark alarm disarm there"));
             }
             sleep(POLL_INTERVAL).await;
@@ -325,7 +325,7 @@ impl Clusters {
 }
 
 /// Whether another attempt may succeed.
-fn may_pass(error: &anyhow::Error) -> bool {
+fn is_transient(error: &anyhow::Error) -> bool {
     // The last two occur after a change of users or roles.
     const PASSING: [&str; 4] = ["too many requests", "has been compacted", "auth store is old", "invalid auth token"];
     error.downcast_ref::<ClientError>().is_some_and(|error| {

@@ -16,8 +16,8 @@ use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, ClientError, KeyRange};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
+use super::is_transient;
 use super::leases::Leases;
-use super::may_pass;
 use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::Revision;
 use crate::source;
@@ -106,7 +106,7 @@ impl Replay {
             }
             match step {
                 Ok(()) => last_failure.clear(),
-                Err(error) if may_pass(&error) => {
+                Err(error) if is_transient(&error) => {
                     let failure = format!("{error:#}");
                     if failure != last_failure {
                         eprintln!("trying again: {failure}");
@@ -125,7 +125,7 @@ impl Replay {
     pub async fn finish(&mut self) -> anyhow::Result<()> {
         loop {
             match self.try_to_finish().await {
-                Err(error) if may_pass(&error) => self.members.rotate_left(1),
+                Err(error) if is_transient(&error) => self.members.rotate_left(1),
                 outcome => return outcome,
             }
             tokio::time::sleep(RETRY_PAUSE).await;

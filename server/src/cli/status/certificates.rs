@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, span};
-use super::probe::{Report, peer_certificate_end};
+use super::probe::{Report, peer_certificate_expiry};
 use super::survey::Survey;
 use crate::cli::connection::Connection;
 use crate::machine::unix_secs;
@@ -23,7 +23,7 @@ pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> 
         let mut ends = member.report.as_ref().map(ends_of).unwrap_or_default();
         let tells = member.answer().is_some_and(|report| report.metrics.value("daymark_disk_writes_refused").is_some());
         if let Some(url) = member.listed.peer_ur_ls.first().filter(|_| !tells) {
-            ends.extend(peer_certificate_end(connection, url).await.map(|end| ("peer", end)));
+            ends.extend(peer_certificate_expiry(connection, url).await.map(|end| ("peer", end)));
         }
         (member.name(), ends)
     });
@@ -65,8 +65,8 @@ pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> 
 /// The expiry times of a member's certificates, each with its `use` label, such as `server` or `peer`.
 fn ends_of(report: &Report) -> Vec<(&str, Time)> {
     let told = report.metrics.series(EXPIRY).map(|series| (series.label("use"), Time(series.value as i64)));
-    let unseen = told.filter(|(usage, _)| *usage != "server" || report.certificate_end.is_none());
-    report.certificate_end.map(|end| ("server", end)).into_iter().chain(unseen).collect()
+    let unseen = told.filter(|(usage, _)| *usage != "server" || report.certificate_expiry.is_none());
+    report.certificate_expiry.map(|end| ("server", end)).into_iter().chain(unseen).collect()
 }
 
 /// Returns a finding if the certificate called `title`, which is valid until `end`, has expired or expires soon.

@@ -29,7 +29,7 @@ pub struct Report {
     /// The answer to the `MemberList` call. Empty if the call has failed.
     pub listed: Vec<pb::Member>,
     /// When the endpoint's TLS certificate expires. `None` without TLS.
-    pub certificate_end: Option<Time>,
+    pub certificate_expiry: Option<Time>,
     /// Why there is no `status`. `None` if there is one.
     pub failure: Option<Failure>,
 }
@@ -76,7 +76,7 @@ impl Report {
             Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
             Err(error) => return Err(down(&error.to_string())),
         };
-        self.certificate_end = opened.1;
+        self.certificate_expiry = opened.1;
         // A port may serve gRPC only.
         if let Ok((_, page)) = http::get(&dialer, opened.0, "/metrics", STATUS_MARK).await {
             self.metrics = Metrics::parse(&page);
@@ -262,7 +262,7 @@ fn down(cause: &str) -> Failure {
 
 /// Connects to the peer URL `url` and returns when its certificate expires. This serves for members that have no metric
 /// for it. `None` if the URL has no TLS or the handshake fails.
-pub async fn peer_certificate_end(connection: &Connection, url: &str) -> Option<Time> {
+pub async fn peer_certificate_expiry(connection: &Connection, url: &str) -> Option<Time> {
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
     timeout(connection.timeout, handshake::open(&dialer, Some(&tls))).await.ok()?.ok()?.1
