@@ -1,5 +1,8 @@
-//! The replicated table of active alarms. The alarm of one member restricts the whole cluster. This file only stores
-//! alarms; it does not decide when to raise one.
+//! The replicated table of active alarms, NOSPACE and CORRUPT as in etcd. An alarm of one member restricts the whole
+//! cluster. The state machine passes each committed Alarm request to [`Alarms::apply`], and checks the table before it
+//! applies a write. Operators and background tasks decide when an alarm is raised.
+//!
+//! Each alarm is one row with an empty value in the column family `meta`:
 //!
 //! ```text
 //! family meta:  "alarm/" | member id u64 BE | type u32 BE -> ()
@@ -18,9 +21,10 @@ use daymark_storage::mvcc::{Keyspace, PinnedTables, Writer};
 use super::rows::Tables;
 
 const PREFIX: &[u8] = b"alarm/";
+/// The key range of all rows: the inclusive start and the exclusive end.
 const ROWS: [&[u8]; 2] = [PREFIX, b"alarm0"];
 
-/// The active alarms.
+/// The active alarms, as a copy in memory of the stored rows.
 #[derive(Default)]
 pub struct Alarms {
     /// Pairs of member id and type.
@@ -48,12 +52,13 @@ impl Alarms {
         self.corrupt
     }
 
-    /// All alarms, ordered by member and type.
+    /// Returns all active alarms, ordered by member id and type.
     pub fn list(&self) -> Arc<Vec<pb::AlarmMember>> {
         Arc::new(self.active.iter().map(|(member_id, alarm)| member(*member_id, *alarm)).collect())
     }
 
-    /// Applies a request. Returns the alarms for the reply, and whether the table has changed.
+    /// Lists, activates or deactivates alarms, as `request` asks, and writes any change through `writer`. Returns the
+    /// alarms for the reply, and whether the table has changed.
     pub fn apply(&mut self, writer: &mut Writer, request: &pb::AlarmRequest) -> (Vec<pb::AlarmMember>, bool) {
         let alarm = (request.member_id, request.alarm);
         let none = pb::AlarmType::None as i32;
@@ -82,18 +87,18 @@ impl Alarms {
     }
 }
 
-/// Reads the alarms from a pinned view of the tables.
+/// Reads the alarms from a point-in-time view of the tables, to save them in an etcd snapshot file.
 pub fn pinned(tables: &PinnedTables<'_>) -> Result<Vec<pb::AlarmMember>> {
     let alarms = tables.decoded(Family::Meta, ROWS, decode)?;
     Ok(alarms.into_iter().map(|(member_id, alarm)| member(member_id, alarm)).collect())
 }
 
-/// Adds an alarm to an imported state.
+/// Adds an alarm to the state that is being imported from an etcd snapshot file.
 pub fn import(import: &mut Import, alarm: &pb::AlarmMember) -> Result<()> {
     import.row(Family::Meta, &key((alarm.member_id, alarm.alarm)), &[])
 }
 
-/// The alarms of one type, or all of them for `NONE`.
+/// Returns those of `alarms` whose type is `alarm`, or all of them if `alarm` is `AlarmType::None`.
 pub fn select(alarms: &[pb::AlarmMember], alarm: i32) -> Vec<pb::AlarmMember> {
     let all = alarm == pb::AlarmType::None as i32;
     alarms.iter().filter(|member| all || member.alarm == alarm).cloned().collect()

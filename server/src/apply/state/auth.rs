@@ -1,4 +1,5 @@
-//! Applies commands that change users, roles and tokens, and stores the [`AuthTable`] in rows. The rules are in `auth`.
+//! Applies the committed commands that change users, roles and tokens. [`AuthTable`] has the rules for these changes.
+//! This module calls it, builds the reply, and stores the changed users and roles as rows in the column family `meta`:
 //!
 //! ```text
 //! family meta:  "auth/config"      -> format u8 = 1 | enabled u8 | auth revision u64 BE
@@ -27,26 +28,32 @@ use crate::error::Error;
 use crate::request::Reply;
 
 const CONFIG: &[u8] = b"auth/config";
-/// Ranges of rows, from a prefix up to the excluded end.
+/// Key ranges of rows: the prefix, which is the inclusive start, and the exclusive end.
 const ROLES: [&[u8]; 2] = [b"auth/role/", b"auth/role0"];
 const USERS: [&[u8]; 2] = [b"auth/user/", b"auth/user0"];
 const FORMAT: u8 = 1;
 
-/// A change of simple tokens, which every member keeps in memory.
+/// A change of etcd's "simple" auth tokens. Tokens are not stored in the backend: every member keeps them in memory,
+/// and the apply thread updates them with these changes.
 #[derive(Clone, PartialEq, Eq)]
 pub enum TokenChange {
-    /// A user has logged in, in the log entry `index`. For `unix_ms` see [`AssignToken`].
+    /// A user has logged in and received a token.
     Assigned {
         token: String,
         user: String,
+        /// The index of the log entry with the login.
         index: u64,
+        /// The time of the login in milliseconds since 1970, or 0 if it is unknown. See [`AssignToken`].
         unix_ms: u64,
     },
+    /// All tokens of this user are invalid, because the user was deleted or has a new password.
     UserDropped(String),
+    /// All tokens are invalid, because authentication was disabled.
     AllDropped,
 }
 
-/// The replicated table, and whether it has changed since it was published.
+/// The apply thread's own copy of the users and roles. Other threads get immutable copies of it, see
+/// [`Auth::take_changed`].
 #[derive(Default)]
 pub struct Auth {
     table: AuthTable,
@@ -62,18 +69,18 @@ impl Auth {
         Ok(Self { table: AuthTable::restore(enabled, revision, users, roles), is_changed: false })
     }
 
-    /// The current table. It includes changes that are not published yet.
+    /// Returns the current table, including changes that other threads have not received yet.
     pub fn table(&self) -> &AuthTable {
         &self.table
     }
 
-    /// The table, if it has changed since the last call.
+    /// Returns a copy of the table for other threads, or `None` if the table has not changed since the last call.
     pub fn take_changed(&mut self) -> Option<Arc<AuthTable>> {
         std::mem::take(&mut self.is_changed).then(|| Arc::new(self.table.clone()))
     }
 
-    /// Applies a command of the log entry `index`. The caller's permission must have been checked. A refused command
-    /// changes nothing.
+    /// Applies `command`, which is part of the log entry `index`, and returns the reply. Appends any change of simple
+    /// tokens to `tokens`. The client's permission must have been checked before. A refused command changes nothing.
     pub fn apply(
         &mut self,
         writer: &mut Writer,
@@ -179,15 +186,19 @@ fn put_row(writer: &mut Writer, key: &[u8], record: Option<Vec<u8>>) {
     }
 }
 
-/// The stored users and roles: encoded `authpb` messages by name.
+/// The whole auth table in its stored form, as it is written to an etcd snapshot file or read from one.
 pub struct PinnedAuth {
+    /// Whether authentication is enabled.
     pub is_enabled: bool,
+    /// The auth revision, which grows with each change of users and roles.
     pub revision: u64,
+    /// The encoded `authpb::User` messages, by user name.
     pub users: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The encoded `authpb::Role` messages, by role name.
     pub roles: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// Reads the stored users and roles from a pinned view.
+/// Reads the auth table from a point-in-time view of the tables, to save it in an etcd snapshot file.
 pub fn pinned(tables: &PinnedTables<'_>) -> Result<PinnedAuth> {
     let (is_enabled, revision) = read_config(tables)?;
     let rows = |range: [&[u8]; 2]| -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
@@ -205,7 +216,7 @@ fn read_config(tables: &impl Tables) -> Result<(bool, u64)> {
     }
 }
 
-/// Adds all rows to an imported state.
+/// Adds the auth table to the state that is being imported from an etcd snapshot file.
 pub fn import(import: &mut Import, auth: &PinnedAuth) -> Result<()> {
     import.row(Family::Meta, CONFIG, &encode_config(auth.is_enabled, auth.revision))?;
     for (prefix, rows) in [(USERS[0], &auth.users), (ROLES[0], &auth.roles)] {

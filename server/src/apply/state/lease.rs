@@ -1,9 +1,16 @@
-//! The replicated lease table: the leases with their TTLs, and the keys that are attached to them. It uses no clock:
-//! the lessor decides when a lease has expired.
+//! The replicated lease table: the leases with their TTLs, and the keys that are attached to them. The state machine
+//! changes it through [`LeaseTable`]. The free functions serve other threads, which read the committed rows, and the
+//! import of an etcd snapshot file.
+//!
+//! The table has no deadlines. The lessor, a task on the leader, keeps them and proposes a command when a lease has
+//! expired. Each grant gets a serial number, so that such a command cannot hit a later lease with the same id. A
+//! checkpoint stores the remaining time of a lease, as in etcd.
 //!
 //! ```text
-//! family lease:  0 | id u64 BE              -> format u8 = 2 | granted TTL in seconds i64 BE | number of the grant u64 BE |
-//!                                             remaining seconds at the last checkpoint i64 BE, 0 for all, -1 once it ends
+//! family lease:  0 | id u64 BE              -> format u8 = 2 | granted TTL in seconds i64 BE |
+//!                                              number of the grant u64 BE |
+//!                                              remaining seconds at the last checkpoint i64 BE
+//!                                              (0: the whole TTL; -1: expired, its keys are being deleted)
 //!                1 | id u64 BE | user key   -> ()
 //!                2                          -> number of the last grant u64 BE
 //! ```
@@ -36,15 +43,19 @@ const EXPIRED: i64 = -1;
 /// Length of an attachment's row before the user key.
 const ATTACHMENT_BYTES: usize = 9;
 
-/// A key whose lease changes; 0 means no lease.
+/// A key that moves from one lease to another. A command collects its moves, and [`LeaseTable::move_keys`] stores them
+/// once the command has succeeded.
 #[derive(Debug)]
 pub struct LeaseMove {
     pub key: Bytes,
+    /// The id of the previous lease; 0 if the key had none.
     pub from: i64,
+    /// The id of the new lease; 0 if the key has none now, or was deleted.
     pub to: i64,
 }
 
-/// The table. Only the ids are in memory, some nine bytes each. TTLs and attachments are rows in the backend.
+/// The lease table as the apply thread sees it, including changes that are not committed to the backend yet. Only the
+/// ids are in memory, about nine bytes each. TTLs and attachments are rows in the backend.
 ///
 /// Invariants: a key is attached to at most one lease; every attachment belongs to a lease in the table; no two grants
 /// have the same number.
@@ -57,7 +68,7 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Reads the ids from `keyspace`, but not the attachments.
+    /// Reads the ids of all leases from `keyspace`.
     pub fn open(keyspace: &Keyspace) -> Result<Self> {
         let mut table = Self::default();
         scan_records(keyspace, &mut |lease| {
@@ -74,7 +85,8 @@ impl LeaseTable {
         self.ids.contains(&id)
     }
 
-    /// Adds a lease. The front end has chosen the id, and raised the TTL to the minimum.
+    /// Adds a lease and returns its record. Before the command was proposed, a missing id was chosen and the TTL was
+    /// raised to the minimum. Fails if the id is 0 or in use, or if the TTL is too large.
     pub fn grant(&mut self, writer: &mut Writer, id: i64, ttl_secs: i64) -> std::result::Result<LeaseRecord, Error> {
         if id == 0 {
             // etcd's lessor returns the same error.
@@ -94,7 +106,8 @@ impl LeaseTable {
         Ok(lease)
     }
 
-    /// The lease with this id; None if there is none, or if its grant number is not `grant` because the id was reused.
+    /// Returns the lease `id` if the serial number of its grant is `grant`. `None` if the lease does not exist, or if
+    /// the id now belongs to a later lease.
     pub fn granted_as(&self, writer: &Writer, id: i64, grant: u64) -> Result<Option<LeaseRecord>> {
         if !self.contains(id) {
             return Ok(None);
@@ -102,21 +115,22 @@ impl LeaseTable {
         Ok(Some(self.record(writer, id)?).filter(|lease| lease.grant == grant))
     }
 
-    /// The record of an existing lease.
+    /// Reads the record of a lease, which must exist.
     pub fn record(&self, writer: &Writer, id: i64) -> Result<LeaseRecord> {
         let key = row(RECORD, id);
         let record = writer.table_get(Family::Lease, &key)?.unwrap_or_default();
         decode_record(&key, &record).ok_or_else(|| undecodable(&key))
     }
 
-    /// Stores the remaining time of an existing lease.
+    /// Overwrites the record of an existing lease with `lease`, to store its remaining time.
     pub fn checkpoint(&mut self, writer: &mut Writer, lease: LeaseRecord) {
         assert!(self.contains(lease.id), "lease {} exists", lease.id);
         write_record(writer, lease);
     }
 
-    /// Removes an existing lease, and returns its keys in order. The caller must delete them, which detaches them. If
-    /// there are more than `keys_max` keys, this returns the first ones and only marks the lease as expired.
+    /// Removes an existing lease, and returns its keys in order. The caller must delete these keys, which detaches
+    /// them. If the lease has more than `keys_max` keys, this returns only the first `keys_max`, and the lease stays in
+    /// the table, marked as expired.
     pub fn revoke(&mut self, writer: &mut Writer, id: i64, keys_max: usize) -> Result<Vec<Bytes>> {
         assert!(self.contains(id), "lease {id} exists");
         let (mut keys, mut has_more) = (Vec::new(), false);
@@ -138,7 +152,7 @@ impl LeaseTable {
         Ok(keys)
     }
 
-    /// Calls `visit` for each key that is attached to the lease, in order, until it breaks.
+    /// Calls `visit` for each key that is attached to the lease `id`, in key order, until `visit` breaks.
     pub fn visit_keys(&self, writer: &Writer, id: i64, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<()> {
         if !self.contains(id) {
             return Ok(());
@@ -147,7 +161,7 @@ impl LeaseTable {
         writer.table_scan(Family::Lease, &start, &end, &mut |row, _| visit(&row[ATTACHMENT_BYTES..]))
     }
 
-    /// Attaches keys to their new leases.
+    /// Detaches each key in `moves` from its previous lease and attaches it to its new one. Empties `moves`.
     pub fn move_keys(&mut self, writer: &mut Writer, moves: &mut Vec<LeaseMove>) {
         let mut row = Vec::new();
         for LeaseMove { key, from, to } in moves.drain(..) {
@@ -163,7 +177,7 @@ impl LeaseTable {
     }
 }
 
-/// Calls `visit` for each committed lease.
+/// Calls `visit` for each lease that is committed to the backend.
 pub fn scan_records(keyspace: &Keyspace, visit: &mut dyn FnMut(LeaseRecord)) -> Result<()> {
     visit_records(keyspace, &mut |lease| {
         visit(lease);
@@ -171,7 +185,7 @@ pub fn scan_records(keyspace: &Keyspace, visit: &mut dyn FnMut(LeaseRecord)) -> 
     })
 }
 
-/// Calls `visit` for each lease, ordered by id, until it breaks.
+/// Calls `visit` for each lease in `tables` until `visit` breaks. The order is that of the ids as unsigned numbers.
 pub fn visit_records(tables: &impl Tables, visit: &mut dyn FnMut(LeaseRecord) -> ControlFlow<()>) -> Result<()> {
     tables.visit_decoded(Family::Lease, [&[RECORD], &[RECORD + 1]], decode_record, visit)
 }
@@ -188,7 +202,7 @@ fn encode_record(lease: &LeaseRecord) -> [u8; RECORD_BYTES] {
     record
 }
 
-/// Adds a lease to an imported state. Calls must be ordered by grant number.
+/// Adds a lease to the state that is being imported. Leases must be added in the order of their grant numbers.
 pub fn import(import: &mut Import, lease: LeaseRecord) -> Result<()> {
     import.row(Family::Lease, &row(RECORD, lease.id), &encode_record(&lease))?;
     import.row(Family::Lease, &[LAST_GRANT], &lease.grant.to_be_bytes())
@@ -201,8 +215,9 @@ pub fn import_attachment(import: &mut Import, id: i64, key: &[u8]) -> Result<()>
     import.row(Family::Lease, &row, &[])
 }
 
-/// The committed keys of a lease from `first` on, in order, and the next key if there are more. The returned keys take
-/// at most `bytes_max` of memory, unless a single key is larger.
+/// Reads one page of the keys that are attached to the lease `id`, in key order from `first` on. Returns the keys, and
+/// the `first` of the next page if there are more. The keys take at most `bytes_max` bytes of memory, unless a single
+/// key is larger.
 pub fn attached_keys_from(
     keyspace: &Keyspace,
     id: i64,
@@ -223,7 +238,7 @@ pub fn attached_keys_from(
     Ok((keys, next))
 }
 
-/// Calls `visit` for each committed key of a lease, in order, until it breaks.
+/// Calls `visit` for each committed key of the lease `id`, in key order, until `visit` breaks.
 pub fn visit_keys_of(keyspace: &Keyspace, id: i64, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<()> {
     visit_keys_from(keyspace, id, &[], visit)
 }
@@ -239,7 +254,7 @@ fn visit_keys_from(
     keyspace.table_scan(Family::Lease, &start, &end, &mut |row, _| visit(&row[ATTACHMENT_BYTES..]))
 }
 
-/// Calls `visit` for each committed key that is attached to any lease, until it breaks.
+/// Calls `visit` for each committed key that is attached to any lease, until `visit` breaks.
 pub fn visit_attached_keys(keyspace: &Keyspace, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<()> {
     keyspace.table_scan(Family::Lease, &[ATTACHMENT], &[ATTACHMENT + 1], &mut |row, _| visit(&row[ATTACHMENT_BYTES..]))
 }

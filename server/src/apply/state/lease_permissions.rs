@@ -1,5 +1,6 @@
-//! Checks whether a caller may attach keys to a lease, or revoke it. Both decide when the keys of the lease are
-//! deleted, so the caller needs write permission for every key that is already attached.
+//! Checks whether a user may attach keys to a lease, or revoke it. Whoever does either can influence when the keys of
+//! the lease are deleted, so the user needs write permission for every key that is already attached. While
+//! authentication is enabled, the state machine runs this check before it applies a command.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,8 +17,8 @@ use crate::command::{Command, Identity};
 /// The last successful check is remembered for at most this many leases, some 100 bytes each.
 const REMEMBERED_MAX: usize = 65_536;
 
-/// Remembers the user who passed the last check of each lease. Without this, attaching n keys to a lease would take n²
-/// checks. The checks are derived from the log and never stored.
+/// A cache of the user who passed the last check of each lease, by lease id. Without it, attaching n keys to a lease
+/// would take n² checks. The cache is only in memory.
 ///
 /// Invariant: according to the auth table that the check used, the remembered user may write every key of the lease.
 /// All keys that were attached since the check were attached by this user.
@@ -26,11 +27,13 @@ pub struct LeasePermissions(BTreeMap<i64, Checked>);
 
 struct Checked {
     user: Bytes,
+    /// The auth revision at the time of the check.
     table_revision: u64,
 }
 
 impl LeasePermissions {
-    /// Checks the keys of all leases that `command` revokes or attaches keys to.
+    /// Checks that the user `who` may write all keys of the leases that `command` revokes or attaches keys to. Returns
+    /// the error for the client otherwise. `who` is `None` if the request carried no identity.
     pub fn check(
         &mut self,
         writer: &Writer,

@@ -1,6 +1,9 @@
-//! The members as clients see them. Voters, learners and peer URLs come from raft's membership. Each member publishes
-//! its own name and client URLs; until then, its name in the initial cluster is shown. Raft encodes and decodes the
-//! membership. A member was removed if a new membership lacks it, so this list cannot differ from raft's.
+//! The replicated table of cluster members, from which the replies to MemberList are made.
+//!
+//! Ids, roles and peer URLs come from raft's membership, which the state machine passes in when it applies a membership
+//! entry. Members are added and removed only in this way, so the table always has the same members as raft. Each member
+//! announces its own name and client URLs with a command. Until then, the list shows its name from the initial cluster
+//! configuration. The rows are in the column family `meta`:
 //!
 //! ```text
 //! family meta:  "raft/membership"                -> the latest membership, encoded by raft
@@ -27,18 +30,20 @@ use crate::command::{FounderName, MemberAttributes, MemberPeerUrls};
 use crate::error::Error;
 use crate::published::members::MemberList;
 
-/// Key of the row with raft's membership.
+/// Key of the row that holds raft's encoded membership.
 pub const MEMBERSHIP: &[u8] = b"raft/membership";
-/// Rows from the first prefix up to the second. The id of the member follows the prefix.
+/// Key ranges of rows: the prefix, which the member id follows, and the exclusive end.
 const ATTRIBUTES: [&[u8]; 2] = [b"member/attributes/", b"member/attributes0"];
 const PEER_URLS: [&[u8]; 2] = [b"member/peer-urls/", b"member/peer-urls0"];
 const REMOVED: [&[u8]; 2] = [b"member/removed/", b"member/removed0"];
 
-/// The member table.
+/// The member table, as a copy in memory of the stored rows.
 #[derive(Default)]
 pub struct Members {
     membership: Option<Bytes>,
+    /// The log entry that `membership` comes from.
     based_on: Option<LogId>,
+    /// The members in `membership`, decoded.
     infos: Vec<MemberInfo>,
     removed: BTreeSet<u64>,
     attributes: BTreeMap<u64, MemberAttributes>,
@@ -64,12 +69,12 @@ impl Members {
         Ok(members)
     }
 
-    /// Raft's latest membership, encoded.
+    /// Returns the last applied membership as raft has encoded it; `None` before the first one.
     pub fn membership(&self) -> Option<Bytes> {
         self.membership.clone()
     }
 
-    /// Stores raft's latest membership, and forgets members that it lacks.
+    /// Stores a new membership, as raft has encoded it. Members that are no longer in it are recorded as removed.
     pub fn set_membership(&mut self, writer: &mut Writer, bytes: Bytes) -> Result<()> {
         let MembershipInfo { id, members } = decode_membership(&bytes)?;
         let remaining: BTreeSet<u64> = members.iter().map(|info| info.id).collect();
@@ -96,8 +101,9 @@ impl Members {
         }
     }
 
-    /// Stores the attributes that a member has published, unless it was removed meanwhile. Also stores the names of
-    /// members of the initial cluster that have not published theirs.
+    /// Stores the name and client URLs that a member has announced, unless it was removed meanwhile.
+    /// `attributes.founders` has the names from the initial cluster configuration. These are stored for the members
+    /// that have no attributes yet.
     pub fn set_attributes(&mut self, writer: &mut Writer, mut attributes: MemberAttributes) {
         if self.removed.contains(&attributes.id) {
             return;
@@ -117,7 +123,8 @@ impl Members {
         self.attributes.insert(attributes.id, attributes);
     }
 
-    /// Replaces the peer URLs of a member. No other member may have one of them.
+    /// Replaces the peer URLs of a member. Fails if the member does not exist, or if another member has one of the
+    /// URLs.
     pub fn set_peer_urls(&mut self, writer: &mut Writer, update: MemberPeerUrls) -> std::result::Result<(), Error> {
         if !self.infos.iter().any(|info| info.id == update.id) {
             return Err(Error::MemberNotFound);
@@ -136,7 +143,7 @@ impl Members {
         self.peer_urls.get(&info.id).map_or(&info.peer_urls, |update| &update.peer_urls)
     }
 
-    /// The member list for publication.
+    /// Builds an immutable member list for other threads, ordered by id.
     pub fn list(&self) -> Arc<MemberList> {
         let mut members: Vec<_> = self.infos.iter().map(|info| self.member(info)).collect();
         members.sort_by_key(|member| member.id);
@@ -155,7 +162,8 @@ impl Members {
     }
 }
 
-/// Adds the initial cluster to an imported state. The members publish their client URLs later.
+/// Adds the members of the new cluster to the state that is being imported from an etcd snapshot file. `at` is the log
+/// id that their membership gets. The members announce their client URLs when they start.
 pub fn import(import: &mut Import, at: LogId, members: &[MemberInfo]) -> Result<()> {
     import.row(Family::Meta, MEMBERSHIP, &daymark_raft::encode_members(at, members))?;
     for info in members {

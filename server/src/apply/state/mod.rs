@@ -1,9 +1,12 @@
-//! The replicated state, and what each command does to it. The same commands in the same order give the same state and
-//! the same replies on every member, no matter how they are grouped into write batches. So this module uses no clock,
-//! no random numbers and no configuration. It does not know raft or watchers.
+//! The replicated state machine: what each command does to the keys, leases, alarms, members, users and bookmarks. A
+//! command is a client's write request, or an internal one, as it stands in the raft log. The apply thread passes each
+//! committed command to [`ReplicatedState::apply`], which adds the changes to the open write batch of the backend and
+//! returns the reply.
 //!
-//! Reading order: this file (one command), `txn`, then the tables [`lease`], [`alarms`], [`members`], [`auth`] and
-//! [`bookmarks`].
+//! The same commands in the same order must give the same state and the same replies on every member, no matter how
+//! they are grouped into write batches. So this module uses no clock, no random numbers and no configuration.
+//!
+//! Reading order: this file, `txn`, then the tables [`lease`], [`alarms`], [`members`], [`auth`] and [`bookmarks`].
 
 pub mod alarms;
 pub mod auth;
@@ -54,14 +57,15 @@ enum Failure {
 /// The result of a command, or of a part of it.
 type Outcome<T> = std::result::Result<T, Failure>;
 
-/// What commands did in addition to their replies. These effects are collected until the write batch is committed.
+/// What the commands of one write batch have changed. The apply thread commits the batch and passes these effects on to
+/// watchers, metrics and other threads.
 #[derive(Default)]
 pub struct Effects {
     /// Changes of keys, in order. Empty unless [`ReplicatedState::want_events`] asked for them.
     pub events: Vec<Event>,
     /// Bytes of keys and values that were put.
     pub put_bytes: u64,
-    /// Keys that were deleted with their leases.
+    /// The number of keys that were deleted because their lease ended.
     pub keys_revoked: u64,
     /// Changes of the lease table, in order.
     pub leases: Vec<LeaseChange>,
@@ -71,14 +75,15 @@ pub struct Effects {
     pub members: Option<Arc<MemberList>>,
     /// The new users and roles, if they have changed.
     pub auth: Option<Arc<AuthTable>>,
-    /// Changes of simple tokens, in order.
+    /// Changes of etcd's "simple" auth tokens, in order.
     pub tokens: Vec<TokenChange>,
-    /// Whether a bookmark was lost or deleted.
+    /// Whether a bookmark (a named position from which a watch can resume) was deleted, or was lost because it lagged
+    /// too far.
     pub has_bookmark_ended: bool,
 }
 
-/// The replicated tables other than the keyspace (leases, alarms, members, auth, bookmarks), and the rules of every
-/// command.
+/// The state machine. It owns the replicated tables (leases, alarms, members, auth, bookmarks), and changes them and
+/// the keyspace through the [`Writer`] that each call gets.
 ///
 /// Invariants: the tables in memory equal those in the backend plus the open write batch; a key is attached to the
 /// lease that its newest record names, and to no other.
@@ -98,7 +103,7 @@ pub struct ReplicatedState {
 }
 
 impl ReplicatedState {
-    /// Reads the tables of `keyspace`.
+    /// Loads the tables that are stored in the backend of `keyspace`.
     pub fn open(keyspace: &Keyspace) -> Result<Self> {
         Ok(Self {
             leases: LeaseTable::open(keyspace)?,
@@ -114,47 +119,49 @@ impl ReplicatedState {
         })
     }
 
-    /// Sets whether `Effects::events` is filled. Only watchers need the events.
+    /// Sets whether [`Effects::events`] is filled. Only watchers need the events.
     pub fn want_events(&mut self, want: bool) {
         self.wants_events = want;
     }
 
-    /// Sets the log entry of the next commands.
+    /// Tells the state machine which log entry the following commands belong to.
     pub fn begin_entry(&mut self, entry: LogId) {
         self.entry = entry;
     }
 
-    /// Returns the effects since the last call.
+    /// Returns the effects that were collected since the last call.
     pub fn take_effects(&mut self) -> Effects {
         self.effects.auth = self.auth.take_changed();
         self.effects.has_bookmark_ended = self.bookmarks.take_ended();
         mem::take(&mut self.effects)
     }
 
-    /// Users and roles.
+    /// Returns the current users and roles.
     pub fn auth(&self) -> &AuthTable {
         self.auth.table()
     }
 
-    /// Active alarms.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> &Alarms {
         &self.alarms
     }
 
-    /// Members of the cluster.
+    /// Returns the members of the cluster.
     pub fn members(&self) -> &Members {
         &self.members
     }
 
-    /// Stores raft's latest membership.
+    /// Applies a membership entry of the log. `bytes` is the membership as raft has encoded it.
     pub fn set_membership(&mut self, writer: &mut Writer, bytes: Bytes) -> Result<()> {
         self.members.set_membership(writer, bytes)?;
         self.effects.members = Some(self.members.list());
         Ok(())
     }
 
-    /// Applies one command. The outer error stops the member; the inner result is the reply, whose header has only the
-    /// revision. A refused command changes nothing.
+    /// Applies one command on behalf of the user `identity`, which is `None` if the request carried no identity.
+    ///
+    /// The outer error is a failure of storage, which stops the member. The inner result goes to the client: either the
+    /// reply, in whose header only the revision is set, or the reason for a refusal. A refused command changes nothing.
     pub fn apply(
         &mut self,
         writer: &mut Writer,
@@ -293,8 +300,8 @@ impl ReplicatedState {
         Ok(lease_reply(writer))
     }
 
-    /// Ends expired leases. A lease ends only if it has the expected grant. The lessor may propose an end twice, or
-    /// after a client has revoked the lease and granted another one with the same id.
+    /// Ends expired leases. A lease ends only if its grant number matches, because the leader may propose the same
+    /// expiry twice, or after a client has revoked the lease and granted another one with the same id.
     fn lease_expire(&mut self, writer: &mut Writer, expire: &LeaseExpire) -> Outcome<Reply> {
         let is_current = self.is_current_term(expire.term);
         let keys_max = if expire.keys_max == 0 { usize::MAX } else { expire.keys_max as usize };
@@ -324,14 +331,15 @@ impl ReplicatedState {
         Ok(lease_reply(writer))
     }
 
-    /// Whether a command that the leader of `term` derived from its clock is valid in this entry. 0 is valid in every
-    /// entry.
+    /// Whether a command that the leader of `term` has derived from its own clock may take effect. It may only in an
+    /// entry of the same term, because a later leader may have renewed the leases. A `term` of 0 matches every entry.
     fn is_current_term(&self, term: u64) -> bool {
         term == 0 || term == self.entry.term
     }
 
-    /// Ends an existing lease and deletes its bookmarks, and its keys in one revision. A lease with more than `keys_max`
-    /// keys only loses that many. It keeps the others until its next end, and cannot be renewed.
+    /// Ends an existing lease: deletes its bookmarks, and deletes its keys in one revision. If the lease has more than
+    /// `keys_max` keys, only that many are deleted. The lease then cannot be renewed, and a later command deletes the
+    /// rest.
     fn revoke(&mut self, writer: &mut Writer, id: i64, keys_max: usize) -> Outcome<()> {
         let keys = self.leases.revoke(writer, id, keys_max)?;
         let change = match self.leases.contains(id) {
@@ -390,7 +398,7 @@ impl ReplicatedState {
     }
 }
 
-/// A response header with a revision only. The net thread fills in the rest.
+/// A response header in which only the revision is set. The thread that sends the reply fills in the rest.
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }

@@ -1,5 +1,7 @@
-//! Reads and decodes rows of the lease, alarm, member, auth and bookmark tables, either the committed rows or those of
-//! a pinned view.
+//! Helpers that read and decode the rows of the replicated tables: leases, alarms, members, auth and bookmarks. These
+//! rows are stored in the backend beside the keys of clients, and have no history. The module of each table reads them
+//! through [`Tables`], so that the same code works on the live [`Keyspace`] and on [`PinnedTables`], a point-in-time
+//! view.
 
 use std::ops::ControlFlow;
 
@@ -7,16 +9,16 @@ use daymark_storage::backend::{Family, VisitRow};
 use daymark_storage::mvcc::{Keyspace, PinnedTables};
 use daymark_storage::{Result, StorageError};
 
-/// A source of rows.
+/// Read access to the committed rows of the replicated tables.
 pub trait Tables {
-    /// The value of a row in the family `meta`.
+    /// Returns the value of the row `key` in the column family `meta`; `None` if there is no such row.
     fn meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// Calls `visit` for each row from `start` up to `end`, in key order until it breaks.
+    /// Calls `visit` with the key and the value of each row in `start..end`, in key order, until `visit` breaks.
     fn scan(&self, family: Family, start: &[u8], end: &[u8], visit: &mut VisitRow<'_>) -> Result<()>;
 
-    /// Calls `visit` for each decoded row of a range, in key order until it breaks. A row that `decode` rejects is an
-    /// error.
+    /// Like [`Tables::scan`], but passes the key and the value of each row through `decode` first. Fails if `decode`
+    /// returns `None` for a row.
     fn visit_decoded<T>(
         &self,
         family: Family,
@@ -35,7 +37,7 @@ pub trait Tables {
         broken.map_or(Ok(()), Err)
     }
 
-    /// All decoded rows of a range.
+    /// Like [`Tables::visit_decoded`], but returns all decoded rows of `range`.
     fn decoded<T>(
         &self,
         family: Family,
@@ -51,7 +53,7 @@ pub trait Tables {
     }
 }
 
-/// The error for a row that cannot be decoded.
+/// Makes the error for the row `key` if that row cannot be decoded.
 pub fn undecodable(key: &[u8]) -> StorageError {
     StorageError::Invariant { what: format!("the table row \"{}\" cannot be decoded", key.escape_ascii()) }
 }

@@ -1,6 +1,7 @@
-//! Runs a Txn request in three passes over the operations that its compares select. The first evaluates the compares,
-//! the second checks the operations, and the third runs them in order. The first two see the state before the
-//! transaction, so nothing needs to be undone if a check fails.
+//! Applies a committed Txn request for the state machine, in three passes. The first evaluates the compares, including
+//! those of nested transactions, and so selects the branches. The second checks the selected operations, and the third
+//! runs them in order. The first two passes see the state before the transaction, so nothing needs to be undone if a
+//! check fails.
 
 use std::vec;
 
@@ -16,7 +17,8 @@ use super::{Outcome, header};
 use crate::error::Error;
 use crate::query::{self, InTxn, Meter};
 
-/// Runs `request` in `txn`. The caller adds the response header, and drops `txn` after a failure.
+/// Runs `request` in the keyspace transaction `txn` and returns the response, without its header. Keys whose lease
+/// changes are appended to `moves`. After a failure the caller must drop `txn`, which discards its changes.
 pub(super) fn execute(
     txn: &mut WriteTxn<'_>,
     request: pb::TxnRequest,
@@ -30,7 +32,7 @@ pub(super) fn execute(
     run(txn, request, &mut path.into_iter(), moves, &mut ReplyMeter::default())
 }
 
-/// Whether the compares of each selected transaction hold. The outer one comes first, then nested ones in their order.
+/// The result of the compares of each transaction that is reached: the outer one first, then the nested ones in order.
 type Path = vec::IntoIter<bool>;
 
 fn evaluate(txn: &mut WriteTxn<'_>, request: &pb::TxnRequest, path: &mut Vec<bool>) -> Outcome<()> {
@@ -99,7 +101,7 @@ fn run(
                 response.header = header(0);
                 Response::ResponseTxn(response)
             }
-            // The front end refuses this, so no client gets this error.
+            // Requests with an empty operation are refused before they are proposed, so no client gets this error.
             None => return Err(Error::KeyNotFound.into()),
         };
         responses.push(pb::ResponseOp { response: Some(response) });

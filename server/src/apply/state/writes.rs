@@ -1,4 +1,8 @@
-//! Put and DeleteRange in a write transaction, whether they are commands of their own or operations of a Txn.
+//! Applies Put and DeleteRange requests to a write transaction of the keyspace. The state machine calls these functions
+//! for single requests, for the operations of a Txn, and to delete the keys of a revoked lease.
+//!
+//! The functions do not change the lease table. They append each key whose lease changes to `moves`, and the caller
+//! updates the table once the whole command has succeeded.
 
 use bytes::Bytes;
 use daymark_storage::StorageError;
@@ -13,7 +17,7 @@ use crate::error::Error;
 use crate::limits;
 use crate::query::{self, Meter};
 
-/// Checks and runs a put that is a command of its own. Returns the previous pair if the client asked for it.
+/// Checks and runs a put that is not part of a Txn. Returns the previous key-value pair if the client asked for it.
 pub(super) fn put_alone(
     txn: &mut WriteTxn<'_>,
     put: pb::PutRequest,
@@ -36,7 +40,7 @@ pub(super) fn check_put(leases: &LeaseTable, txn: &mut WriteTxn<'_>, put: &pb::P
     Ok(())
 }
 
-/// Runs a put that was checked, and returns the previous pair. If the key's lease changes, adds that to `moves`.
+/// Runs a put that has passed [`check_put`]. Returns the previous key-value pair, or `None` if the key is new.
 pub(super) fn put(
     txn: &mut WriteTxn<'_>,
     put: pb::PutRequest,
@@ -61,7 +65,8 @@ pub(super) fn put(
     Ok(previous)
 }
 
-/// Deletes a key or a range.
+/// Deletes a key or a range, and returns the response without its header. Fails if the previous key-value pairs that
+/// the client asked for exceed the limit of `meter`.
 pub(super) fn delete(
     txn: &mut WriteTxn<'_>,
     delete: &pb::DeleteRangeRequest,
@@ -89,7 +94,8 @@ pub(super) fn delete(
     Ok(response)
 }
 
-/// Deletes keys that are attached to the lease `id`.
+/// Deletes `keys`, which the lease table lists for the lease `id`. A key that is missing or names another lease is a
+/// broken invariant, which stops the member.
 pub(super) fn delete_attached(
     txn: &mut WriteTxn<'_>,
     keys: &[Bytes],
@@ -116,7 +122,8 @@ fn detach(deleted: KeyValue, moves: &mut Vec<LeaseMove>) {
     }
 }
 
-/// Bounds the reply to one command. The bound is a constant, because all members must accept the same commands.
+/// Limits the total size of the key-value pairs in the reply to one command. The limit is a constant and not a setting,
+/// because all members must accept the same commands.
 pub(super) struct ReplyMeter {
     bytes_left: usize,
 }

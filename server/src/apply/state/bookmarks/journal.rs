@@ -1,5 +1,8 @@
-//! One journal: adds the events of its range, and deletes those that all of its bookmarks have acknowledged. This module
-//! knows bookmarks only by their revisions and bounds.
+//! Writes to one journal. A journal is a stored copy of the events in one key range, and no compaction touches it. It
+//! serves the bookmarks of that range: named positions from which clients resume a watch.
+//!
+//! The table of bookmarks in the parent module owns the journals. It calls this module to append new events, and to
+//! delete (trim) the events that all bookmarks of the journal have acknowledged.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,30 +15,35 @@ use prost::Message;
 use super::rows::{self, EventRow, JournalRecord, Totals};
 use crate::query;
 
-/// One command deletes rows of about this many bytes at most, because all writes wait for it. Ticks delete the rest.
+/// One command deletes at most about this many bytes of events, because all other writes wait for it. The leader's
+/// periodic tick commands delete the rest.
 pub(super) const TRIM_BYTES_MAX: usize = 4 << 20;
-/// A row counts with this many bytes more than it has.
+/// The fixed cost of deleting one row, in bytes. It counts toward `TRIM_BYTES_MAX` in addition to the row's event.
 const ROW_BYTES: usize = 1 << 10;
 
-/// A journal, with what is derived from its bookmarks.
+/// A journal in memory: its stored record, and what is derived from its bookmarks.
 pub(super) struct Journal {
+    /// The journal's own row, which [`Journal::store`] writes.
     pub record: JournalRecord,
+    /// The keys whose events the journal receives.
     pub range: KeyRange,
-    /// Revision and name of each of its bookmarks.
+    /// The acknowledged revision and the name of each bookmark that uses this journal, the slowest first.
     pub readers: BTreeSet<(i64, String)>,
-    /// No bookmark exceeds its maximum lag while the totals stay within these. They may be lower than necessary.
+    /// While the totals in `record` stay within these limits, no bookmark exceeds its maximum lag, so the bookmarks
+    /// need not be checked one by one. The limits may be lower than necessary.
     pub totals_max: Totals,
-    /// Bytes of the events of the revision that is being added.
+    /// The encoded size of the events that were appended for the newest revision so far.
     pub revision_bytes: i64,
 }
 
 impl Journal {
+    /// Wraps a stored or new record. The caller adds the bookmarks to `readers`.
     pub fn new(record: JournalRecord) -> Self {
         let range = KeyRange::from_wire(&record.key, &record.range_end);
         Self { record, range, readers: BTreeSet::new(), totals_max: Totals::default(), revision_bytes: 0 }
     }
 
-    /// Adds an event. The caller stores the journal after the last event of the revision.
+    /// Writes the row of `event`. The caller must call [`Journal::store`] after the last event of the revision.
     pub fn append(&mut self, writer: &mut Writer, event: &Event) {
         let (record, revision) = (&mut self.record, event.kv.mod_revision);
         let encoded = query::encode_event(event, event.prev.as_ref().filter(|_| record.prev_kv));
@@ -49,7 +57,8 @@ impl Journal {
         self.revision_bytes += encoded.len() as i64;
     }
 
-    /// The totals after all events up to `revision`, which must not be below the revision of all bookmarks.
+    /// Returns the journal's totals as they were after all events up to and including `revision`. That revision must
+    /// not be below the slowest bookmark, because earlier events may have been deleted.
     pub fn totals_at(&self, writer: &Writer, revision: i64) -> Result<Totals> {
         let mut totals = self.record.totals;
         self.visit(writer, (revision + 1, 0), self.record.last_revision, &mut |row| {
@@ -59,11 +68,12 @@ impl Journal {
         Ok(totals)
     }
 
-    /// Deletes rows that no bookmark needs, while `budget` lasts, and takes their bytes from it.
+    /// Deletes the events that all bookmarks have acknowledged, the oldest first. Subtracts their cost in bytes from
+    /// `budget`, and stops when that reaches 0.
     pub fn trim(&mut self, writer: &mut Writer, budget: &mut usize) -> Result<()> {
         let last = self.released().min(self.record.last_revision);
         let first = (self.record.first_revision, self.record.first_sub);
-        // No later event has a revision that a bookmark has acknowledged.
+        // Future events are newer than any acknowledged revision, so no row can appear before `first_needed` later.
         let first_needed = self.readers.first().map_or(last, |(revision, _)| *revision) + 1;
         let (mut deleted, mut kept) = (Vec::new(), first.max((first_needed, 0)));
         self.visit(writer, first, last, &mut |row| {
@@ -80,7 +90,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Stores the journal. One without bookmarks and rows is deleted instead; then this returns false.
+    /// Writes the journal's record and returns true. If the journal has neither bookmarks nor events left, deletes the
+    /// record instead and returns false.
     pub fn store(&mut self, writer: &mut Writer) -> bool {
         self.record.released = self.released();
         let (key, stays) = (rows::journal_key(self.record.id), !self.readers.is_empty() || self.record.has_garbage());
@@ -91,11 +102,13 @@ impl Journal {
         stays
     }
 
+    /// The revision that all bookmarks have acknowledged; `i64::MAX` if there are no bookmarks.
     fn released(&self) -> i64 {
         self.readers.first().map_or(i64::MAX, |(revision, _)| *revision)
     }
 
-    /// Calls `visit` for each row from `first` up to the end of the revision `last`, until it breaks.
+    /// Calls `visit` for each row from `first` (revision and sub-revision) to the end of the revision `last`, until
+    /// `visit` breaks.
     fn visit(
         &self,
         writer: &Writer,

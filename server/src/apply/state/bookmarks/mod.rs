@@ -1,5 +1,13 @@
-//! The replicated table of named bookmarks, and what each of their commands does. It uses no clock: the leader proposes
-//! ticks that carry the time.
+//! The replicated table of bookmarks, and what each bookmark command does to it.
+//!
+//! Bookmarks are Daymark's addition to etcd's API, see `docs/bookmarks.md`. A bookmark is a named position in the
+//! events of a key range. Its client, the consumer, acknowledges the events that it has handled, and can resume from
+//! there even after a compaction. For that purpose the events are copied into a journal, one for each range. What a
+//! consumer has not acknowledged is its lag. A bookmark that exceeds its maximum lag becomes *lost*: it keeps no events
+//! any more and cannot be resumed.
+//!
+//! The state machine passes bookmark commands and all changes of keys to [`Bookmarks`]. This module reads no clock.
+//! Instead the leader proposes tick commands that carry the time.
 //!
 //! Reading order: [`rows`] (what is stored), `journal`, this file.
 
@@ -26,12 +34,12 @@ use rows::{JournalRecord, Listing, Record, Totals};
 
 // All members must decide alike, so these bounds are part of the format.
 
-/// Most bookmarks, including lost ones: two for each node of the largest Kubernetes cluster.
+/// Maximum number of bookmarks, including lost ones: two for each node of the largest Kubernetes cluster.
 const BOOKMARKS_MAX: usize = 10_000;
-/// Most journals that contain one key. Each one costs a write of that key another row.
+/// Maximum number of journals whose ranges contain the same key. A write of that key adds a row to each of them.
 const JOURNALS_OF_KEY_MAX: usize = 8;
-/// A revision that adds more bytes to a journal loses its bookmarks. Its events would be in memory together, in the
-/// write batch and in each response.
+/// If one revision adds more bytes than this to a journal, the journal's bookmarks become lost. All events of a
+/// revision have to be in memory at once, in the write batch and in each response.
 const REVISION_BYTES_MAX: i64 = 64 << 20;
 
 /// The bookmarks, and the journals that hold their events.
@@ -42,19 +50,23 @@ const REVISION_BYTES_MAX: i64 = 64 << 20;
 ///   bookmarks              audit       scheduler
 /// ```
 ///
-/// Apply copies each event into the journals whose range contains its key, in the write batch of the change. So a
-/// journal does not depend on history, and a consumer reads nothing but its own events. Bookmarks with the same range
-/// share a journal.
+/// Each event is copied into the journals whose range contains its key, in the same write batch as the change itself.
+/// So a journal does not depend on the history of the keyspace, and a consumer reads only its own events. Bookmarks
+/// with the same range and the same `prev_kv` option share a journal.
 ///
-/// Invariants: a bookmark is among the readers of its journal unless it is lost; a journal is in `matcher` while it has
-/// readers.
+/// Invariants: a bookmark is listed in the `readers` of its journal unless it is lost; a journal is in `matcher` while
+/// it has readers.
 #[derive(Default)]
 pub struct Bookmarks {
+    /// The bookmarks by name.
     records: BTreeMap<String, Record>,
+    /// The journals by id.
     journals: BTreeMap<i64, Journal>,
+    /// Finds the ids of the journals whose range may contain a key.
     matcher: Matcher<i64>,
     /// Lease and name of each bookmark that has a lease.
     leased: BTreeSet<(i64, String)>,
+    /// The last id that was given to a bookmark. A journal has the id of the bookmark that it was created for.
     last_id: i64,
     /// Whether a bookmark was lost or deleted since [`Bookmarks::take_ended`].
     has_ended: bool,
@@ -77,7 +89,7 @@ impl Bookmarks {
         Ok(table)
     }
 
-    /// Whether changes of keys have to be passed to [`Bookmarks::append`].
+    /// Whether there is a journal, so that changes of keys have to be passed to [`Bookmarks::append`].
     pub fn wants_events(&self) -> bool {
         !self.journals.is_empty()
     }
@@ -87,18 +99,19 @@ impl Bookmarks {
         mem::take(&mut self.has_ended)
     }
 
-    /// The bookmark with this name, without its lag.
+    /// Returns the bookmark with this name. Its field `lag` is not filled in.
     pub fn get(&self, name: &str) -> Option<&Bookmark> {
         self.records.get(name).map(|record| &record.bookmark)
     }
 
-    /// The bookmarks that end with a lease.
+    /// Returns the bookmarks that are attached to the lease with the id `lease`. They are deleted when it ends.
     pub fn of_lease(&self, lease: i64) -> impl Iterator<Item = &Bookmark> {
         let attached = self.leased.range((lease, String::new())..).take_while(move |(of, _)| *of == lease);
         attached.filter_map(|(_, name)| self.get(name))
     }
 
-    /// Adds the events of one revision to their journals.
+    /// Appends the events of one revision to the journals whose range contains their key. Bookmarks that now exceed
+    /// their maximum lag become lost.
     pub fn append(&mut self, writer: &mut Writer, events: &[Event]) {
         let mut touched = BTreeSet::new();
         for event in events {
@@ -124,7 +137,11 @@ impl Bookmarks {
         touched.into_iter().for_each(|id| self.store_journal(writer, id));
     }
 
-    /// Creates a bookmark, or updates the existing one. The front end has checked the request and filled in defaults.
+    /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced. Any other
+    /// existing one keeps its position and gets the new lease and maximum lag; its range and `prev_kv` must match the
+    /// request. `user` becomes the owner unless the bookmark has one.
+    ///
+    /// The request was validated, and its defaults were filled in, before it was proposed.
     pub(super) fn create(&mut self, writer: &mut Writer, request: pb::CreateRequest, user: &[u8]) -> Outcome<Bookmark> {
         let existing = self.records.get(&request.name);
         let mut record = match existing.filter(|record| !record.is_lost()) {
@@ -150,7 +167,8 @@ impl Bookmarks {
         Ok(self.shown(&request.name))
     }
 
-    /// A bookmark at the current revision. Its journal exists afterwards, but may have no reader yet.
+    /// Makes the record of a new bookmark at the current revision. Creates its journal if necessary, but does not add
+    /// the bookmark to the journal's readers.
     fn new_record(&mut self, writer: &mut Writer, request: &pb::CreateRequest) -> Outcome<Record> {
         // The keys are copied, because a slice would keep its whole log entry in memory.
         let [key, range_end] = [&request.key, &request.range_end].map(|bytes| Bytes::copy_from_slice(bytes));
@@ -185,7 +203,8 @@ impl Bookmarks {
         Ok(Record { bookmark, journal: journal.record.id, acknowledged: journal.record.totals, ..Default::default() })
     }
 
-    /// The greatest number of journals that contain one key of `range`. That key is the start of one of the ranges.
+    /// The greatest number of journals that contain the same key of `range`. The maximum is always reached at the start
+    /// of `range` or of a journal's range, so only these keys are tried.
     fn most_journals_of_a_key(&self, range: &KeyRange) -> usize {
         let starts = self.journals.values().map(|journal| &journal.range.start).filter(|start| range.contains(start));
         let journals_of = |key: &Bytes| {
@@ -196,7 +215,8 @@ impl Bookmarks {
         starts.chain([&range.start]).map(journals_of).max().unwrap_or(0)
     }
 
-    /// Acknowledges the events up to a revision.
+    /// Acknowledges the events up to and including the requested revision, and returns the bookmark. A bookmark never
+    /// moves back: an older revision changes nothing.
     pub(super) fn advance(&mut self, writer: &mut Writer, request: &pb::AdvanceRequest) -> Outcome<Bookmark> {
         let pb::AdvanceRequest { name, id, revision } = request;
         let mut record = live(self.records.get(name), *id)?.clone();
@@ -217,7 +237,7 @@ impl Bookmarks {
         Ok(self.shown(name))
     }
 
-    /// Deletes a bookmark, and returns whether it existed. Ticks delete its events.
+    /// Deletes a bookmark, and returns whether it existed. Later calls of [`Bookmarks::tick`] delete its events.
     pub fn delete(&mut self, writer: &mut Writer, name: &str) -> bool {
         let Some(record) = self.unindex(name) else { return false };
         writer.table_delete(Family::Meta, &rows::name_key(name));
@@ -226,7 +246,8 @@ impl Bookmarks {
         true
     }
 
-    /// Notes since when consumers lag, loses those that lag for too long, and deletes events that nobody needs.
+    /// Applies a tick command, which carries the leader's time in seconds since 1970. Records when a consumer was first
+    /// found lagging, marks bookmarks as lost that have lagged for too long, and deletes events that no bookmark needs.
     pub fn tick(&mut self, writer: &mut Writer, unix_secs: i64) -> Result<()> {
         let is_due = |record: &&Record| {
             let due = self.journals.get(&record.journal).and_then(|journal| record.tick_due(&journal.record));
@@ -257,7 +278,7 @@ impl Bookmarks {
         Ok(())
     }
 
-    /// Loses the bookmarks of a journal that exceed their maximum lag.
+    /// Marks as lost the bookmarks of the journal `id` that lag by too many revisions or bytes.
     fn lose_lagging(&mut self, writer: &mut Writer, id: i64) {
         let journal = &self.journals[&id];
         let (totals, mut lost) = (journal.record.totals, Vec::new());
@@ -334,20 +355,21 @@ impl Bookmarks {
         Some(record)
     }
 
-    /// An existing bookmark for a reply. Its lag has no seconds, which only a clock could tell.
+    /// Returns an existing bookmark with its lag, for a reply. The lag in seconds is 0, because apply reads no clock.
     fn shown(&self, name: &str) -> Bookmark {
         let record = &self.records[name];
         record.with_lag(self.journals.get(&record.journal).map(|journal| &journal.record), 0)
     }
 }
 
-/// A bookmark that a consumer can resume. Unless `id` is 0, it must have this id.
+/// Returns `record` if a consumer can resume from it. Fails with `BookmarkNotFound` if there is no record, or if `id`
+/// is neither 0 nor the bookmark's id. Fails with `BookmarkLost` if the bookmark is lost.
 pub fn live(record: Option<&Record>, id: i64) -> std::result::Result<&Record, Error> {
     let record = record.filter(|record| id == 0 || id == record.bookmark.id).ok_or(Error::BookmarkNotFound)?;
     if record.is_lost() { Err(Error::BookmarkLost) } else { Ok(record) }
 }
 
-/// The totals of its journal above which a bookmark is lost.
+/// The totals that the bookmark's journal may reach before the bookmark becomes lost.
 fn totals_max(record: &Record) -> Totals {
     let max =
         |acknowledged: i64, lag_max: i64| if lag_max > 0 { acknowledged.saturating_add(lag_max) } else { i64::MAX };

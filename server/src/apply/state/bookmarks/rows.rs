@@ -1,5 +1,10 @@
-//! The rows of bookmarks and their journals, and reads of them. Apply writes them; any thread reads them. The format is
-//! frozen, see `docs/formats/tables.md`.
+//! The stored rows of bookmarks and their journals, and functions that read them. The apply thread writes the rows.
+//! Other threads read them to list bookmarks, to send events to consumers, and to decide when a tick is needed.
+//!
+//! A bookmark is a named position from which a client, its consumer, resumes a watch. A journal is a copy of the events
+//! of one key range, kept until the bookmarks of that range have acknowledged them. A bookmark that lags too far behind
+//! becomes *lost* and cannot be resumed. A tick is a command that carries the leader's time, so that the lag can be
+//! limited in seconds. The format of the rows is frozen, see `docs/formats/tables.md`.
 //!
 //! ```text
 //! family meta:  "bookmark/last-id"                              -> the last id of a bookmark or journal
@@ -18,17 +23,20 @@ use prost::Message;
 
 use crate::apply::state::rows::{Tables, undecodable};
 
-/// The row exists from the first bookmark on.
+/// Key of the row with the last id that was given out. The row is missing until the first bookmark is created.
 pub const LAST_ID: &[u8] = b"bookmark/last-id";
 const NAMES: [&[u8]; 2] = [b"bookmark/name/", b"bookmark/name0"];
 const JOURNALS: [&[u8]; 2] = [b"bookmark/journal/", b"bookmark/journal0"];
 const EVENTS: &[u8] = b"bookmark/event/";
 
-/// How much a journal has received since it was created.
+/// Running totals of what a journal has received since it was created. Deleting events does not lower them. The lag of
+/// a bookmark is the difference between two such totals.
 #[derive(Copy, Clone, PartialEq, Eq, prost::Message)]
 pub struct Totals {
+    /// The number of revisions that had an event in the journal's range.
     #[prost(int64, tag = "1")]
     pub revisions: i64,
+    /// The encoded size of these events.
     #[prost(int64, tag = "2")]
     pub bytes: i64,
 }
@@ -36,62 +44,70 @@ pub struct Totals {
 /// A stored bookmark.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Record {
-    /// Its lag is not stored.
+    /// The bookmark as the API defines it. Its field `lag` is not stored, see [`Record::with_lag`].
     #[prost(message, required, tag = "1")]
     pub bookmark: Bookmark,
-    /// The id of its journal; 0 if it is lost.
+    /// The id of the bookmark's journal; 0 if the bookmark is lost.
     #[prost(int64, tag = "2")]
     pub journal: i64,
-    /// The totals of the journal at the revision of the bookmark.
+    /// The totals of the journal at the revision that the bookmark has acknowledged.
     #[prost(message, required, tag = "3")]
     pub acknowledged: Totals,
-    /// The consumer has lagged behind this revision since `behind_unix_secs`. 0 if no tick has found it lagging.
+    /// The newest revision of the journal when a tick found the consumer lagging. It is 0 before that, and again once
+    /// the consumer has acknowledged this revision.
     #[prost(int64, tag = "4")]
     pub behind_revision: i64,
+    /// The time of that tick, in seconds since 1970. The lag in seconds counts from then.
     #[prost(int64, tag = "5")]
     pub behind_unix_secs: i64,
 }
 
-/// A stored journal: the events of one key range that some bookmark has not acknowledged.
+/// The stored description of a journal. The events themselves are separate rows, see [`EventRow`].
 ///
-/// Invariant: it has a row for each event of its range in `released + 1..=last_revision`.
+/// Invariant: there is a row for each event of the journal's range in the revisions `released + 1..=last_revision`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct JournalRecord {
     #[prost(int64, tag = "1")]
     pub id: i64,
+    /// The start of the key range.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
+    /// The end of the key range, in etcd's notation.
     #[prost(bytes = "bytes", tag = "3")]
     pub range_end: Bytes,
+    /// Whether the events include the previous key-value pair.
     #[prost(bool, tag = "4")]
     pub prev_kv: bool,
     #[prost(message, required, tag = "5")]
     pub totals: Totals,
-    /// The revision of its newest event, or of its creation.
+    /// The revision of the newest event, or the revision at which the journal was created if it has had no event.
     #[prost(int64, tag = "6")]
     pub last_revision: i64,
-    /// The lowest revision of its bookmarks; `i64::MAX` if none is left.
+    /// All bookmarks of the journal have acknowledged this revision; `i64::MAX` if no bookmark is left.
     #[prost(int64, tag = "7")]
     pub released: i64,
-    /// Rows before this revision and sub-revision are deleted. A scan starts here, so that it meets no tombstones.
+    /// The rows before this revision and `first_sub` have been deleted. A scan starts here, so that it need not step
+    /// over RocksDB's tombstones.
     #[prost(int64, tag = "8")]
     pub first_revision: i64,
+    /// The sub-revision that belongs to `first_revision`.
     #[prost(int64, tag = "9")]
     pub first_sub: i64,
 }
 
 impl Record {
-    /// The bounds on its lag.
+    /// Returns the lag above which the bookmark becomes lost. A field that is 0 sets no limit.
     pub fn max_lag(&self) -> Lag {
         self.bookmark.max_lag.unwrap_or_default()
     }
 
-    /// Whether it is lost.
+    /// Whether the bookmark is lost.
     pub fn is_lost(&self) -> bool {
         self.bookmark.state() == State::Lost
     }
 
-    /// The bookmark as clients see it at the time `unix_secs`. A lost one has no `journal`.
+    /// Returns the bookmark with its lag at the time `unix_secs`, as clients see it. `journal` is the bookmark's
+    /// journal, or `None` for a lost bookmark.
     pub fn with_lag(&self, journal: Option<&JournalRecord>, unix_secs: i64) -> Bookmark {
         let lag = journal.map_or_else(Lag::default, |journal| Lag {
             revisions: journal.totals.revisions - self.acknowledged.revisions,
@@ -101,7 +117,9 @@ impl Record {
         Bookmark { lag: Some(lag), ..self.bookmark.clone() }
     }
 
-    /// From which time on a tick changes this bookmark; `None` if no tick does.
+    /// Returns the earliest time, in seconds since 1970, at which a tick would change this bookmark. That is 0 (at
+    /// once) if the consumer lags and no tick has recorded it yet, and otherwise the time when the bookmark becomes
+    /// lost. `None` if no tick would change it.
     pub fn tick_due(&self, journal: &JournalRecord) -> Option<i64> {
         let seconds_max = self.max_lag().seconds;
         match self.behind_revision {
@@ -112,23 +130,25 @@ impl Record {
 }
 
 impl JournalRecord {
-    /// Whether it may have rows that no bookmark needs.
+    /// Whether the journal may still have events that no bookmark needs.
     pub fn has_garbage(&self) -> bool {
         self.first_revision <= self.released.min(self.last_revision)
     }
 }
 
-/// One row of a journal.
+/// One stored event of a journal.
 pub struct EventRow<'a> {
     pub revision: i64,
+    /// The position of the event within its revision.
     pub sub: i64,
     /// The totals of the journal before this event.
     pub before: Totals,
-    /// A watch response that has only this event.
+    /// An encoded watch response that contains only this event.
     pub event: &'a [u8],
 }
 
 impl<'a> EventRow<'a> {
+    /// Decodes a row from its key and its value.
     pub(super) fn decode(key: &[u8], value: &'a [u8]) -> Result<Self> {
         let number = |bytes: &[u8], at: usize| Some(i64::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
         let decode = || {
@@ -139,29 +159,33 @@ impl<'a> EventRow<'a> {
         decode().ok_or_else(|| undecodable(key))
     }
 
+    /// Encodes the value of the row. `event_key` makes its key.
     pub(super) fn value(&self) -> Vec<u8> {
         [&self.before.revisions.to_be_bytes(), &self.before.bytes.to_be_bytes(), self.event].concat()
     }
 }
 
+/// The key of a bookmark's row.
 pub(super) fn name_key(name: &str) -> Vec<u8> {
     [NAMES[0], name.as_bytes()].concat()
 }
 
+/// The key of a journal's own row.
 pub(super) fn journal_key(id: i64) -> Vec<u8> {
     [JOURNALS[0], &id.to_be_bytes()].concat()
 }
 
+/// The key of an event's row in the journal with the id `journal`.
 pub(super) fn event_key(journal: i64, revision: i64, sub: i64) -> Vec<u8> {
     [EVENTS, &journal.to_be_bytes(), &revision.to_be_bytes(), &sub.to_be_bytes()].concat()
 }
 
-/// The bookmark with this name.
+/// Reads the bookmark with this name; `None` if it does not exist.
 pub fn record(tables: &impl Tables, name: &str) -> Result<Option<Record>> {
     message(tables, &name_key(name))
 }
 
-/// The journal with this id.
+/// Reads the journal with this id; `None` if it does not exist.
 pub fn journal(tables: &impl Tables, id: i64) -> Result<Option<JournalRecord>> {
     message(tables, &journal_key(id))
 }
@@ -170,16 +194,16 @@ fn message<M: Message + Default>(tables: &impl Tables, key: &[u8]) -> Result<Opt
     tables.meta(key)?.map(|value| M::decode(&value[..]).map_err(|_| undecodable(key))).transpose()
 }
 
-/// All bookmarks and journals of one moment.
+/// The records of all bookmarks and journals at one point in time.
 pub struct Listing {
-    /// Ordered by name.
+    /// The bookmarks, ordered by name.
     pub records: Vec<Record>,
-    /// Ordered by id.
+    /// The journals, ordered by id.
     pub journals: Vec<JournalRecord>,
 }
 
 impl Listing {
-    /// Reads them, but no events.
+    /// Reads all bookmarks and journals, without the events.
     pub fn read(tables: &impl Tables) -> Result<Self> {
         let records = tables.decoded(Family::Meta, NAMES, |_, value| Record::decode(value).ok())?;
         let journals = tables.decoded(Family::Meta, JOURNALS, |_, value| JournalRecord::decode(value).ok())?;
@@ -190,12 +214,13 @@ impl Listing {
         self.journals.binary_search_by_key(&record.journal, |journal| journal.id).ok().map(|at| &self.journals[at])
     }
 
-    /// The bookmarks as clients see them at the time `unix_secs`.
+    /// Returns the bookmarks with their lag at the time `unix_secs`, as clients see them.
     pub fn bookmarks(&self, unix_secs: i64) -> impl Iterator<Item = Bookmark> {
         self.records.iter().map(move |record| record.with_lag(self.journal_of(record), unix_secs))
     }
 
-    /// Bytes of the events that are not acknowledged. Bookmarks of the same range share them.
+    /// Returns the total size of the events that some bookmark has not acknowledged. An event counts once for each
+    /// journal that holds it, however many bookmarks share the journal.
     pub fn held_bytes(&self) -> i64 {
         let mut positions: Vec<_> =
             self.records.iter().map(|record| (record.journal, record.acknowledged.bytes, record)).collect();
@@ -204,35 +229,38 @@ impl Listing {
         positions.iter().filter_map(|(_, bytes, record)| Some(self.journal_of(record)?.totals.bytes - bytes)).sum()
     }
 
-    /// Whether a journal may have rows that no bookmark needs.
+    /// Whether any journal may still have events that no bookmark needs.
     pub fn has_garbage(&self) -> bool {
         self.journals.iter().any(JournalRecord::has_garbage)
     }
 
-    /// From which time on a tick changes a bookmark; `None` if no tick does.
+    /// Returns the earliest [`Record::tick_due`] of all bookmarks; `None` if no tick would change any of them.
     pub fn tick_due(&self) -> Option<i64> {
         self.records.iter().filter_map(|record| record.tick_due(self.journal_of(record)?)).min()
     }
 }
 
-/// Events of consecutive revisions from a journal.
+/// The events of consecutive revisions, read from a journal to be sent to a consumer.
 #[derive(Default)]
 pub struct Page {
-    /// The fields `events` of a watch response.
+    /// The events, encoded as the repeated field `events` of a watch response.
     pub events: Vec<u8>,
-    /// The page has all events up to this revision.
+    /// The page has all events up to and including this revision. The next page starts after it.
     pub last_revision: i64,
 }
 
-/// What a page does with a first revision that exceeds its size.
+/// What [`Page::read`] does if the events of the first revision alone exceed `bytes_max`.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub enum Oversize {
+    /// Return that revision anyway, so that the reader makes progress.
     Take,
+    /// Return a page without events.
     Leave,
 }
 
 impl Page {
-    /// Reads whole revisions of a journal, as many of `revisions` as fit into `bytes_max`.
+    /// Reads the events of `revisions` from the journal with the id `journal`. Stops before the first revision that
+    /// does not fit into `bytes_max`; a revision is never split.
     pub fn read(
         tables: &impl Tables,
         journal: i64,
