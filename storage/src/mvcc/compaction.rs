@@ -1,6 +1,12 @@
-//! Drops the history below the compact revision, without a scan and without a pause. Whole files are removed, and
-//! RocksDB omits old tombstones and old rows of `fwd` when it merges files. Where many tombstones slow down reads, this
-//! module asks RocksDB for a merge.
+//! Frees the space of the history below the compact revision. A Compact request only raises that revision. The server
+//! then calls [`Keyspace::drop_history`] from a background thread, while reads and writes continue.
+//!
+//! That call raises the *history floor*, the oldest revision whose records are kept, and deletes the files that lie
+//! wholly below it. RocksDB drops the remaining old records when it merges files. ("Merge" is RocksDB's compaction
+//! here; "compaction" is etcd's.) Where many tombstones of deleted keys slow down reads, this module asks for a merge.
+//!
+//! The comments name three column families: `cur` has the newest record of each key, `log` has an undo record for each
+//! change, and `fwd` links each change to the next change of its key.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +17,7 @@ use super::{Keyspace, KeyspaceState};
 use crate::backend::{Direction, Family, Span, WriteBatch};
 use crate::error::{Result, StorageError};
 
-/// Size of a write batch that shortens history.
+/// Size in bytes at which `forget_before` writes its batch.
 const FORGET_BATCH_BYTES: usize = 1 << 20;
 
 /// Attempts to read the durable compact revision after a flush, and the pause between them.
@@ -20,8 +26,9 @@ const CHECKS_MAX: usize = 1000;
 const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
 impl Keyspace {
-    /// Frees what no read and no watch at or above the compact revision needs. Slow, so not for the apply thread;
-    /// repeated calls are harmless. [`Keyspace::has_history_to_drop`] tells whether it is worth it.
+    /// Drops the history that no read and no watch at or above the compact revision needs, except for what a
+    /// [`Pin`](super::Pin) protects. This may wait for a flush, so the apply thread must not call it. Repeated calls
+    /// are harmless; [`Keyspace::has_history_to_drop`] tells whether a call would do anything.
     ///
     /// With a history floor `F` this drops:
     /// - records of `log` below `F`: a read at `R >= F` rewinds only changes above `R`, and history
@@ -81,8 +88,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether there is history that [`Keyspace::drop_history`] may drop. True after a start, too,
-    /// because the last run may have been interrupted.
+    /// Whether there is history that [`Keyspace::drop_history`] may drop. After a restart this is true until the first
+    /// call of that function, because the previous process may have been interrupted in it.
     pub fn has_history_to_drop(&self) -> bool {
         let shared = self.shared.load();
         let pinned = shared.pins.lock().keys().next().copied();
@@ -90,9 +97,9 @@ impl Keyspace {
         allowed > shared.dropped_below.load(Ordering::Acquire)
     }
 
-    /// Drops history and rewrites all files that hold overwritten records, old tombstones or old history, to free their
-    /// space. Reads and writes continue, but share the disk with this work. Takes long in a large store, so it runs
-    /// only on request.
+    /// Does the work of a Defragment request: drops history, and rewrites all files that hold overwritten records, old
+    /// tombstones or old history, to free their space. Reads and writes continue, but share the disk with this work. It
+    /// takes long in a large store.
     pub fn reclaim(&self) -> Result<()> {
         self.drop_history()?;
         let shared = self.shared();
@@ -101,18 +108,20 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether reads or deletes have met so many tombstones that [`Keyspace::merge_tombstones`] is worth it.
+    /// Whether a read or a delete has reported such a long run of old tombstones that [`Keyspace::merge_tombstones`] is
+    /// worthwhile.
     pub fn has_tombstones_to_merge(&self) -> bool {
         self.shared.load().old_tombstones.load().is_some()
     }
 
-    /// Forgets the tombstones that were reported, until a read or a delete meets them again.
+    /// Discards the report of a run of tombstones without merging it. The next read or delete that meets the run
+    /// reports it again.
     pub fn leave_tombstones(&self) {
         self.shared.load().old_tombstones.store(None);
     }
 
-    /// Rewrites the part of `cur` that has the longest reported run of tombstones, and omits these tombstones. Reads
-    /// and writes continue, but share the disk with this work. May take minutes.
+    /// Makes RocksDB rewrite the part of `cur` with the longest reported run of old tombstones, which drops them. Reads
+    /// and writes continue, but share the disk with this work. It may take minutes.
     pub fn merge_tombstones(&self) -> Result<()> {
         let shared = self.shared();
         let Some(run) = shared.old_tombstones.load_full() else { return Ok(()) };
@@ -123,7 +132,8 @@ impl Keyspace {
         merged
     }
 
-    /// The revision below which nothing can be read any more.
+    /// Returns the history floor: records below this revision may have been dropped. The floor follows the compact
+    /// revision.
     pub fn history_floor(&self) -> i64 {
         self.shared.load().history_floor.load(Ordering::Acquire)
     }

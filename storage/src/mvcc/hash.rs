@@ -1,5 +1,8 @@
-//! The hash of the keyspace at a revision. Every change updates it, so that a query does not read the keyspace. It is
-//! no checksum of the bytes on disk, and no protection against a client that chooses values for a collision.
+//! The hash of the keyspace at a revision, which HashKV returns and which the corruption checks compare between
+//! members. The writer updates a stored hash with every change, so a query need not read the keys. The hash is not a
+//! checksum of the bytes on disk, and it does not resist a client that chooses values to cause a collision.
+//!
+//! A live record is the newest record of a key that is not deleted, as the column family `cur` stores it.
 //!
 //! ```text
 //! hash of a state  = sum of the hashes of its live records, modulo 2^128
@@ -22,18 +25,19 @@ use super::{Keyspace, KeyspaceState, ReadError, ReadResult};
 use crate::backend::{Direction, Family, Span};
 use crate::error::{Result, StorageError};
 
-/// Limit for the hashes in [`Unwind::met`]: 3 MiB per call. Others are computed again.
+/// Maximum number of hashes in [`Unwind::met`], which then takes 3 MiB. Further hashes are computed twice.
 const MET_MAX: usize = 1 << 16;
 
 /// Records between two calls of `give_up`.
 const GIVE_UP_RECORDS: u64 = 1024;
 
-/// Called regularly during a long computation. Returns true to end the computation early.
+/// A cancellation check that a long computation calls regularly. It returns true to cancel the computation.
 pub type GiveUp<'a> = dyn Fn() -> bool + 'a;
 
-/// The hash of the keyspace at one revision. It is the same on every member, whatever each one has compacted.
+/// The hash of the keyspace at one revision. `sum` is the same on every member, regardless of what each has compacted.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceHash {
+    /// The revision that was hashed.
     pub revision: i64,
     /// The compact revision at the time of the query.
     pub compact_revision: i64,
@@ -42,7 +46,7 @@ pub struct KeyspaceHash {
 }
 
 impl KeyspaceHash {
-    /// The hash as clients get it.
+    /// Folds `sum` and `revision` into the 32 bits that a HashKV response has.
     pub fn to_u32(&self) -> u32 {
         let mut bytes = [0; 24];
         bytes[..16].copy_from_slice(&self.sum.to_le_bytes());
@@ -51,7 +55,8 @@ impl KeyspaceHash {
     }
 }
 
-/// The hash of a live record, which is given as `cur` holds it. Overwrites `scratch`.
+/// Returns the hash of one live record. `record` is encoded as in `cur`. `scratch` is a reusable buffer, whose content
+/// is overwritten.
 pub fn of_record(key: &[u8], record: &[u8], scratch: &mut Vec<u8>) -> u128 {
     scratch.clear();
     scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
@@ -61,8 +66,9 @@ pub fn of_record(key: &[u8], record: &[u8], scratch: &mut Vec<u8>) -> u128 {
 }
 
 impl Keyspace {
-    /// The hash at `revision`, or at the current revision for 0 or less. The cost depends on the
-    /// number of changes since. None if `give_up` returned true.
+    /// Returns the hash at `revision`, or at the current revision if `revision` is 0 or less. It is derived from the
+    /// stored hash, so the cost depends only on the number of changes since `revision`. Returns `None` if `give_up`
+    /// cancelled the computation.
     pub fn hash(&self, revision: i64, give_up: &GiveUp<'_>) -> ReadResult<Option<KeyspaceHash>> {
         let shared = self.shared();
         let (revision, compact_revision) = hashable(&shared, revision)?;
@@ -78,9 +84,10 @@ impl Keyspace {
         Ok(Some(KeyspaceHash { revision, compact_revision, sum: unwind.sum }))
     }
 
-    /// CRC-32C of everything in the backend except history, which members may drop at different
-    /// times, and except the rows that differ between members. Reads everything. Comparable only
-    /// while nothing is written. None if `give_up` returned true.
+    /// Returns a CRC-32C of the whole backend, for the Hash request. It omits history and tombstones, which members
+    /// drop at different times, and the rows that each member keeps for itself. It reads all other rows, so the results
+    /// of two members are comparable only while nothing is written. Returns `None` if `give_up` cancelled the
+    /// computation.
     pub fn hash_everything(&self, give_up: &GiveUp<'_>) -> Result<Option<u32>> {
         let mut crc = 0;
         let shared = self.shared();
@@ -118,8 +125,9 @@ fn hashable(shared: &KeyspaceState, revision: i64) -> ReadResult<(i64, i64)> {
     }
 }
 
-/// The hash as [`Keyspace::hash`] returns it, but computed from all records as they are stored now.
-/// Reads the whole keyspace, and history is not dropped meanwhile. None if `give_up` returned true.
+/// Computes the same hash as [`Keyspace::hash`], but from the records themselves, so that damaged records change the
+/// result. Reads the whole keyspace, and keeps history from being dropped meanwhile. Returns `None` if `give_up`
+/// cancelled the computation.
 pub fn of_records(keyspace: &Keyspace, revision: i64, give_up: &GiveUp<'_>) -> ReadResult<Option<KeyspaceHash>> {
     let shared = keyspace.shared();
     // Pinned first, so that the revision stays readable.
@@ -131,8 +139,8 @@ pub fn of_records(keyspace: &Keyspace, revision: i64, give_up: &GiveUp<'_>) -> R
     Ok(Some(KeyspaceHash { revision, compact_revision, sum }))
 }
 
-/// Compares the stored hash with one that is computed from all records at `revision`, or at the current revision for 0
-/// or less. Returns an error that says what differs. Reads the whole keyspace.
+/// Checks that [`Keyspace::hash`] and [`of_records`] agree at `revision`, or at the current revision if `revision` is 0
+/// or less. Returns the hash if they do, and otherwise an error with both values. Reads the whole keyspace.
 pub fn verify(keyspace: &Keyspace, revision: i64) -> ReadResult<KeyspaceHash> {
     let kept = keyspace.hash(revision, &|| false)?.expect("nobody gives up");
     let sum = of_records(keyspace, kept.revision, &|| false)?.expect("nobody gives up").sum;
@@ -146,8 +154,8 @@ pub fn verify(keyspace: &Keyspace, revision: i64) -> ReadResult<KeyspaceHash> {
     Ok(kept)
 }
 
-/// The stored hash if it belongs to `current_revision`. Otherwise computes it from all records and
-/// stores it, because the first versions of Daymark did not store hashes.
+/// Returns the sum of the record hashes when the keyspace is opened. If the stored sum is missing or does not belong to
+/// `current_revision`, computes it from all records and stores it.
 pub(super) fn open(shared: &KeyspaceState, current_revision: i64) -> Result<u128> {
     if let Some((revision, sum)) = stored(shared)?
         && revision == current_revision

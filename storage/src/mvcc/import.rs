@@ -1,6 +1,8 @@
-//! Fills an empty backend with the history of another store, change by change in order. The import
-//! writes records directly and not in transactions, because most changes before the compact
-//! revision are missing. Knows no file formats.
+//! Fills an empty backend with the keys and the history of another store. The server uses this to restore an etcd
+//! snapshot file: it decodes the file and passes each change to [`Import`], in the order of revisions.
+//!
+//! The import writes records directly and not through transactions, because it has to keep the original revisions, and
+//! most changes before the compact revision are missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +17,13 @@ use crate::backend::{Backend, Direction, Family, Span, WriteBatch};
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
 
-/// Size of a write batch.
+/// Size in bytes at which a write batch is written.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Keys that are read at once for the key count index.
 const COUNT_READS: usize = 1 << 20;
 
-/// A change.
+/// One change of a key in the store that is imported.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Imported<'a> {
     /// The key was put.
@@ -30,18 +32,20 @@ pub enum Imported<'a> {
         value: &'a [u8],
         /// Main revision of the put that created the key.
         create_revision: i64,
-        /// Number of changes since the creation, including it.
+        /// The version of the key: 1 after the put that created it, and one more with each later put.
         version: i64,
-        /// Lease, or 0.
+        /// The id of the key's lease, or 0 for none.
         lease: i64,
     },
     /// The key was deleted.
     Delete,
 }
 
-/// A keyspace that is being imported.
+/// An import in progress. Create it with [`Import::begin`], add the changes and the rows of tables, and then call
+/// [`Import::finish`].
 ///
-/// Up to the compact revision only the newest change of each key is given. Above it every change is.
+/// Up to the compact revision, the caller supplies only the newest change of each key. Above it, the caller must supply
+/// every change.
 pub struct Import {
     backend: Arc<dyn Backend>,
     compact_revision: i64,
@@ -49,7 +53,7 @@ pub struct Import {
     batch: WriteBatch,
     /// The newest records of the keys in the batch.
     newest: HashMap<Bytes, Vec<u8>>,
-    // What would otherwise take a read of all records, each.
+    // Kept up to date with each change, because computing any of these at the end would read all records.
     /// The live keys that have a lease.
     leased: BTreeMap<Bytes, i64>,
     hash: u128,
@@ -62,7 +66,8 @@ pub struct Import {
 }
 
 impl Import {
-    /// Begins an import into `backend`, which must be empty. The compact revision is -1 if there was no compaction.
+    /// Begins an import into `backend`, which must be empty. `compact_revision` is that of the imported store, or -1 if
+    /// it was never compacted.
     pub fn begin(backend: Arc<dyn Backend>, compact_revision: i64) -> Result<Self> {
         for family in Family::ALL {
             if backend.iterate(family, Span::ALL, Direction::Forward)?.item().is_some() {
@@ -87,7 +92,8 @@ impl Import {
         })
     }
 
-    /// Adds the change `at`, which must follow all previous ones.
+    /// Adds the change of `key` at the revision `at`. Revisions must ascend from call to call, and must have no gaps
+    /// above the compact revision.
     pub fn change(&mut self, at: Revision, key: &[u8], change: Imported<'_>) -> Result<()> {
         self.check(at, key, &change)?;
         self.read_before(key)?;
@@ -102,8 +108,9 @@ impl Import {
         Ok(())
     }
 
-    /// Adds the newest change of a key below the compact revision. Such changes come before all others, each key once,
-    /// in any order. In the order of their keys, the backend need not merge them.
+    /// A faster form of [`Import::change`] for the newest change of a key below the compact revision. These calls must
+    /// come before all calls of `change`, with each key at most once. Any order works, but key order is the fastest,
+    /// because the backend then need not merge its files.
     pub fn compacted_change(&mut self, at: Revision, key: &[u8], change: Imported<'_>) -> Result<()> {
         if self.last.is_some() || at.main >= self.compact_revision {
             return Err(self.wrong(&format!("revision {at} is not among the first, compacted ones")));
@@ -115,23 +122,24 @@ impl Import {
         if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Sets a row in a table of another module.
+    /// Writes a row of one of the server's tables, such as a lease or a user. Such rows have no history.
     pub fn row(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         self.batch.put(family, key, value);
         if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// The newest revision so far; 1 before the first change.
+    /// Returns the revision of the last call of [`Import::change`], or 1 before the first call.
     pub fn revision(&self) -> i64 {
         self.last.map_or(1, |last| last.main)
     }
 
-    /// The live keys that have a lease, with that lease.
+    /// Returns each existing key that has a lease, with the id of that lease, in key order.
     pub fn leased(&self) -> Vec<(Bytes, i64)> {
         self.leased.iter().map(|(key, lease)| (key.clone(), *lease)).collect()
     }
 
-    /// Removes the lease from a live key, as if the key's last put had no lease.
+    /// Detaches an existing key from its lease, as if the key's last put had named none. This is for keys whose lease
+    /// is missing in the imported store.
     pub fn take_lease(&mut self, key: &[u8]) -> Result<()> {
         // The undo record may still be in the batch.
         if self.newest.contains_key(key) {
@@ -156,8 +164,9 @@ impl Import {
         if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Completes the import durably, with `applied` as the last log entry. `bump` is added to the revision. If `bump`
-    /// is not 0, everything up to the new revision counts as compacted.
+    /// Completes the import and makes it durable. `applied` is stored as the last applied log entry. `bump` is added to
+    /// the current revision, as with `etcdutl snapshot restore --bump-revision`. If `bump` is positive, everything up
+    /// to the new revision counts as compacted.
     pub fn finish(mut self, applied: LogId, bump: i64) -> Result<()> {
         let revision = self.revision().max(self.compact_revision);
         let too_large = || self.wrong(&format!("revision {revision} cannot be raised by {bump}"));

@@ -1,6 +1,10 @@
-//! The key count index: the number of keys in each of some thousand intervals, so that a count of a
-//! long range reads only the ends of the range. Maintenance brings it up to date, and every flush
-//! stores it. The writer only records which keys it creates and deletes.
+//! The key count index, which makes it cheap to count the keys of a large range, as Range responses must. It divides
+//! the keyspace into up to tens of thousands of intervals and stores the number of keys in each. A count adds up the
+//! intervals inside its range, and reads keys only at the two ends.
+//!
+//! The writer of the keyspace only reports the keys that it creates and deletes, through a queue (the feed). A
+//! background thread calls [`KeyCounts::maintain`] to apply these changes to the intervals, and every flush of the
+//! keyspace stores the index.
 //!
 //! ```text
 //!  count of [start, end) at R:  [read at R) [interval) [interval) ... [interval) [read at R)
@@ -8,8 +12,8 @@
 //!                               added or subtracted, from memory or else from history
 //! ```
 //!
-//! A count never changes the index. If the index does not know enough, the count reads its range:
-//! without maintenance counts are correct but slow.
+//! A count never changes the intervals. If they cannot answer it, the count reads its whole range. So without
+//! maintenance, counts are slow but still correct.
 
 pub(super) mod changes;
 mod intervals;
@@ -64,7 +68,7 @@ const READS_AT_OPEN: usize = 1 << 12;
 /// Bytes of a record that count as another read, because they take about as long.
 const BYTES_PER_READ: usize = 512;
 
-/// The index, and the changes since it was last brought up to date.
+/// The key count index of one keyspace: the intervals, and the changes that were not applied to them yet.
 pub(super) struct KeyCounts {
     feed: ChangeFeed,
     /// Locked only briefly.
@@ -86,7 +90,9 @@ struct IndexState {
     intervals: Arc<Intervals>,
     changes: VecDeque<Arc<PublishedChanges>>,
     changes_bytes: usize,
+    /// The oldest revision that `changes` leads back to.
     since: i64,
+    /// The newest revision up to which all changes have been taken from the feed.
     reached: i64,
     /// The feed has dropped changes after `reached`. They have to be read from history.
     has_gap: bool,
@@ -115,11 +121,12 @@ impl Default for KeyCounts {
 }
 
 impl KeyCounts {
+    /// Returns the number of keys that a new interval gets, unless the store is so large that it needs larger ones.
     pub fn keys_per_interval(&self) -> usize {
         self.keys_per_interval.load(Ordering::Relaxed)
     }
 
-    /// For tests with few keys.
+    /// Sets the number of keys that a new interval gets. Tests lower it to get many intervals from few keys.
     pub fn set_keys_per_interval(&self, keys: usize) {
         self.keys_per_interval.store(keys.max(1), Ordering::Relaxed);
     }
@@ -129,12 +136,13 @@ impl KeyCounts {
         &self.feed
     }
 
+    /// Returns how often the index was found wrong and rebuilt. Anything but 0 is a bug.
     pub fn rebuilt(&self) -> u64 {
         self.rebuilt.load(Ordering::Relaxed)
     }
 
-    /// Loads the stored index or begins a new one, when the store is opened at revision `current`
-    /// and before its writer begins.
+    /// Loads the stored index, or begins a new one. The keyspace calls this when it is opened at the revision
+    /// `current`, before the first write.
     pub fn open(&self, shared: &KeyspaceState, current: i64) -> Result<()> {
         self.feed.begin(current);
         let (stored, intervals) = stored(shared, current)?.unwrap_or((0, Intervals::unknown()));
@@ -143,7 +151,7 @@ impl KeyCounts {
         self.maintain(shared, READS_AT_OPEN).map(|_| ())
     }
 
-    /// Number of keys of `range` at `revision`, which must be readable.
+    /// Returns the exact number of keys in `range` at `revision`, which must be neither compacted nor in the future.
     pub fn count(&self, source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
         let Some(RangeCount { mut count, at, covered, gaps }) = self.look_up(source, range, revision)? else {
             return read::count_by_reading(source, range, revision);
@@ -183,14 +191,15 @@ impl KeyCounts {
         Ok(Some(RangeCount { count, at, covered: inside.covered, gaps: inside.gaps }))
     }
 
-    /// A close upper bound for the number of keys in `range`; none if the index is incomplete. Reads no keys.
+    /// Returns a close upper bound for the current number of keys in `range`, without reading any key. `None` if the
+    /// index is incomplete or has missed changes.
     pub fn at_most(&self, range: &KeyRange) -> Option<i64> {
         let state = self.newest()?;
         let changes: usize = state.between(state.revision, state.reached).map(|batch| batch.changes.len()).sum();
         Some(state.intervals.around(range) + changes as i64)
     }
 
-    /// Number of keys; none if the index is incomplete.
+    /// Returns the current number of keys in the keyspace. `None` if the index is incomplete or has missed changes.
     pub fn total(&self) -> Option<i64> {
         let state = self.newest()?;
         let growth: i64 = state.between(state.revision, state.reached).map(|batch| batch.growth).sum();
@@ -205,14 +214,16 @@ impl KeyCounts {
         (state.intervals.is_complete() && state.reached >= last).then_some(state)
     }
 
-    /// Brings the index up to date and splits intervals that have grown. Reads about `reads_max`
-    /// keys for that; a large value counts as several. Returns whether there is more to do.
+    /// Applies the queued changes, counts keys that were not counted yet, and splits intervals that have grown. Reads
+    /// about `reads_max` keys, where a key with a large value counts as several. Returns true if work remains for
+    /// another call. Does nothing and returns false if another thread is updating the index.
     pub fn maintain(&self, shared: &KeyspaceState, reads_max: usize) -> Result<bool> {
         let Some(_stored) = self.stored.try_lock() else { return Ok(false) };
         self.bring_up_to_date(shared, reads_max)
     }
 
-    /// Writes the index to the backend. It is durable after the next flush.
+    /// Applies the queued changes and writes the index to the backend, unless it is incomplete or unchanged. It becomes
+    /// durable with the next flush.
     pub fn store(&self, shared: &KeyspaceState) -> Result<()> {
         let mut stored = self.stored.lock();
         self.bring_up_to_date(shared, 0)?;
@@ -231,12 +242,13 @@ impl KeyCounts {
         Ok(())
     }
 
-    /// Whether the stored index would become useless if history below `floor` were dropped.
+    /// Whether the index has to be stored again before the history below the revision `floor` is dropped. After a
+    /// restart, the stored index is brought up to date from the history since it was stored.
     pub fn would_be_lost(&self, floor: i64) -> bool {
         *self.stored.lock() < floor && self.state.lock().intervals.is_complete()
     }
 
-    /// The caller holds the lock of `stored`, so nobody else replaces the intervals.
+    /// Does the work of `maintain`. The caller holds the lock of `stored`, so nobody else replaces the intervals.
     fn bring_up_to_date(&self, shared: &KeyspaceState, reads_max: usize) -> Result<bool> {
         let source = Source::uncached(shared);
         let published = shared.current_revision.load(Ordering::Acquire);
@@ -316,8 +328,8 @@ impl IndexState {
         }
     }
 
-    /// Takes the changes from the feed, up to a gap. `revision` is a committed one, so no key
-    /// changes up to there any more.
+    /// Takes changes from the feed until it is empty or a dropped batch is missing. `revision` must be committed: if no
+    /// change is outstanding, `reached` advances to it.
     fn catch_up(&mut self, feed: &ChangeFeed, revision: i64) {
         // Loaded first: every change up to there is in the queue, or was dropped.
         let last = feed.last();

@@ -1,6 +1,11 @@
-//! The encoding of the column families `cur` (the newest record of each key), `log` (undo records) and `fwd` (links
-//! from each change to the next change of its key), and of the keyspace's own rows in `meta`. The encoding is frozen: a
-//! change needs a new format version. See `docs/formats/keyspace.md`. Does not know how records are found.
+//! How the keyspace is encoded in the column families of the backend. The writer, the readers and the import all use
+//! these types and functions.
+//!
+//! `cur` maps each key to its newest [`Record`]. `log` maps the revision of each change to an [`UndoRecord`], which
+//! says what the change replaced; it is not the raft log. `fwd` maps the revision of a change to that of the next
+//! change of the same key. `meta` has a few rows of bookkeeping, such as the [`Position`].
+//!
+//! The encoding is frozen: a change needs a new format version. See `docs/formats/keyspace.md`.
 
 use bytes::Bytes;
 
@@ -11,7 +16,8 @@ use crate::log_id::LogId;
 
 /// Format version of a new keyspace.
 pub const FORMAT_VERSION: u32 = 1;
-/// The newest format version. It differs only in tables that older programs would not keep up to date.
+/// The newest format version that this program opens. A keyspace gets it with its first bookmark. The encoding is the
+/// same, but older programs must refuse such a keyspace, because they would not keep the bookmarks up to date.
 pub const FORMAT_VERSION_MAX: u32 = 2;
 /// Key in `meta` of the format version: four bytes, little-endian.
 pub const FORMAT_KEY: &[u8] = b"mvcc/format";
@@ -19,13 +25,14 @@ pub const FORMAT_KEY: &[u8] = b"mvcc/format";
 pub const POSITION_KEY: &[u8] = b"mvcc/position";
 /// Key in `meta` of the keyspace's hash, see [`encode_hash`].
 pub const HASH_KEY: &[u8] = b"mvcc/hash";
-/// Key in `meta` of the key count index at some revision.
+/// Key in `meta` of the key count index, which holds the number of keys in each of many intervals.
 pub const KEY_COUNTS_KEY: &[u8] = b"mvcc/fences";
-/// Key in `meta` of the end of the member's own log, see [`encode_log_end`].
+/// Key in `meta` of the row that says how far the member's own raft log was durable, see [`encode_log_end`].
 pub const LOG_END_KEY: &[u8] = b"mvcc/log-end";
-/// Key in `meta` of the size of the largest record of `cur`, with its key: eight bytes, little-endian.
+/// Key in `meta` of the size of the largest record that `cur` has ever had, including its key: eight bytes,
+/// little-endian.
 pub const LARGEST_KEY: &[u8] = b"mvcc/largest";
-/// Rows of `meta` that differ between members, because they do not belong to the replicated state.
+/// Keys of the rows in `meta` that each member keeps for itself. They are ignored when members compare their data.
 pub const OWN_KEYS: [&[u8]; 3] = [KEY_COUNTS_KEY, LOG_END_KEY, LARGEST_KEY];
 /// Prefix of the keys in `meta` that belong to the keyspace.
 pub const RESERVED_PREFIX: &[u8] = b"mvcc/";
@@ -46,14 +53,14 @@ pub struct Meta {
     pub modified: Revision,
     /// Main revision of the put that created the key.
     pub create_revision: i64,
-    /// Number of changes since the creation.
+    /// The version of the key: 1 after the put that created it, and one more with each later put.
     pub version: i64,
-    /// Lease, or 0.
+    /// The id of the key's lease, or 0 for none.
     pub lease: i64,
 }
 
 impl Meta {
-    /// The pair, as clients see it.
+    /// Combines the metadata with `key` and `value` into the key-value pair that clients see.
     pub fn pair(&self, key: Bytes, value: Bytes) -> KeyValue {
         let Self { modified, create_revision, version, lease } = *self;
         KeyValue { key, create_revision, mod_revision: modified.main, version, lease, value }
@@ -63,19 +70,20 @@ impl Meta {
 /// The record of a key at some revision, borrowed from its stored bytes.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub enum Record<'a> {
-    /// There was no such key, or its tombstone has been dropped. Only as the previous record in an undo record.
+    /// The key did not exist, or its tombstone has been dropped. This is stored only as the `previous` of an undo
+    /// record.
     None,
     /// The key was deleted at this revision.
     Tombstone(Revision),
-    /// The key exists.
+    /// The key exists, with this metadata and this value.
     Live(Meta, &'a [u8]),
 }
 
-/// Maximum size of a record before its value.
+/// Maximum size in bytes of an encoded [`Record`] without its value.
 pub const HEAD_BYTES_MAX: usize = 1 + 5 * VARINT_BYTES_MAX;
 
 impl<'a> Record<'a> {
-    /// The value; empty without a live key.
+    /// Returns the value, or an empty slice if the key does not exist.
     pub fn value(&self) -> &'a [u8] {
         match self {
             Record::Live(_, value) => value,
@@ -83,7 +91,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Revision of the change that made the record.
+    /// Returns the revision of the put or delete that wrote the record; `None` for [`Record::None`].
     pub fn modified(&self) -> Option<Revision> {
         match self {
             Record::None => None,
@@ -102,7 +110,8 @@ pub enum Op {
     Delete,
 }
 
-/// One record of `log`: a change, and the record of its key before.
+/// One row of `log`: a change, and the record that its key had before. A read at an older revision follows these
+/// records backwards. The new value is not stored here, but in `cur` or in the undo record of the key's next change.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub struct UndoRecord<'a> {
     /// The changed key.
@@ -114,7 +123,8 @@ pub struct UndoRecord<'a> {
 }
 
 impl UndoRecord<'_> {
-    /// By how much the change raised the number of keys: 1 for a new key, -1 for a deleted one, else 0.
+    /// Returns how the change affected the number of keys: 1 if it created a key, -1 if it deleted one, and otherwise
+    /// 0.
     pub fn key_count_change(&self) -> i64 {
         let was_live = matches!(self.previous, Record::Live(..));
         match self.op {
@@ -125,17 +135,18 @@ impl UndoRecord<'_> {
     }
 }
 
-/// How far the keyspace has come: the last applied entry, the current revision and the compact revision. They are
-/// stored in one record, so that they are read atomically.
+/// The progress of the keyspace: the last applied raft entry, the current revision and the compact revision. They are
+/// stored in one row, so that they are read atomically.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub struct Position {
-    /// The last log entry whose changes are in the keyspace.
+    /// The last raft entry whose changes are in the keyspace; `None` before the first one.
     pub applied: Option<LogId>,
     pub current_revision: i64,
+    /// The compact revision; -1 if there was no compaction.
     pub compact_revision: i64,
 }
 
-/// Appends `record` as `cur` holds it.
+/// Appends `record` to `out`, encoded as a value of `cur`.
 pub fn encode_record(record: &Record<'_>, out: &mut Vec<u8>) {
     match record {
         Record::None => out.push(NONE),
@@ -152,7 +163,7 @@ pub fn encode_record(record: &Record<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes a record; none if the bytes are not valid. The value is everything after the metadata.
+/// The reverse of [`encode_record`]; `None` if the bytes are not valid.
 pub fn decode_record(bytes: &[u8]) -> Option<Record<'_>> {
     let (kind, mut rest) = bytes.split_first()?;
     match *kind {
@@ -169,7 +180,8 @@ pub fn decode_record(bytes: &[u8]) -> Option<Record<'_>> {
     }
 }
 
-/// Appends `record` as `log` holds it under `revision`.
+/// Appends `record` to `out`, encoded as a value of `log`. The revision of the change is left out, because it is the
+/// key of the row.
 pub fn encode_undo(record: &UndoRecord<'_>, out: &mut Vec<u8>) {
     out.push(match record.op {
         Op::Put(_) => OP_PUT,
@@ -183,7 +195,7 @@ pub fn encode_undo(record: &UndoRecord<'_>, out: &mut Vec<u8>) {
     encode_record(&record.previous, out);
 }
 
-/// Decodes the record that `log` holds under `revision`; none if the bytes are not valid.
+/// The reverse of [`encode_undo`]. `revision` comes from the key of the row. `None` if the bytes are not valid.
 pub fn decode_undo(revision: Revision, bytes: &[u8]) -> Option<UndoRecord<'_>> {
     let (op, mut rest) = bytes.split_first()?;
     let key_len = take_varint(&mut rest)? as usize;
@@ -196,7 +208,7 @@ pub fn decode_undo(revision: Revision, bytes: &[u8]) -> Option<UndoRecord<'_>> {
     Some(UndoRecord { key, op, previous: decode_record(rest)? })
 }
 
-/// A revision as a key of `log` and `fwd`, and as a value of `fwd`. It sorts like the revision.
+/// Encodes a revision as a key of `log` or `fwd`, or as a value of `fwd`. The bytes sort in the order of the revisions.
 pub fn revision_key(revision: Revision) -> [u8; 12] {
     debug_assert!(revision.main >= 0 && (0..u32::MAX as i64).contains(&revision.sub));
     let mut key = [0; 12];
@@ -213,19 +225,21 @@ pub fn decode_revision_key(key: &[u8]) -> Option<Revision> {
     Some(Revision { main: i64::try_from(main).ok()?, sub: sub.into() })
 }
 
-/// Whether a record of `cur` is a tombstone that no read at or above the history floor `floor` needs: such a read finds
-/// the key deleted with or without it. The event of the deletion is in `log`.
+/// Whether the encoded `record` is a tombstone at or below `floor`, the oldest revision whose history is kept. Such a
+/// tombstone can be dropped: every possible read finds the key deleted with or without it, and watchers get the
+/// deletion from `log`.
 pub fn is_old_tombstone(record: &[u8], floor: i64) -> bool {
     matches!(record.first(), Some(&TOMBSTONE))
         && matches!(decode_record(record), Some(Record::Tombstone(revision)) if revision.main <= floor)
 }
 
-/// Whether a key of `log` or `fwd` is a revision below the history floor `floor`.
+/// Whether a key of `log` or `fwd` is a revision below `floor`, the oldest revision whose history is kept.
 pub fn is_below_floor(key: &[u8], floor: i64) -> bool {
     decode_revision_key(key).is_some_and(|revision| revision.main < floor)
 }
 
-/// The position record: a flag, then term, index, current and compact revision, eight bytes each, little-endian.
+/// Encodes the row under [`POSITION_KEY`]: a byte that says whether `applied` is set, then term, index, current
+/// revision and compact revision, eight bytes each, little-endian.
 pub fn encode_position(position: &Position) -> [u8; 33] {
     let mut bytes = [0; 33];
     let applied = position.applied.unwrap_or_default();
@@ -249,13 +263,15 @@ pub fn decode_position(bytes: &[u8]) -> Option<Position> {
     Some(Position { applied, current_revision: field(2) as i64, compact_revision: field(3) as i64 })
 }
 
-/// Encodes the row that is written when the state has applied entries that are not durable in the member's own log yet:
-/// the index of the last applied entry, then one past the last durable index of the log; little-endian.
+/// Encodes the row under [`LOG_END_KEY`]. A member may apply entries that a quorum has stored before they are durable
+/// in its own raft log. It then writes this row, so that a restart can tell a log that was merely behind from one that
+/// has lost entries. `applied` is the index of the last applied entry, and `log_end` is one past the last durable index
+/// of the log. Both are little-endian.
 pub fn encode_log_end(applied: u64, log_end: u64) -> [u8; 16] {
     ((u128::from(log_end) << 64) | u128::from(applied)).to_le_bytes()
 }
 
-/// The reverse of [`encode_log_end`].
+/// The reverse of [`encode_log_end`]: returns `applied` and `log_end`.
 pub fn decode_log_end(bytes: &[u8]) -> Option<(u64, u64)> {
     let both = u128::from_le_bytes(bytes.try_into().ok()?);
     Some((both as u64, (both >> 64) as u64))
@@ -264,7 +280,8 @@ pub fn decode_log_end(bytes: &[u8]) -> Option<(u64, u64)> {
 /// First byte of the hash record.
 const HASH_FORMAT: u8 = 1;
 
-/// The hash record: format, revision, hash; little-endian.
+/// Encodes the row under [`HASH_KEY`]: a format byte, `revision`, and the `sum` of the hashes of all keys at that
+/// revision; little-endian.
 pub fn encode_hash(revision: i64, sum: u128) -> [u8; 25] {
     let mut bytes = [HASH_FORMAT; 25];
     bytes[1..9].copy_from_slice(&revision.to_le_bytes());
@@ -272,7 +289,7 @@ pub fn encode_hash(revision: i64, sum: u128) -> [u8; 25] {
     bytes
 }
 
-/// The reverse of [`encode_hash`].
+/// The reverse of [`encode_hash`]: returns the revision and the sum.
 pub fn decode_hash(bytes: &[u8]) -> Option<(i64, u128)> {
     let bytes: &[u8; 25] = bytes.try_into().ok()?;
     let revision = i64::from_le_bytes(bytes[1..9].try_into().ok()?);

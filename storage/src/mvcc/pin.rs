@@ -1,5 +1,8 @@
-//! Pins, which keep history readable while others write and compact. They serve reads of the whole
-//! keyspace. History is not dropped while a pin needs it, so a pin must not be held forever.
+//! Consistent reads of the keyspace that may take long, such as saving a snapshot or hashing all keys. A [`Pin`] keeps
+//! history from being dropped, so such a read can finish although clients write and compact meanwhile. A pin also gives
+//! a point-in-time view of the server's tables, [`PinnedTables`].
+//!
+//! Compacted history takes disk space for as long as a pin needs it, so a pin must not be held forever.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,21 +16,23 @@ use crate::backend::{Direction, Family, Span, View, VisitRow};
 use crate::error::Result;
 use crate::log_id::LogId;
 
-/// Keeps history readable, from the compact revision at the creation of the pin on, until the pin is dropped.
+/// A guard that keeps history readable until it is dropped. It protects every revision from the one that was the
+/// compact revision when the pin was created. Clients can still compact; only the removal of the data is delayed.
 pub struct Pin {
     shared: Arc<KeyspaceState>,
     floor: i64,
 }
 
-/// A consistent view of the tables (rows of other modules, such as leases), with the applied entry and the revisions of
-/// the same moment.
+/// A point-in-time view of the tables, with the last applied entry and the revisions of the same moment. Tables are the
+/// rows that the server stores beside the keys, without history: leases, users, members and so on.
 pub struct PinnedTables<'a> {
     view: Box<dyn View + 'a>,
     position: Position,
 }
 
 impl Keyspace {
-    /// Keeps everything that can be read now readable through the pin, regardless of compactions.
+    /// Returns a [`Pin`]. Every revision that can be read now stays readable through it, regardless of later
+    /// compactions.
     pub fn pin(&self) -> Pin {
         let shared = self.shared();
         let mut pins = shared.pins.lock();
@@ -40,7 +45,7 @@ impl Keyspace {
 }
 
 impl Pin {
-    /// A view of the tables, the applied entry and the revisions as they are now.
+    /// Takes a view of the tables as they are at the time of this call.
     pub fn tables(&self) -> Result<PinnedTables<'_>> {
         let view = self.shared.backend.view();
         let mut bytes = Vec::new();
@@ -51,14 +56,16 @@ impl Pin {
         Ok(PinnedTables { view, position })
     }
 
-    /// A read transaction at `revision`, which must be committed and not below the compact revision
-    /// at the creation of the pin.
+    /// Begins a read transaction at `revision`, which must be committed. Panics if `revision` was already compacted
+    /// when the pin was created.
     pub fn read(&self, revision: i64) -> ReadTxn {
         assert!(revision >= self.floor, "a pin holds what is above {}", self.floor);
         ReadTxn::new(self.shared.clone(), revision)
     }
 
-    /// Like [`Keyspace::history`], without previous pairs. `to_revision_inclusive` must be committed.
+    /// Reads the events from `from_revision` to `to_revision_inclusive`, in a chunk of about `bytes_max` bytes. This
+    /// works like [`Keyspace::history`], but for all keys and without previous key-value pairs. `to_revision_inclusive`
+    /// must be committed. Panics if `from_revision` was already compacted when the pin was created.
     pub fn history(
         &self,
         from_revision: i64,
@@ -85,28 +92,29 @@ impl Drop for Pin {
 }
 
 impl PinnedTables<'_> {
-    /// The last log entry whose changes are in the tables.
+    /// Returns the last raft entry whose changes are in the view; `None` if no entry had been applied.
     pub fn applied(&self) -> Option<LogId> {
         self.position.applied
     }
 
-    /// The current revision.
+    /// Returns the revision that was current when the view was taken.
     pub fn current_revision(&self) -> i64 {
         self.position.current_revision
     }
 
-    /// The compact revision; -1 if there was no compaction.
+    /// Returns the compact revision when the view was taken; -1 if there was no compaction.
     pub fn compact_revision(&self) -> i64 {
         self.position.compact_revision
     }
 
-    /// Like [`Keyspace::meta`].
+    /// Returns the value of the row `key` in the column family `meta`; `None` if there is no such row.
     pub fn meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut value = Vec::new();
         Ok(self.view.get(Family::Meta, key, &mut value)?.then_some(value))
     }
 
-    /// Like [`Keyspace::table_scan`].
+    /// Calls `visit` for each row of `family` in `start..end`, in key order, until `visit` breaks. An empty `end` means
+    /// up to the last row.
     pub fn scan(&self, family: Family, start: &[u8], end: &[u8], visit: &mut VisitRow<'_>) -> Result<()> {
         let span = Span { start, end: (!end.is_empty()).then_some(end) };
         let cursor = self.view.iterate(family, span)?;

@@ -1,4 +1,6 @@
-//! Key ranges in etcd's notation and the options of a range read. Does not read anything.
+//! The arguments and the result of a range read: [`KeyRange`], [`RangeOptions`] and [`RangeResult`]. The server builds
+//! the first two from a client's request and passes them to a transaction of the keyspace. Deletes and watches use
+//! [`KeyRange`], too.
 
 use bytes::Bytes;
 
@@ -16,9 +18,10 @@ pub enum RangeEnd {
     Open,
 }
 
+/// A single key or a range of keys: the decoded form of etcd's `key` and `range_end`.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub struct KeyRange {
-    /// The first key.
+    /// The first key of the range, inclusive.
     pub start: Bytes,
     pub end: RangeEnd,
 }
@@ -59,7 +62,7 @@ impl KeyRange {
         Self { start: Bytes::copy_from_slice(prefix), end }
     }
 
-    /// Whether `key` belongs to it.
+    /// Whether `key` lies in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end {
             RangeEnd::Point => key == self.start,
@@ -68,12 +71,12 @@ impl KeyRange {
         }
     }
 
-    /// Whether no key can belong to it.
+    /// Whether the range ends at or before its start, so that no key can lie in it.
     pub fn is_empty(&self) -> bool {
         matches!(&self.end, RangeEnd::Before(end) if end <= &self.start)
     }
 
-    /// The interval to scan in the backend; none for a single key, which is looked up.
+    /// Returns the bounds for a scan of the backend; `None` for a single key, which needs only a lookup.
     pub(super) fn span(&self) -> Option<Span<'_>> {
         match &self.end {
             RangeEnd::Point => None,
@@ -102,13 +105,15 @@ pub struct RangeOptions {
     pub min_create: i64,
     /// Maximum create revision, inclusive; 0 for no filter.
     pub max_create: i64,
-    /// Stop before the pairs exceed this many bytes, but return at least one; 0 for no limit.
+    /// Stop before the keys and values exceed this many bytes, but return at least one pair; 0 for no limit.
     pub bytes_max: usize,
-    /// Do not count the keys after the last returned pair. `count` is then only the number of keys that were read.
+    /// Stop reading as soon as `limit` or `bytes_max` is reached, instead of counting the remaining keys.
+    /// [`RangeResult::count`] is then only the number of keys that were read.
     pub without_count: bool,
 }
 
 impl RangeOptions {
+    /// Whether a key with these revisions passes the four revision filters.
     pub(super) fn admits(&self, create_revision: i64, mod_revision: i64) -> bool {
         let at_least = |bound: i64, revision: i64| bound == 0 || revision >= bound;
         let at_most = |bound: i64, revision: i64| bound == 0 || revision <= bound;
@@ -122,9 +127,9 @@ impl RangeOptions {
 /// The result of a range read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResult {
-    /// The pairs.
+    /// The key-value pairs, in the requested order.
     pub kvs: Vec<KeyValue>,
-    /// Number of keys in the range at that revision, regardless of limit and filters.
+    /// The number of keys in the range, regardless of limits and filters, unless `without_count` was set.
     pub count: i64,
     /// Whether pairs were omitted because of `limit` or `bytes_max`.
     pub more: bool,

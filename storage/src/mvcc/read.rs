@@ -1,5 +1,9 @@
-//! Reads at a revision. A read takes no lock that the writer takes. If the writer changes a key meanwhile, the read
-//! follows that key's undo records back to its revision.
+//! Reads of keys and ranges at one revision. The server gets a [`ReadTxn`] from the keyspace to answer a Range request,
+//! on any thread. Write transactions read through the free functions of this file.
+//!
+//! A read takes no lock that the writer takes. It finds the newest record of a key. If that record is newer than the
+//! wanted revision, the read follows the key's undo records, which say what each change replaced, back to that
+//! revision.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,7 +32,7 @@ pub struct ReadTxn {
     is_wanted: Option<Arc<IsWanted>>,
 }
 
-/// A borrowed key-value pair.
+/// The value and the metadata of a key, borrowed during a scan. The key itself is passed separately.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct KvRef<'a> {
     /// Revision of the put that created the key.
@@ -37,9 +41,9 @@ pub struct KvRef<'a> {
     pub mod_revision: i64,
     /// Position of that change within its revision.
     pub sub: i64,
-    /// Number of changes since the creation.
+    /// The version of the key: 1 after the put that created it, and one more with each later put.
     pub version: i64,
-    /// Lease, or 0.
+    /// The id of the key's lease, or 0 for none.
     pub lease: i64,
     pub value: &'a [u8],
 }
@@ -56,7 +60,7 @@ impl<'a> KvRef<'a> {
         }
     }
 
-    /// An owned copy.
+    /// Copies `key` and the value into an owned key-value pair.
     pub fn to_pair(&self, key: &[u8]) -> KeyValue {
         KeyValue {
             key: Bytes::copy_from_slice(key),
@@ -70,21 +74,22 @@ impl<'a> KvRef<'a> {
 }
 
 impl ReadTxn {
-    /// Steps between two calls of [`IsWanted`], counted as for [`ReadTxn::within`].
+    /// The number of steps between two calls of the [`IsWanted`] callback. [`ReadTxn::within`] defines a step.
     pub const STEPS_PER_CHECK: usize = rewind::STEPS_PER_CHECK;
 
     pub(super) fn new(shared: Arc<KeyspaceState>, revision: i64) -> Self {
         Self { shared, revision, steps_max: usize::MAX, is_wanted: None }
     }
 
-    /// Limits each read to `steps` steps; a longer one returns [`TooLong`](super::ReadError::TooLong). Each record that
-    /// a read passes is a step, including tombstones. Undo records and large records take several steps.
+    /// Limits the work of each read to `steps` steps; a longer read fails with [`TooLong`](super::ReadError::TooLong).
+    /// Each record that a read visits is one step, including tombstones. Undo records and large records count as
+    /// several steps.
     pub fn within(self, steps: usize) -> Self {
         Self { steps_max: steps, is_wanted: None, ..self }
     }
 
-    /// Lets each read continue only as long as `is_wanted` returns true; otherwise it returns
-    /// [`TooLong`](super::ReadError::TooLong).
+    /// Makes reads cancellable: each read calls `is_wanted` regularly, and fails with
+    /// [`TooLong`](super::ReadError::TooLong) once it returns false. This replaces a limit set by [`ReadTxn::within`].
     pub fn while_wanted(self, is_wanted: Arc<IsWanted>) -> Self {
         Self { steps_max: Self::STEPS_PER_CHECK, is_wanted: Some(is_wanted), ..self }
     }
@@ -100,17 +105,18 @@ impl ReadTxn {
         self.shared.check_floor(self.revision).is_err()
     }
 
-    /// The pair of `key`.
+    /// Returns the key-value pair of `key`; `None` if the key does not exist at this revision.
     pub fn get(&self, key: &[u8]) -> ReadResult<Option<KeyValue>> {
         get(&self.source(), key, self.revision)
     }
 
-    /// The pairs of `range`, as `options` ask for them.
+    /// Returns the key-value pairs in `range`, filtered, ordered and limited as `options` say.
     pub fn range(&self, range: &KeyRange, options: &RangeOptions) -> ReadResult<RangeResult> {
         read_range(&self.source(), range, options, self.revision)
     }
 
-    /// Number of keys in `range`. Reads only the ends of the range once the key count index exists.
+    /// Returns the number of keys in `range`. Once the keyspace has built its index of key counts, this reads only the
+    /// two ends of the range.
     pub fn count(&self, range: &KeyRange) -> ReadResult<i64> {
         count(&self.source().counting(), range, self.revision)
     }
@@ -130,7 +136,7 @@ impl ReadTxn {
     }
 }
 
-/// The pair of `key` at `revision`.
+/// Returns the key-value pair of `key` at `revision`; `None` if the key did not exist then.
 pub(super) fn get(source: &Source<'_>, key: &[u8], revision: i64) -> ReadResult<Option<KeyValue>> {
     let mut newest = Vec::new();
     let mut found = None;
@@ -143,7 +149,7 @@ pub(super) fn get(source: &Source<'_>, key: &[u8], revision: i64) -> ReadResult<
     Ok(found)
 }
 
-/// The pairs of `range` at `revision`.
+/// Returns the key-value pairs in `range` at `revision`, filtered, ordered and limited as `options` say.
 pub(super) fn read_range(
     source: &Source<'_>,
     range: &KeyRange,
@@ -178,7 +184,8 @@ pub(super) fn read_range(
     Ok(result)
 }
 
-/// Number of keys of `range` at `revision`.
+/// Returns the number of keys in `range` at `revision`, with the help of the index of key counts. That index covers
+/// only committed changes, so `source` must have no overlay unless `range` is a single key or empty.
 pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
     if range.span().is_none_or(|span| span.is_empty()) {
         return count_by_reading(source, range, revision);
@@ -189,6 +196,7 @@ pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> Rea
     Ok(count)
 }
 
+/// Like [`count`], but visits every key of `range` and does not use the index.
 pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
     let mut count = 0;
     scan(source, range, Direction::Forward, revision, &mut |_, _| {
@@ -198,6 +206,8 @@ pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: 
     Ok(count)
 }
 
+/// Calls `visit` for each key that exists in `range` at `revision`, in the order `direction`, until `visit` breaks. If
+/// this returns an error, the caller must discard the pairs that were visited.
 pub(super) fn scan(
     source: &Source<'_>,
     range: &KeyRange,

@@ -1,4 +1,5 @@
-//! Revisions: positions in the history of the keyspace. They are not log ids of raft.
+//! [`Revision`], the position of one change in the history of the keyspace, as in etcd's MVCC store. Stored records and
+//! history are ordered by it. It is unrelated to the ids of raft's log entries.
 
 use std::fmt;
 
@@ -6,9 +7,9 @@ use std::fmt;
 /// orders the changes within it. Clients see `main` only.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]
 pub struct Revision {
-    /// The transaction, from 2 on; 1 is the empty store.
+    /// The revision that clients see. An empty store is at 1, so the first write transaction has 2.
     pub main: i64,
-    /// The change within the transaction, from 0 on.
+    /// The position of the change within its transaction, counted from 0.
     pub sub: i64,
 }
 

@@ -1,5 +1,9 @@
-//! Rewinds one key through its undo records to an older revision. Undo records never change, so
-//! this needs neither a lock nor a snapshot of the backend.
+//! The lowest layer of every read of the keyspace: [`Source`] finds the state of a key at a given revision. Range
+//! reads, write transactions, history and hashes are built on it.
+//!
+//! The column family `cur` has only the newest record of each key. For each change, the column family `log` has an undo
+//! record with what the change replaced. To *rewind* a key is to follow its undo records back to an older revision. The
+//! undo records that a read needs never change, so this takes neither a lock nor a snapshot of the backend.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -12,13 +16,14 @@ use super::{KeyspaceState, ReadError, ReadResult};
 use crate::backend::{Cursor, Direction, Family};
 use crate::error::{Result, StorageError};
 
-/// Called regularly during long reads. Returns whether the caller still waits for the result.
+/// A cancellation check that a long read calls regularly. It returns false if nobody waits for the result any more.
 pub type IsWanted = dyn Fn() -> bool + Send + Sync;
 
-/// Steps between two calls of [`IsWanted`].
+/// The number of steps (see [`Source`]) between two calls of [`IsWanted`].
 pub(super) const STEPS_PER_CHECK: usize = 256;
 
-/// Called with each key and its record, until it returns `Break` or an error.
+/// The callback of a scan. It receives each key with its encoded record, and ends the scan by returning `Break` or an
+/// error.
 pub(super) type Visit<'a, E> = dyn FnMut(&[u8], &[u8]) -> std::result::Result<ControlFlow<()>, E> + 'a;
 
 /// Steps for an undo record. It costs more than the next record of `cur`, because it has to be looked up.
@@ -34,10 +39,14 @@ const BYTES_PER_STEP_OF_COUNT: usize = 1 << 10;
 /// Changes in memory that count as one step.
 const CHANGES_PER_STEP: usize = 16;
 
-/// What a read sees: the backend and, on the apply thread, the write batch in progress. Also counts the steps of the
-/// read, which measure its work: about one step for each record.
+/// The data that one read sees: the backend and, on the apply thread, the write batch in progress.
+///
+/// A source also limits the work of the read, which it measures in *steps*. Visiting a record is one step. An undo
+/// record or a large record counts as several.
 pub(super) struct Source<'a> {
+    /// The keyspace, with its backend.
     pub shared: &'a KeyspaceState,
+    /// The changes of the write batch in progress, which hide those in the backend. Only the writer has them.
     pub overlay: Option<&'a Overlay>,
     /// Whether the blocks that the read loads should enter the backend's cache.
     pub fills_cache: bool,
@@ -49,13 +58,13 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// For reads of clients.
+    /// Creates a source for a client's read. It has no limit of steps, and fills the backend's block cache.
     pub fn new(shared: &'a KeyspaceState, overlay: Option<&'a Overlay>) -> Self {
         let (steps_left, bytes_per_step) = (Cell::new(usize::MAX), BYTES_PER_STEP);
         Self { shared, overlay, fills_cache: true, steps_left, bytes_per_step, is_wanted: None }
     }
 
-    /// For maintenance, which reads much and only once.
+    /// Creates a source for background work that reads much data only once. It does not fill the cache with its scans.
     pub fn uncached(shared: &'a KeyspaceState) -> Self {
         Self { fills_cache: false, ..Self::new(shared, None) }
     }
@@ -65,7 +74,8 @@ impl<'a> Source<'a> {
         Self { steps_left: Cell::new(steps), is_wanted, ..self }
     }
 
-    /// For a read that counts keys: large records take more steps, because no byte limit ends such a read.
+    /// Adapts the source to a read that counts keys. Large records then cost more steps, because no limit on the size
+    /// of the result ends such a read.
     pub fn counting(self) -> Self {
         Self { bytes_per_step: BYTES_PER_STEP_OF_COUNT, ..self }
     }
@@ -82,12 +92,12 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Counts the steps for one record. Returns `TooLong` if the read may take no more steps.
+    /// Charges the steps for visiting `record`. Fails with `TooLong` if the read may take no more steps.
     pub fn pass(&self, record: &[u8]) -> ReadResult<()> {
         self.step(1 + record.len() / self.bytes_per_step)
     }
 
-    /// Counts the steps for changes that are in memory.
+    /// Like [`Source::pass`], for visiting `changes` entries of a list in memory, which are much cheaper than records.
     pub fn pass_changes(&self, changes: usize) -> ReadResult<()> {
         self.step(changes / CHANGES_PER_STEP)
     }
@@ -102,7 +112,8 @@ impl<'a> Source<'a> {
         self.shared.backend.get(Family::Current, key, out)
     }
 
-    /// Calls `visit` with the newest record of each key of `range`, in the given direction, until it breaks.
+    /// Calls `visit` with the newest record of each key in `range`, including tombstones, in the order `direction`,
+    /// until `visit` breaks.
     pub fn newest_in(
         &self,
         range: &KeyRange,
@@ -125,7 +136,8 @@ impl<'a> Source<'a> {
             true => self.shared.backend.iterate(Family::Current, span, direction)?,
             false => self.shared.backend.iterate_once(Family::Current, span, direction)?,
         };
-        // Maintenance does not scan the same keys again soon, so its tombstones are not worth a compaction.
+        // Background work does not scan the same keys again soon, so the tombstones that it meets are not worth a
+        // merge.
         if !self.fills_cache {
             return merge(cursor, own, direction, visit);
         }
@@ -138,7 +150,9 @@ impl<'a> Source<'a> {
         walked
     }
 
-    /// The state of `key` at `revision`, given a record that may be newer. None if the key did not exist.
+    /// Returns the metadata and the value of `key` at `revision`; `None` if the key did not exist then. `record` is the
+    /// key's newest encoded record, which is rewound if it is newer than `revision`. The result may borrow from the
+    /// buffer `scratch`.
     pub fn at_revision<'b>(
         &self,
         key: &[u8],
@@ -158,7 +172,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Undoes the change `from` of `key` and all earlier ones above `revision`. Returns the record before them.
+    /// Returns the record that `key` had at `revision`. Starts at the key's change `from`, which must be newer, and
+    /// undoes it and all earlier changes above `revision`. The result borrows from the buffer `scratch`.
     pub fn rewind<'b>(
         &self,
         key: &[u8],
@@ -184,8 +199,9 @@ impl<'a> Source<'a> {
         Ok(layout::decode_undo(at, scratch).map_or(Record::None, |undo| undo.previous))
     }
 
-    /// The live record that the change `at` has written for `key`, needed by a read at `revision`. It is in `cur` while
-    /// it is the newest, and later in the undo record of the change that replaced it.
+    /// Returns the record that the put at the revision `at` wrote for `key`. That record is in `cur` while it is the
+    /// newest, and afterwards in the undo record of the change that replaced it. `revision` is used as in
+    /// [`Source::undo`].
     pub fn record_written_by<'b>(
         &self,
         at: Revision,
@@ -212,7 +228,9 @@ impl<'a> Source<'a> {
         Ok(previous)
     }
 
-    /// The undo record `at`, needed by a read at `revision`.
+    /// Reads the undo record of the change `at` into `scratch` and decodes it. `revision` is the revision that the
+    /// caller reads at. A missing record is reported as `Compacted` if the history of `revision` has been dropped, and
+    /// otherwise as a broken invariant.
     pub fn undo<'b>(&self, at: Revision, revision: i64, scratch: &'b mut Vec<u8>) -> ReadResult<UndoRecord<'b>> {
         self.step(STEPS_PER_UNDO)?;
         if let Some(record) = self.overlay.and_then(|overlay| overlay.undo(at)) {
@@ -226,6 +244,7 @@ impl<'a> Source<'a> {
         Ok(self.shared.decode_undo(at, scratch)?)
     }
 
+    /// Makes the error for stored records that contradict each other.
     pub fn broken(&self, what: String) -> ReadError {
         ReadError::Storage(StorageError::Invariant { what })
     }
@@ -237,7 +256,7 @@ impl KeyspaceState {
         layout::decode_record(bytes).ok_or_else(|| undecodable(self, "record of", key))
     }
 
-    /// Decodes a key of `log` or `fwd`.
+    /// Decodes a revision as it is stored in the keys of the column families `log` and `fwd`.
     pub(super) fn decode_revision(&self, key: &[u8]) -> Result<Revision> {
         layout::decode_revision_key(key).ok_or_else(|| undecodable(self, "revision", key))
     }
@@ -248,13 +267,15 @@ impl KeyspaceState {
     }
 }
 
-/// An error for bytes that RocksDB returned with a valid checksum but that are no record of ours.
+/// Makes the error for bytes that the backend has returned without an error, but that cannot be decoded. The message
+/// reads "`kind` `whose` cannot be decoded", where `whose` is usually a key.
 pub(super) fn undecodable(shared: &KeyspaceState, kind: &str, whose: &[u8]) -> StorageError {
     StorageError::corrupt(shared.backend.path(), 0, format!("{kind} {} cannot be decoded", whose.escape_ascii()))
 }
 
-/// Merges the items of `cursor`, which goes in `direction`, with `own`, which ascends, into one sequence in
-/// `direction`. An item of `own` replaces the one of `cursor` with the same key; an item without a value removes it.
+/// Calls `visit` for the stored rows of `cursor` combined with the uncommitted rows `own`, in the order `direction`.
+/// `cursor` must already move in that direction, whereas `own` always ascends. A row of `own` replaces the stored row
+/// with the same key, or hides it if the value is `None`.
 pub(super) fn merge<'o, E: From<StorageError>>(
     mut cursor: Box<dyn Cursor + '_>,
     mut own: impl DoubleEndedIterator<Item = (&'o [u8], Option<&'o [u8]>)>,

@@ -1,7 +1,10 @@
-//! Finds runs of old tombstones in `cur`. RocksDB drops tombstones below the history floor when it compacts their
-//! files, which may never happen by itself. Until then every scan steps over them, and a scan in a transaction delays
-//! all writes. So reads and deletes report long runs that they meet, and only these are compacted. Nothing searches for
-//! other runs, because a run that no scan meets slows nothing down.
+//! Detects long runs of old tombstones while a read or a delete scans a range.
+//!
+//! A deleted key leaves a tombstone in the column family `cur`. The tombstone is *old* once the history of the deletion
+//! has been compacted away. RocksDB drops old tombstones when it merges their files, but may never do so on its own.
+//! Until then every scan steps over them, and a scan in a write transaction delays all writes. So each scan reports the
+//! longest run that it meets, and a background thread calls `Keyspace::merge_tombstones` to merge just that range.
+//! Nothing searches for other runs, because a run that no scan meets slows nothing down.
 
 use std::mem;
 use std::sync::Arc;
@@ -9,22 +12,23 @@ use std::sync::atomic::Ordering;
 
 use super::{KeyspaceState, layout};
 
-/// Minimum length of a run that is worth a compaction. A scan takes some three milliseconds to pass so many tombstones.
+/// Minimum number of tombstones in a run that is worth a merge. A scan takes about three milliseconds to pass them.
 const TOMBSTONES_MIN: usize = 1 << 14;
 
-/// Bytes of other records that a run may contain for each tombstone, because a compaction rewrites them.
+/// Bytes of other records that a run may contain for each tombstone. The limit exists because a merge rewrites them.
 const OTHER_BYTES_PER_TOMBSTONE: usize = 4 << 10;
 
-/// A run of tombstones that is worth a compaction.
+/// A key range with so many old tombstones, and so few other records, that it is worth a merge.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TombstoneRun {
-    /// The keys of its first and last tombstone.
+    /// The key of the first tombstone.
     pub first: Vec<u8>,
+    /// The key of the last tombstone, inclusive.
     pub last: Vec<u8>,
     tombstones: usize,
 }
 
-/// Counts the old tombstones during a scan in either direction.
+/// Finds the longest run of old tombstones during one scan, in either direction.
 pub(super) struct TombstoneCounter {
     floor: i64,
     longest: Option<TombstoneRun>,
@@ -36,11 +40,12 @@ pub(super) struct TombstoneCounter {
 }
 
 impl TombstoneCounter {
+    /// Creates a counter for which the tombstones at or below the revision `floor` are old.
     pub fn at(floor: i64) -> Self {
         Self { floor, longest: None, first: Vec::new(), last: Vec::new(), tombstones: 0, other_bytes: 0 }
     }
 
-    /// Takes the next key of the scan with its newest record.
+    /// Counts the next key of the scan. `record` is the newest encoded record of that key.
     pub fn pass(&mut self, key: &[u8], record: &[u8]) {
         if layout::is_old_tombstone(record, self.floor) {
             if self.tombstones == 0 {
@@ -78,12 +83,13 @@ impl TombstoneCounter {
 }
 
 impl KeyspaceState {
-    /// A counter for one scan. Call this at the beginning of the scan.
+    /// Creates the counter for a scan that is about to begin.
     pub(super) fn tombstones(&self) -> TombstoneCounter {
         TombstoneCounter::at(self.history_floor.load(Ordering::Acquire))
     }
 
-    /// Call this at the end of a scan. Remembers the scan's longest run, if it is longer than the run known so far.
+    /// Takes the counter of a finished scan. Remembers the scan's longest run for the next merge, unless a longer run
+    /// is already known.
     pub(super) fn note_tombstones(&self, tombstones: TombstoneCounter) {
         let Some(run) = tombstones.end() else { return };
         if run.tombstones > tombstones_of(self.old_tombstones.load().as_deref()) {

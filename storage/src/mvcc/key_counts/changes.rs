@@ -1,5 +1,9 @@
-//! The queue of created and deleted keys, from the writer to the key count index. It is bounded and the writer never
-//! waits: changes that do not fit are dropped, and the index reads them from history.
+//! The queue through which the writer of the keyspace tells the key count index which keys it has created and deleted.
+//! (The index counts keys by interval, so that counting a range need not read it.) The writer collects the changes of a
+//! write batch in [`KeyChanges`], and pushes them to the [`ChangeFeed`] once the batch is committed.
+//!
+//! The queue is bounded, and the writer never waits. Changes that do not fit are dropped, and the index reads them from
+//! the history on disk instead.
 
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
@@ -11,7 +15,7 @@ use crate::mvcc::range::KeyRange;
 /// whole store does not fit.
 const FEED_BYTES_MAX: usize = 4 << 20;
 
-/// Created and deleted keys, in the order of their revisions.
+/// A list of created and deleted keys, in the order of their revisions. Updates of existing keys are not listed.
 #[derive(Default)]
 pub(in crate::mvcc) struct KeyChanges {
     /// The keys, one after the other.
@@ -40,13 +44,13 @@ impl KeyChanges {
         self.keys.truncate(self.changes.last().map_or(0, |last| last.key_end));
     }
 
-    /// By how much the number of keys in `range` has grown, up to `revision`.
+    /// Returns the number of keys created in `range` minus the number deleted, up to and including `revision`.
     pub fn sum(&self, range: &KeyRange, revision: i64) -> i64 {
         let changes = self.iter().take_while(|(at, ..)| *at <= revision);
         changes.filter(|(_, key, _)| range.contains(key)).map(|(.., change)| change).sum()
     }
 
-    /// The revision, the key, and 1 for a created key or -1 for a deleted one.
+    /// Yields each change: its revision, its key, and 1 for a created key or -1 for a deleted one.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &[u8], i64)> {
         let mut start = 0;
         self.changes.iter().map(move |change| {
@@ -56,23 +60,26 @@ impl KeyChanges {
         })
     }
 
+    /// Returns the number of changes.
     pub fn len(&self) -> usize {
         self.changes.len()
     }
 
+    /// Returns the memory that the changes take, in bytes.
     pub fn byte_len(&self) -> usize {
         self.keys.len() + size_of_val(&self.changes[..])
     }
 }
 
-/// The changes of a write batch.
+/// One item of the queue: the keys that one committed write batch has created and deleted.
 pub(super) struct PublishedChanges {
-    /// No key was created or deleted between this revision and the batch.
+    /// The `last` of the previous batch that created or deleted keys. If the index has not reached this revision, it
+    /// has missed a dropped batch.
     pub after: i64,
     /// The last revision of the batch.
     pub last: i64,
     pub changes: KeyChanges,
-    /// By how much the number of keys has grown.
+    /// The number of created keys minus the number of deleted keys.
     pub growth: i64,
 }
 
@@ -88,13 +95,14 @@ pub(in crate::mvcc) struct ChangeFeed {
 }
 
 impl ChangeFeed {
-    /// Sets the revision of the keyspace, before the first push.
+    /// Sets the revision at which the keyspace was opened. Must be called before the first push.
     pub fn begin(&self, revision: i64) {
         self.last.store(revision, Ordering::Release);
     }
 
-    /// Called by the writer when a batch is in the backend, before its revisions are published.
-    /// `last` is the newest of these revisions. Empties `noted`.
+    /// Queues the changes in `noted`, or drops them if the queue is full, and empties `noted`. `last` is the newest
+    /// revision of their write batch. The writer calls this after the batch is in the backend, and before readers can
+    /// see its revisions.
     pub fn push(&self, last: i64, noted: &mut KeyChanges) {
         if noted.changes.is_empty() {
             return;
@@ -115,12 +123,13 @@ impl ChangeFeed {
         noted.changes.shrink_to(FEED_BYTES_MAX / 16 / size_of::<KeyChange>());
     }
 
-    /// Last revision of the newest write batch that created or deleted keys, whether its changes were queued or
-    /// dropped.
+    /// Returns the last revision of the newest write batch that created or deleted keys, whether its changes were
+    /// queued or dropped.
     pub fn last(&self) -> i64 {
         self.last.load(Ordering::Acquire)
     }
 
+    /// Removes and returns the oldest queued batch; `None` if the queue is empty.
     pub(super) fn pop(&self) -> Option<PublishedChanges> {
         let batch = self.batches.pop()?;
         self.bytes.fetch_sub(batch.changes.byte_len(), Ordering::Relaxed);

@@ -1,5 +1,8 @@
-//! Intervals that cover every possible key, each with the number of keys in it. Does not know the
-//! revision of these numbers.
+//! The data structure of the key count index: a sorted list of adjacent intervals that cover all possible keys, each
+//! with the number of keys in it. With it, a count of a large range reads only the two ends of the range.
+//!
+//! This file only does the arithmetic and the encoding. The parent module reads the keys, supplies the changes, and
+//! tracks the revision at which the counts are valid.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -10,10 +13,11 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 /// First byte of the stored form.
 const FORMAT: u8 = 1;
 
-/// An interval from `start` up to the next one.
+/// The keys from `start` up to, but not including, the start of the next interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Interval {
     pub start: Bytes,
+    /// The number of keys in the interval.
     pub count: i64,
     /// Number of keys in all intervals before it.
     before: i64,
@@ -25,7 +29,7 @@ impl Interval {
     }
 }
 
-/// All intervals, in order.
+/// The list of all intervals, in key order.
 ///
 /// Invariants: the first one starts with the empty key; `total` and each `before` are the sums of the counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,19 +40,19 @@ pub(super) struct Intervals {
     uncounted: Option<Bytes>,
 }
 
-/// A range, divided into the part that whole intervals cover and the rest.
+/// The result of [`Intervals::inside`]: a range, divided into the part that whole intervals cover and the rest.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Inside {
     /// Number of keys in the intervals that lie within the range.
     pub count: i64,
     /// The part of the range that these intervals cover.
     pub covered: KeyRange,
-    /// The rest of the range.
+    /// The parts before and after `covered`, at most two. The caller has to count their keys by reading them.
     pub gaps: Vec<KeyRange>,
 }
 
 impl Intervals {
-    /// Intervals in which no key is counted yet.
+    /// Creates the list for a keyspace in which no key has been counted yet.
     pub fn unknown() -> Self {
         Self { list: vec![Interval::new(Bytes::new(), 0)], total: 0, uncounted: Some(Bytes::new()) }
     }
@@ -70,13 +74,13 @@ impl Intervals {
         self.list.len()
     }
 
-    /// Number of keys.
+    /// Returns the number of keys in all intervals.
     pub fn total(&self) -> i64 {
         self.total
     }
 
-    /// Calls `change` with a function that updates the counts: it takes a key, and 1 if the key was created or -1 if it
-    /// was deleted. Returns the result of `change`.
+    /// Applies a series of changes to the counts. Calls `change` once, with a callback that takes a key and either 1
+    /// (the key was created) or -1 (it was deleted). Returns the result of `change`.
     pub fn update<T>(&mut self, change: impl FnOnce(&mut dyn FnMut(&[u8], i64)) -> T) -> T {
         let changed = change(&mut |key, change| {
             if self.uncounted.as_ref().is_none_or(|uncounted| key < uncounted) {
@@ -88,7 +92,8 @@ impl Intervals {
         changed
     }
 
-    /// What is known about `range`; none if no interval lies within it, or if not all keys are counted.
+    /// Adds up the intervals that lie wholly within `range`. `None` if there is no such interval, or if not all keys
+    /// are counted yet.
     pub fn inside(&self, range: &KeyRange) -> Option<Inside> {
         let first = self.list.partition_point(|interval| interval.start < range.start);
         let last = match &range.end {
@@ -109,7 +114,8 @@ impl Intervals {
         Some(Inside { count: self.before(last) - self.before(first), covered: KeyRange { start, end }, gaps })
     }
 
-    /// Number of keys in the intervals that `range` touches: an upper bound for the range.
+    /// Returns the number of keys in the intervals that overlap `range`, which is an upper bound for the keys in
+    /// `range`.
     pub fn around(&self, range: &KeyRange) -> i64 {
         if range.is_empty() {
             return 0;
@@ -122,9 +128,9 @@ impl Intervals {
         self.before(last) - self.before(self.place_of(&range.start))
     }
 
-    /// The range that maintenance has to read next, with its number of keys if that is known. The range holds the keys
-    /// that are not counted yet, or else is the largest interval if that has more than `count_max` keys. None if
-    /// nothing has to be read.
+    /// Returns the range whose keys the caller should read next, to pass the result to [`Intervals::split`]. If some
+    /// keys are not counted yet, that is their range, without a count. Otherwise it is the largest interval with its
+    /// count, if that count exceeds `count_max`. `None` if nothing has to be read.
     pub fn next_to_read(&self, count_max: i64) -> Option<(KeyRange, Option<i64>)> {
         if let Some(start) = &self.uncounted {
             return Some((KeyRange { start: start.clone(), end: RangeEnd::Open }, None));
@@ -134,8 +140,8 @@ impl Intervals {
         (largest.count > count_max).then_some((range, Some(largest.count)))
     }
 
-    /// Splits an interval into `parts`, the first of which must have the same start as that interval. `next` is the
-    /// first key that was not read, if any; the keys from there on form one more part.
+    /// Replaces an interval by `parts`, the first of which must have the same start as that interval. If the caller has
+    /// stopped reading early, `next` is the first key that it has not read; the keys from there on form one more part.
     pub fn split(&mut self, mut parts: Vec<Interval>, next: Option<Bytes>) {
         let place = self.place_of(&parts[0].start);
         assert_eq!(self.list[place].start, parts[0].start, "an interval is split at its own keys");
@@ -149,7 +155,7 @@ impl Intervals {
         self.sum_up();
     }
 
-    /// Joins neighbours that together have at most `count_max` keys.
+    /// Joins neighbouring intervals that together have at most `count_max` keys.
     pub fn join(&mut self, count_max: i64) {
         self.list.dedup_by(|next, before| {
             let is_small = before.count + next.count <= count_max;
@@ -160,7 +166,8 @@ impl Intervals {
         self.sum_up();
     }
 
-    /// The stored form, see `docs/formats/keyspace.md`.
+    /// Encodes the intervals together with the `revision` at which their counts are valid. The format is in
+    /// `docs/formats/keyspace.md`.
     pub fn encode(&self, revision: i64) -> Vec<u8> {
         let mut out = vec![FORMAT];
         out.extend_from_slice(&revision.to_le_bytes());
