@@ -1,5 +1,6 @@
-//! The manifest of a snapshot: what the snapshot is and which files it has. Format:
-//! `docs/formats/snapshot.md`. Knows nothing of how snapshots are made or received.
+//! The manifest of a raft snapshot: which log entry the snapshot ends with, and which files it consists of. The sender
+//! makes the manifest and sends it first. The receiver uses it to resume an interrupted transfer and to verify the
+//! files. The format is described in `docs/formats/snapshot.md`.
 
 use std::path::Path;
 
@@ -21,35 +22,36 @@ const FORMAT: u8 = 1;
 const FILES_MAX: u64 = 1 << 20;
 const NAME_BYTES_MAX: u64 = 255;
 
+/// The manifest's entry for one file of the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
     /// Name of the file in the directory.
     pub name: String,
-    /// Length of the file.
+    /// Length of the file in bytes.
     pub bytes: u64,
     /// CRC-32C of the whole file.
     pub crc: u32,
 }
 
-/// The description of a snapshot.
+/// The description of a snapshot, which is a copy of the files of a member's backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     /// A unique id, so that a receiver does not mix two snapshots.
     pub id: u64,
-    /// The cluster of the state.
+    /// The id of the cluster that the snapshot belongs to.
     pub cluster_id: u64,
-    /// The last log entry in the state.
+    /// The last log entry whose changes the snapshot contains.
     pub applied: LogId,
-    /// The current revision of the state.
+    /// The current revision of the keyspace in the snapshot.
     pub revision: i64,
-    /// The membership at that entry, as raft encodes it.
+    /// The membership of the cluster at the entry `applied`, as raft encodes it.
     pub membership: Bytes,
-    /// All files but the manifest, in order of names.
+    /// All files except the manifest itself, ordered by name.
     pub files: Vec<SnapshotFile>,
 }
 
 impl Manifest {
-    /// Total size of the files.
+    /// Returns the total size of the files in bytes.
     pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
@@ -111,6 +113,7 @@ impl Manifest {
         Some(Self { id, cluster_id, applied, revision, membership, files })
     }
 
+    /// Writes the manifest as a new file into `dir`, and syncs the file and the directory.
     pub(super) fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let file = disk.open(&dir.join(MANIFEST_FILE), OpenMode::CreateNew)?;
         file.write_at(&self.encode(), 0)?;
@@ -118,7 +121,7 @@ impl Manifest {
         disk.sync_dir(dir)
     }
 
-    /// The manifest in `dir`, if there is one.
+    /// Reads the manifest in `dir`; `None` if there is no such file. A damaged manifest is an error.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(MANIFEST_FILE);
         if !disk.exists(&path)? {
@@ -133,7 +136,8 @@ impl Manifest {
     }
 }
 
-/// Whether a file name is safe: no path, not hidden, not the name of the manifest.
+/// Whether `name` may be the name of a snapshot's file. It must consist of ASCII letters, digits, `.`, `-` and `_`,
+/// must not begin with a dot, and must differ from [`MANIFEST_FILE`].
 pub(super) fn is_file_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(plain) && name != MANIFEST_FILE

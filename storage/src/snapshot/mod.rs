@@ -1,11 +1,16 @@
-//! Snapshots of the state: a directory of files with a manifest. A snapshot is made from a checkpoint of the backend,
-//! received file by file, verified, and installed by one rename. Knows neither networks nor raft.
+//! Raft snapshots on disk. A member that is too far behind for the leader's log receives the whole state, that is, the
+//! files of the leader's backend. (The snapshot file that clients save is a different thing, in bbolt's format.)
+//!
+//! A snapshot is a directory with a RocksDB checkpoint and a [`Manifest`]. The raft crate moves the bytes between
+//! members, and uses [`SnapshotStore`] to make, read and receive snapshots. A received snapshot is installed by one
+//! rename, which makes it the next *generation* of the state directory. At startup, [`recover`] finds the newest
+//! generation.
 //!
 //! ```text
 //! member/db                the state, generation 0
-//! member/db-<generation>   a later one: the greatest counts
-//! member/snapshot-out-<n>  made here, to be sent
-//! member/snapshot-in-<n>   being received
+//! member/db-<generation>   a later generation; the greatest one is in use
+//! member/snapshot-out-<n>  a snapshot that this member has made, to be sent
+//! member/snapshot-in-<n>   a snapshot that is being received
 //! ```
 //! The format is described in `docs/formats/snapshot.md`.
 
@@ -33,18 +38,18 @@ const TRANSFERS: [&str; 2] = ["snapshot-in", OUTGOING_PREFIX];
 
 const REMEDY: &str = "restore the member from its peers or a snapshot";
 
-/// The directory of a member's state and the snapshot that it began with.
+/// The result of [`recover`]: where the member's state is, and which snapshot it began with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateDir {
-    /// The directory, which may not exist yet.
+    /// The directory of the backend. It does not exist yet if the member is new.
     pub dir: PathBuf,
-    /// The last log entry of the installed snapshot. Until the log has been reset to this entry,
-    /// the state may be ahead of the log.
+    /// The last log entry of the snapshot that this directory was installed from; `None` if it does not come from a
+    /// snapshot. After a crash during the installation, the member's log may still end before this entry.
     pub installed: Option<LogId>,
 }
 
-/// Finds the state in the directory `member` and removes what interrupted transfers and installations have left. An
-/// installation is one rename, so the greatest generation is always complete.
+/// Finds the newest state in the directory `member` when a member starts. Removes older generations and the remains of
+/// interrupted transfers. An installation is one rename, so the newest generation is always complete.
 pub fn recover(disk: &dyn Disk, member: &Path) -> Result<StateDir> {
     if !disk.exists(member)? {
         return Ok(StateDir { dir: member.join(STATE_DIR), installed: None });
@@ -65,7 +70,7 @@ pub fn recover(disk: &dyn Disk, member: &Path) -> Result<StateDir> {
     Ok(StateDir { dir, installed })
 }
 
-/// Whether the directory `member` has a state of any generation.
+/// Whether the directory `member` contains a state directory of any generation.
 pub fn exists(disk: &dyn Disk, member: &Path) -> Result<bool> {
     Ok(disk.exists(member)? && !sort_names(disk.list(member)?).0.is_empty())
 }

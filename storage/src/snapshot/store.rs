@@ -1,5 +1,7 @@
-//! The snapshots of a member: makes them from checkpoints of the backend, keeps them for their
-//! receivers, and receives those of other members. Knows neither networks nor raft.
+//! [`SnapshotStore`], through which the raft crate sends and receives snapshots of the state, that is, of the backend's
+//! files. For sending, the store makes a RocksDB checkpoint and keeps it for a while, so that an interrupted transfer
+//! can resume. For receiving, it writes the arriving bytes to a new directory and verifies them. The caller does the
+//! networking.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,14 +20,18 @@ use crate::{LogId, Result, StorageError};
 
 /// Maximum number of snapshots that are kept for sending.
 pub const OUTGOING_MAX: usize = 2;
-/// How long a snapshot is kept for a receiver that may resume.
+/// How long an unused outgoing snapshot or a stalled incoming one is kept, so that its transfer can resume.
 pub const KEPT_FOR: Duration = Duration::from_secs(60);
 /// How long a snapshot counts as in use after it was last used. A receiver may be offered the same snapshot again,
 /// because raft may take it for the older one that it had requested. This must be longer than the interval between
 /// calls of [`SnapshotStore::tidy`], which renews the time of snapshots in use.
 const IN_USE_AFTER: Duration = Duration::from_secs(10);
 
-/// Makes snapshots of the state and receives those of other members. Everything here may wait for the disk.
+/// The outgoing and incoming snapshots of one member. Its methods may block on the disk.
+///
+/// A sender calls [`SnapshotStore::snapshot`] and then [`OutgoingSnapshot::read`]. A receiver calls
+/// [`SnapshotStore::receive`], [`SnapshotStore::write`] for each piece, [`SnapshotStore::complete`],
+/// [`SnapshotStore::check`], and finally [`Received::install`].
 pub struct SnapshotStore {
     // Fixed.
     disk: Arc<dyn Disk>,
@@ -50,13 +56,13 @@ pub struct SnapshotStore {
 #[derive(Default)]
 struct IncomingSlot {
     /// Number of the current transfer. Older transfers must not write any more.
-    turn: u64,
+    transfer_id: u64,
     incoming: Option<Incoming>,
     /// The snapshot that was received last, while it is being verified and installed.
     whole: Weak<Manifest>,
 }
 
-/// A snapshot that was made here. Its files are removed when the last reference is dropped.
+/// A snapshot that this member has made to send it to others. Its files are removed when the last reference is dropped.
 pub struct OutgoingSnapshot {
     /// The manifest of the snapshot.
     pub manifest: Manifest,
@@ -66,7 +72,9 @@ pub struct OutgoingSnapshot {
 }
 
 impl SnapshotStore {
-    /// Creates the store for the state in the directory `member`. `keyspace` reads that state.
+    /// Creates the store. `member` is the directory that contains the state's directory, and snapshots are put there,
+    /// too. `keyspace` is that state, and `membership_row` is the key of raft's membership in its column family `meta`.
+    /// A snapshot is refused if it would leave less than `free_bytes_min` of free disk space.
     pub fn new(
         disk: Arc<dyn Disk>,
         member: impl Into<PathBuf>,
@@ -90,10 +98,11 @@ impl SnapshotStore {
         })
     }
 
-    /// A snapshot that contains at least the log entry `least`. Reuses the newest snapshot if it contains that entry.
-    /// Otherwise makes a new one with the id `random`, which takes a flush and one read of all files.
+    /// Returns a snapshot to send that contains at least the log entry `least`. Reuses the newest snapshot if it is
+    /// recent enough, as any is for `None`. Otherwise makes a new one with the id `random`, which takes a flush and
+    /// reads all files once for their checksums.
     pub fn snapshot(&self, least: Option<LogId>, random: u64) -> Result<Arc<OutgoingSnapshot>> {
-        let _turn = self.making.lock();
+        let _making = self.making.lock();
         if let Some(made) = self.kept(least) {
             return Ok(made);
         }
@@ -109,7 +118,7 @@ impl SnapshotStore {
         made.last().filter(|made| Some(made.manifest.applied) >= least).cloned()
     }
 
-    /// Removes snapshots that were not used for [`KEPT_FOR`], and an incoming one that has received
+    /// Removes the outgoing snapshots that were not used for [`KEPT_FOR`], and an incoming one that has received
     /// nothing for as long. Call this every few seconds.
     pub fn tidy(&self) {
         let now = self.disk.now();
@@ -133,8 +142,8 @@ impl SnapshotStore {
         }
     }
 
-    /// The oldest last entry among the snapshots that are being made or sent; none if there are no such snapshots.
-    /// Their receivers need the log after this entry.
+    /// Returns the last log entry of the oldest snapshot that is being made or sent; `None` if there is no such
+    /// snapshot. The log after this entry must be kept, because the receiver needs it next.
     pub fn oldest_in_use(&self) -> Option<LogId> {
         let now = self.disk.now();
         let is_used = |made: &&Arc<OutgoingSnapshot>| {
@@ -144,12 +153,14 @@ impl SnapshotStore {
         made.iter().filter(is_used).map(|made| made.manifest.applied).chain(begun_at).min()
     }
 
-    /// Like [`SnapshotStore::oldest_in_use`], but includes receivers that may resume later.
+    /// Like [`SnapshotStore::oldest_in_use`], but includes the idle snapshots that are kept for a receiver that may
+    /// resume.
     pub fn oldest_kept(&self) -> Option<LogId> {
         let (begun_at, made) = (*self.begun_at.lock(), self.made.lock());
         made.iter().map(|made| made.manifest.applied).chain(begun_at).min()
     }
 
+    /// Returns the manifest of the newest outgoing snapshot; `None` if none is kept.
     pub fn newest_made(&self) -> Option<Manifest> {
         self.made.lock().last().map(|made| made.manifest.clone())
     }
@@ -220,9 +231,12 @@ impl SnapshotStore {
         Ok(Manifest { id, cluster_id, applied, revision, membership: membership.into(), files })
     }
 
-    /// Begins to receive a snapshot, or resumes it. A previous transfer cannot write any more. Returns an error if this
-    /// snapshot is complete and is being verified or installed. Returns the number of the transfer, which is `turn` in
-    /// [`SnapshotStore::write`], and the position from which the sender continues.
+    /// Begins to receive the snapshot that `manifest` describes, or resumes an interrupted transfer of it. This cancels
+    /// any earlier transfer. Returns the `transfer_id` for [`SnapshotStore::write`] and [`SnapshotStore::complete`],
+    /// and the position from which the sender has to continue.
+    ///
+    /// Fails with [`StorageError::SnapshotBusy`] if this snapshot has already arrived and is being verified or
+    /// installed.
     pub fn receive(&self, manifest: Manifest) -> Result<(u64, SnapshotPosition)> {
         if manifest.cluster_id != self.cluster_id {
             let what = format!(
@@ -235,7 +249,7 @@ impl SnapshotStore {
         if slot.whole.upgrade().is_some_and(|whole| *whole == manifest) {
             return Err(StorageError::SnapshotBusy);
         }
-        slot.turn += 1;
+        slot.transfer_id += 1;
         if slot.incoming.as_ref().is_none_or(|incoming| *incoming.manifest != manifest) {
             slot.incoming = None;
             self.check_space(manifest.total_bytes())?;
@@ -244,14 +258,17 @@ impl SnapshotStore {
             slot.incoming = Some(Incoming::begin(self.disk.clone(), dir, manifest)?);
         }
         let have = slot.incoming.as_mut().map(Incoming::resume).unwrap_or_default();
-        Ok((slot.turn, have))
+        Ok((slot.transfer_id, have))
     }
 
-    /// Writes the next bytes. A disk error ends the transfer, which then starts from the beginning:
-    /// after a failed sync any earlier bytes may be lost although the next sync succeeds.
-    pub fn write(&self, turn: u64, at: SnapshotPosition, bytes: &[u8]) -> Result<()> {
+    /// Writes the next `bytes` of a transfer. `at` must be the position where the previous bytes ended. Fails with
+    /// [`StorageError::Stopped`] if the transfer was cancelled.
+    ///
+    /// A disk error discards everything that was received, because after a failed sync any earlier bytes may be lost
+    /// even if the next sync succeeds.
+    pub fn write(&self, transfer_id: u64, at: SnapshotPosition, bytes: &[u8]) -> Result<()> {
         let mut slot = self.incoming.lock();
-        let incoming = slot.mine(turn)?;
+        let incoming = slot.current(transfer_id)?;
         incoming.check_due(at, bytes)?;
         let written = incoming.write(bytes);
         let broken = if written.is_err() { slot.incoming.take() } else { None };
@@ -261,11 +278,12 @@ impl SnapshotStore {
         written
     }
 
-    /// Ends a transfer: makes the snapshot durable and verifies every file.
-    pub fn complete(&self, turn: u64) -> Result<Received> {
+    /// Ends a transfer whose bytes have all been written. Makes the snapshot durable, and verifies the length and the
+    /// checksum of every file.
+    pub fn complete(&self, transfer_id: u64) -> Result<Received> {
         let incoming = {
             let mut slot = self.incoming.lock();
-            slot.mine(turn)?;
+            slot.current(transfer_id)?;
             let incoming = slot.incoming.take();
             slot.whole = incoming.as_ref().map(|incoming| Arc::downgrade(&incoming.manifest)).unwrap_or_default();
             incoming
@@ -273,7 +291,8 @@ impl SnapshotStore {
         incoming.ok_or(StorageError::Stopped)?.complete()
     }
 
-    /// Opens a received snapshot and checks that it matches its manifest.
+    /// Opens a received snapshot as a database, and checks that its last applied entry, revision and membership are
+    /// those in its manifest. Returns the snapshot if they are, and otherwise removes its files.
     pub fn check(&self, received: Received) -> Result<Received> {
         let copy = self.keyspace.backend().open_copy(received.dir(), CopyMode::ReadOnly)?;
         received.check(&*copy, self.membership_row)?;
@@ -282,20 +301,22 @@ impl SnapshotStore {
 }
 
 impl IncomingSlot {
-    fn mine(&mut self, turn: u64) -> Result<&mut Incoming> {
-        let is_mine = self.turn == turn;
-        self.incoming.as_mut().filter(|_| is_mine).ok_or(StorageError::Stopped)
+    fn current(&mut self, transfer_id: u64) -> Result<&mut Incoming> {
+        let is_current = self.transfer_id == transfer_id;
+        self.incoming.as_mut().filter(|_| is_current).ok_or(StorageError::Stopped)
     }
 }
 
 impl OutgoingSnapshot {
-    /// Records that a receiver uses the snapshot, and so needs the log after it. A receiver that refuses it does not
-    /// count, because it may be offered the snapshot forever, and the log must not be kept that long.
+    /// Records that a receiver has accepted the snapshot, so that the snapshot counts as in use and the log after it is
+    /// kept. Do not call this for a receiver that refuses the snapshot: it may be offered the snapshot forever, and the
+    /// log must not be kept that long.
     pub fn note_taken(&self) {
         *self.used.lock() = self.files.disk.now();
     }
 
-    /// Reads a part of a file for the receiver.
+    /// Reads up to `bytes_max` bytes at the position `at`, from one file only. The result is empty at the end of that
+    /// file, and after the last file.
     pub fn read(&self, at: SnapshotPosition, bytes_max: usize) -> Result<Vec<u8>> {
         let Some(entry) = self.manifest.files.get(at.file as usize) else { return Ok(Vec::new()) };
         let path = self.files.dir.join(&entry.name);

@@ -1,5 +1,6 @@
-//! A snapshot on its way from another member: its files arrive in order, become durable, are
-//! verified, and take the place of the state by one rename. Knows neither networks nor raft.
+//! The receiving side of a raft snapshot, on disk. `SnapshotStore` passes the bytes from the leader to an `Incoming`,
+//! which writes the files in the order of the manifest, syncs them and verifies their checksums. The result is a
+//! [`Received`] snapshot. The apply thread installs it as the member's new state by renaming its directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,16 +13,17 @@ use crate::codec::crc32c_append;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::{Result, StorageError};
 
-/// A received file is synced each time it has grown by this many bytes, because one large sync at
-/// the end would delay all others.
+/// A received file is synced each time it has grown by this many bytes, because one large sync at the end would delay
+/// other syncs on the same disk, such as those of the log.
 const SYNC_BYTES: u64 = 8 << 20;
 /// Bytes per read when a file is verified.
 const CHECK_BYTES: usize = 1 << 20;
 
-/// The directory of a transfer. It is removed with its content unless it becomes the state.
+/// Owns the directory of an incoming or outgoing snapshot, and removes it with its content when it is dropped.
 pub(super) struct Files {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
+    /// Set once the snapshot has been installed as the state. The directory is then not removed.
     pub is_kept: bool,
 }
 
@@ -36,26 +38,30 @@ impl Drop for Files {
     }
 }
 
-/// A position in a snapshot. Everything before it has been received.
+/// A byte position in a snapshot, whose files are transferred one after the other.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotPosition {
-    /// Index of the file in the manifest.
+    /// The index of the file in the manifest's list of files.
     pub file: u32,
-    /// Offset in the file.
+    /// The offset in that file, in bytes.
     pub offset: u64,
 }
 
 /// A snapshot that is being received.
 pub(super) struct Incoming {
     pub manifest: Arc<Manifest>,
+    /// Where the next bytes belong.
     at: SnapshotPosition,
+    /// The file that is being written.
     open: Option<Arc<dyn DiskFile>>,
+    /// The directory that the files are written to.
     pub files: Files,
-    /// When the last bytes arrived, by the clock of the disk.
+    /// When bytes last arrived or the transfer was resumed, as [`Disk::now`] returns it.
     pub written: Duration,
 }
 
 impl Incoming {
+    /// Creates the directory `dir` and writes the manifest into it.
     pub fn begin(disk: Arc<dyn Disk>, dir: PathBuf, manifest: Manifest) -> Result<Self> {
         let files = Files { disk, dir, is_kept: false };
         files.disk.create_dir_all(&files.dir)?;
@@ -67,7 +73,7 @@ impl Incoming {
         Ok(begun)
     }
 
-    /// Resumes the transfer; returns where to continue.
+    /// Records that the sender is active again, and returns the position from which it has to continue.
     pub fn resume(&mut self) -> SnapshotPosition {
         self.written = self.files.disk.now();
         self.at
@@ -84,6 +90,8 @@ impl Incoming {
         Err(StorageError::Invariant { what })
     }
 
+    /// Appends `bytes`, which have passed [`Incoming::check_due`], to the current file. Moves on to the next file when
+    /// this one is complete.
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let at = self.at;
         let file = match &self.open {
@@ -123,6 +131,8 @@ impl Incoming {
         Ok(())
     }
 
+    /// Syncs the directory, reads all files again, and compares their lengths and checksums with the manifest. Fails if
+    /// bytes are missing or differ.
     pub fn complete(self) -> Result<Received> {
         if (self.at.file as usize) < self.manifest.files.len() {
             let what = format!("a snapshot was called whole when it had come up to {:?}", self.at);
@@ -154,12 +164,13 @@ impl Received {
         &self.manifest
     }
 
-    /// The directory of its files.
+    /// The directory that holds the snapshot's files.
     pub fn dir(&self) -> &Path {
         &self.files.dir
     }
 
-    /// Checks the opened snapshot against its manifest.
+    /// Checks that `copy`, the snapshot opened as a backend, has the last applied entry, the revision and the
+    /// membership that the manifest names. `membership_row` is the key of the membership in the column family `meta`.
     pub(super) fn check(&self, copy: &dyn Backend, membership_row: &[u8]) -> Result<()> {
         let (position, membership) = read_position(copy, membership_row)?;
         let (applied, revision) = (Some(self.manifest.applied), self.manifest.revision);
@@ -175,8 +186,8 @@ impl Received {
         Err(StorageError::Invariant { what })
     }
 
-    /// Installs the snapshot as the state, which survives a crash from now on. Returns its new
-    /// directory. The previous state is left for its readers.
+    /// Makes the snapshot the member's state by renaming its directory, and returns the new path. From then on a
+    /// restart uses this state. The directory of the previous state stays, because reads may still use it.
     pub fn install(mut self) -> Result<PathBuf> {
         let Files { disk, dir, is_kept } = &mut self.files;
         let member = dir.parent().expect("it is a directory of the member's");
@@ -191,6 +202,7 @@ impl Received {
     }
 }
 
+/// Returns the CRC-32C of the first `length` bytes of `file`, or of the whole file if it is shorter.
 pub(super) fn checksum(file: &dyn DiskFile, length: u64) -> Result<u32> {
     let mut buffer = vec![0; CHECK_BYTES.min(length as usize)];
     let (mut crc, mut at) = (0, 0);

@@ -1,44 +1,48 @@
-//! The encoding of one frame, which is a record in a segment file of the log: header, payload, padding. Frozen values,
-//! see `docs/formats/wal.md`. Knows nothing of files; frames are read in `segment`.
+//! The encoding of a frame, which is one record in a segment file of the write-ahead log: a header, a payload and
+//! padding. A frame holds either a raft entry or a control record, such as a truncation. The log's worker encodes
+//! frames, and the module `segment` reads them back.
+//!
+//! A *position* is a byte offset into the whole log, as if all segments were one file. Values that are marked as frozen
+//! are part of the format on disk, see `docs/formats/wal.md`.
 
 use crate::LogId;
 use crate::codec::{crc32c, crc32c_append, put_u32_at, put_u64_at, u32_at, u64_at};
 
 use super::EntryKind;
 
-/// Bytes before the payload. Frozen.
+/// The size of a frame's header. Frozen.
 pub const FRAME_HEADER_BYTES: usize = 48;
 
-/// Frames start at multiples of this. Frozen.
+/// Frames start at multiples of this many bytes. Frozen.
 pub const FRAME_ALIGNMENT: usize = 8;
 
-/// The type of a frame. Frozen values.
+/// What a frame holds: one of three kinds of raft entries, or one of three control records. The numbers are frozen.
 #[repr(u8)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum FrameType {
-    /// An entry without content.
+    /// A raft entry without content, such as the first entry of a new leader.
     Blank = 1,
-    /// An entry with a command batch.
+    /// A raft entry with a batch of commands for the state machine.
     Commands = 2,
-    /// An entry with a membership.
+    /// A raft entry that changes the membership of the cluster.
     Membership = 3,
     /// Truncates the log after the log id in the header.
     TruncateAfter = 16,
     /// Truncates the whole log.
     TruncateAll = 17,
-    /// Releases the entries up to the log id in the header.
+    /// Marks the entries up to the log id in the header as no longer needed (purged, in openraft's terms).
     Released = 18,
 }
 
 impl FrameType {
-    /// The type with that value on disk.
+    /// Decodes the type byte of a frame; `None` for an unknown value.
     pub fn from_byte(byte: u8) -> Option<Self> {
         let all =
             [Self::Blank, Self::Commands, Self::Membership, Self::TruncateAfter, Self::TruncateAll, Self::Released];
         all.into_iter().find(|frame_type| *frame_type as u8 == byte)
     }
 
-    /// The kind of entry in the frame; none for control frames.
+    /// Returns the kind of the raft entry in the frame; `None` for a control frame.
     pub fn entry_kind(self) -> Option<EntryKind> {
         match self {
             Self::Blank => Some(EntryKind::Blank),
@@ -62,14 +66,16 @@ impl From<EntryKind> for FrameType {
 /// A frame's header, decoded.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Payload bytes, without padding.
+    /// The length of the payload in bytes, without padding.
     pub length: u32,
     pub frame_type: FrameType,
-    /// Checksum of the previous frame, or of the segment header for the first frame of a segment.
+    /// The checksum of the previous frame, or of the segment header for the first frame of a segment. This chains the
+    /// frames, so that a stale frame cannot pass as the next one.
     pub link: u32,
     /// The id of the entry, or the log id that a control frame refers to.
     pub id: LogId,
-    /// Everything before this position was durable when the frame was written. At most the frame's own position.
+    /// Everything before this position was durable when the frame was written. Recovery uses this to tell corruption
+    /// from a torn write. It is at most the frame's own position.
     pub durable_before: u64,
     /// Low 32 bits of the sequence number of the frame's segment.
     pub segment: u32,
@@ -77,14 +83,15 @@ pub struct FrameHeader {
     pub epoch: u32,
 }
 
-/// Size of a frame with a payload of that length, with padding.
+/// Returns the size on disk of a frame whose payload has `payload` bytes, including header and padding.
 pub fn frame_bytes(payload: usize) -> usize {
     FRAME_HEADER_BYTES + payload.next_multiple_of(FRAME_ALIGNMENT)
 }
 
 impl FrameHeader {
-    /// Appends the frame and returns its checksum. `seed`, which belongs to the segment, and `position` are part of the
-    /// checksum only, so that the same bytes at another place or in a recycled file are not valid.
+    /// Appends the whole frame to `out`, and returns its checksum. `seed` comes from the segment's header, and
+    /// `position` is where the frame will be written. Neither is stored, but both enter the checksum, so that the same
+    /// bytes are not valid at another place or in a recycled file.
     pub fn encode(&self, out: &mut Vec<u8>, seed: u64, position: u64, payload: &[u8]) -> u32 {
         let mut header = [0u8; FRAME_HEADER_BYTES];
         put_u32_at(&mut header, 4, self.length);
@@ -104,7 +111,8 @@ impl FrameHeader {
         crc
     }
 
-    /// Decodes the header at the front of `bytes`, if its fields are plausible. Does not verify the checksum.
+    /// Decodes the header at the front of `bytes`, which must have at least [`FRAME_HEADER_BYTES`]. `None` if the type
+    /// is unknown or a reserved byte is not zero. Does not verify the checksum.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let frame_type = FrameType::from_byte(bytes[8])?;
         if bytes[9..12] != [0; 3] {
@@ -122,7 +130,8 @@ impl FrameHeader {
     }
 }
 
-/// Checksum of a whole frame without its checksum field, seeded with its segment and position.
+/// Computes the checksum of an encoded frame, skipping the checksum field itself. For `seed` and `position` see
+/// [`FrameHeader::encode`].
 pub fn checksum(frame: &[u8], seed: u64, position: u64) -> u32 {
     let mut place = [0u8; 16];
     put_u64_at(&mut place, 0, seed);

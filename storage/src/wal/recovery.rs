@@ -1,11 +1,15 @@
-//! Recovery: reads a log as a crash or a clean stop has left it, finds its end, and refuses everything that a crash
-//! cannot explain. Changes nothing on disk: `setup` does that after all checks have passed.
+//! Reads the write-ahead log when it is opened, after a crash or a clean stop. `Wal::open` calls [`recover`], which
+//! checks all files, finds the end of the log, and reports any damage that a crash cannot explain as corruption. It
+//! changes nothing on disk; the module `setup` does that afterwards.
 //!
-//! The torn tail rule: a bad frame at position X is a torn write, and is removed, if X is not below the superblock's
-//! durable floor and no valid frame after X says that more than X was durable when it was written. A power cut may keep
-//! any sectors of the one write that was not synced yet. So valid frames of that write may follow the torn one; they
-//! prove nothing, because what was durable before them ends at or before X. Only the newest segment can have a torn
-//! write, because the next segment is begun only after everything before it is durable.
+//! The log consists of segment files with frames (checksummed records), and a superblock file with its metadata. A
+//! position is a byte offset into the whole log, as if all segments were one file.
+//!
+//! A bad frame at the position X counts as a torn write, and the log ends there, unless something proves that X was
+//! durable. The proof is either the superblock's `durable_floor`, or a valid later frame whose `durable_before` is
+//! above X. Other valid frames after X prove nothing, because a power cut may keep any sectors of the one write that
+//! was not synced yet. Only the newest segment can have a torn write, because a segment is begun only after everything
+//! before it is durable.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -21,27 +25,29 @@ use super::superblock::{SUPERBLOCK_FILE, SUPERBLOCK_TMP_FILE, Superblock, Superb
 use super::tail::Tail;
 use super::{CutTail, Identity, WalOptions, corrupt};
 
-/// A log as it was found on disk.
+/// The result of [`recover`]: the log as it was found on disk.
 pub struct LogOnDisk {
     /// The newer valid copy of the superblock.
     pub superblock: Superblock,
     pub superblock_file: SuperblockFile,
-    /// The segments that are still needed, oldest first, with the greatest index of an entry in each.
+    /// The segments that are still needed, oldest first. Each comes with the greatest raft index of an entry in it, or
+    /// `None` if it has no entry.
     pub segments: VecDeque<(Arc<Segment>, Option<u64>)>,
-    /// The index of the entries that are not released. No entry is in memory yet.
+    /// The positions of all entries that are not released (purged). Their payloads are not loaded.
     pub tail: Tail,
     /// Position after the last valid frame.
     pub end: u64,
-    /// Checksum of the last valid frame, or else of the last segment's header.
+    /// The checksum that the next frame has to link to: that of the last valid frame, or that of the last segment's
+    /// header if the segment has no frames.
     pub chain: u32,
     /// Everything before this position was durable when the last valid frame was written.
     pub durable_before: u64,
-    /// The torn write, if it left traces.
+    /// The torn write after `end`, if any part of it was found.
     pub cut: Option<CutTail>,
     /// Names of files that no longer belong to the log: released segments, a segment that was never
     /// begun, temporary files.
     pub leftovers: Vec<String>,
-    /// Names of spare files.
+    /// Names of the spare files, which are allocated in advance to become segments.
     pub spares: Vec<String>,
 }
 
@@ -70,7 +76,8 @@ impl Names {
     }
 }
 
-/// Reads and checks the log in `options.dir`; none if there is no log yet.
+/// Reads and checks the log in `options.dir`. Returns `None` if no log has been created there yet. Fails if the log is
+/// corrupt or belongs to another member.
 pub fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<Option<LogOnDisk>> {
     let dir = &options.dir;
     let names = Names::read(disk, dir)?;
@@ -372,7 +379,8 @@ impl LogOnDisk {
     }
 }
 
-/// The owner in the superblock of `dir`; none if there is no log yet.
+/// Returns the cluster and the member that the log in `dir` belongs to, without reading its segments. `None` if no log
+/// has been created there yet.
 pub fn identity_on_disk(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>> {
     let path: PathBuf = dir.join(SUPERBLOCK_FILE);
     if disk.exists(&path)? {

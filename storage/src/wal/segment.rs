@@ -1,5 +1,10 @@
-//! One segment file: its header and a reader of its frames. Frozen layout, see
-//! `docs/formats/wal.md`. Does not decide what a bad frame means: see `recovery`.
+//! One segment file of the write-ahead log. A segment has a fixed length, and holds a header followed by frames, which
+//! are the checksummed records of the log. This file encodes the header and provides [`FrameReader`], with which
+//! recovery and reads of old entries get at the frames. The reader only reports a bad frame; the module `recovery`
+//! decides whether that is a torn write or corruption.
+//!
+//! A *position* is a byte offset into the whole log, as if all segments were one file. The layout is frozen, see
+//! `docs/formats/wal.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,25 +26,27 @@ const MAGIC: &[u8; 8] = b"DMRKWAL\0";
 const FORMAT_VERSION: u32 = 1;
 const LAST_PRESENT: u32 = 1;
 
+/// The header of a segment file. It identifies the segment and ties it to the previous one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Number of the segment, from 1 on; also its file name.
+    /// The number of the segment, counted from 1. The file name is made from it.
     pub sequence: u64,
-    /// The owner of the log.
+    /// The cluster and the member that the log belongs to.
     pub identity: Identity,
-    /// Position of the file's first byte. A position is an offset into the whole log, as if all segments were one file.
+    /// The position of the file's first byte.
     pub base: u64,
-    /// Length of the file.
+    /// The length of the file in bytes.
     pub segment_bytes: u64,
     /// Position after the last frame of the previous segment.
     pub previous_end: u64,
     /// Checksum of the last frame of the previous segment, or of its header if it has no frame; 0 in the first segment.
     pub link: u32,
-    /// The epoch in which the segment was begun: each opening of the log begins one.
+    /// The epoch in which the segment was begun. Each opening of the log starts a new epoch, with a greater number.
     pub epoch: u32,
-    /// The last entry of the log when the segment was begun.
+    /// The last entry of the log when the segment was begun; `None` if there was none.
     pub last: Option<LogId>,
-    /// Part of the checksum of each frame, so that a client cannot write a value that passes as a frame.
+    /// A random number that enters the checksum of each frame, so that a client cannot write a value that passes as a
+    /// frame.
     pub salt: u64,
 }
 
@@ -49,7 +56,7 @@ impl SegmentHeader {
         self.sequence ^ self.salt
     }
 
-    /// The encoded header and its checksum, to which the first frame links.
+    /// Returns the encoded header and its checksum. The first frame of the segment stores that checksum as its `link`.
     pub fn encode(&self) -> ([u8; SEGMENT_HEADER_BYTES as usize], u32) {
         let mut bytes = [0u8; SEGMENT_HEADER_BYTES as usize];
         bytes[..8].copy_from_slice(MAGIC);
@@ -111,14 +118,14 @@ pub fn file_name(sequence: u64) -> String {
     format!("{sequence:016x}.wal")
 }
 
-/// The sequence in a segment's file name; none for other names.
+/// Returns the sequence number in the file name of a segment; `None` if `name` is not such a name.
 pub fn parse_file_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal")?;
     let sequence = u64::from_str_radix(digits, 16).ok()?;
     (file_name(sequence) == name).then_some(sequence)
 }
 
-/// An open segment.
+/// An open segment file with its decoded header.
 pub struct Segment {
     pub header: SegmentHeader,
     /// Checksum of the header.
@@ -138,7 +145,7 @@ impl Segment {
         Ok(decoded.map(|(header, header_crc)| Self { header, header_crc, path: path.into(), file }))
     }
 
-    /// Position after the file's last byte.
+    /// Returns the position just after the file's last byte, which is the `base` of the next segment.
     pub fn limit(&self) -> u64 {
         self.header.base + self.header.segment_bytes
     }
@@ -154,12 +161,12 @@ pub struct Frame<'a> {
     pub header: FrameHeader,
     /// Checksum of the frame.
     pub crc: u32,
-    /// Size of the frame in the file.
+    /// The size of the frame in the file, including header and padding.
     pub bytes: u64,
     pub payload: &'a [u8],
 }
 
-/// Reads frames of one segment, with large reads.
+/// Reads the frames of one segment. It reads ahead into a buffer, so that consecutive frames take few system calls.
 pub struct FrameReader {
     segment: Arc<Segment>,
     buffer: Vec<u8>,
@@ -170,12 +177,12 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    /// A reader of a segment.
+    /// Creates a reader for the whole segment.
     pub fn new(segment: Arc<Segment>) -> Self {
         Self::up_to(segment, u64::MAX)
     }
 
-    /// A reader of the frames before `end`: it does not read further.
+    /// Creates a reader that does not read ahead beyond the position `end`.
     pub fn up_to(segment: Arc<Segment>, end: u64) -> Self {
         let end = end.min(segment.limit());
         Self { segment, buffer: Vec::new(), buffer_start: 0, end }
@@ -186,7 +193,8 @@ impl FrameReader {
         &self.segment
     }
 
-    /// The frame header at `position`, if its fields are plausible for this segment. The checksum is not verified.
+    /// Reads the frame header at `position` and checks that it fits this segment, but does not verify the checksum. The
+    /// outer error is a failure of the disk; the inner one says why there is no valid header.
     pub fn header(&mut self, position: u64) -> Result<std::result::Result<FrameHeader, &'static str>> {
         let (sequence, limit) = (self.segment.header.sequence, self.segment.limit());
         let Some(bytes) = self.bytes(position, FRAME_HEADER_BYTES)? else {
@@ -202,7 +210,8 @@ impl FrameReader {
         Ok(Ok(header))
     }
 
-    /// The frame at `position`, with its checksum verified. The inner error says what is wrong with it.
+    /// Reads the frame at `position` and verifies its checksum. The outer error is a failure of the disk; the inner one
+    /// says why there is no valid frame.
     pub fn frame(&mut self, position: u64) -> Result<std::result::Result<Frame<'_>, &'static str>> {
         let header = match self.header(position)? {
             Ok(header) => header,

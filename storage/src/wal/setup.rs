@@ -1,5 +1,9 @@
-//! Everything that opening a log changes on disk: creates a new log, or continues an existing one after its last valid
-//! frame, which `recovery` has found.
+//! Prepares the files of the write-ahead log for writing when the log is opened. After the module `recovery` has read
+//! the directory, [`LogSetup`] either creates a new log or continues the existing one after its last valid frame
+//! (record). The log's worker then takes over the resulting [`ReadyLog`].
+//!
+//! The log consists of segment files, and a superblock file with its metadata. A position is a byte offset into the
+//! whole log, as if all segments were one file.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -15,11 +19,11 @@ use super::superblock::{Superblock, SuperblockFile};
 use super::tail::Tail;
 use super::{CutTail, WalOptions, invariant};
 
-/// Prepares a log for writing.
+/// Makes all changes on disk that opening a log needs.
 pub struct LogSetup {
     disk: Arc<dyn Disk>,
     options: WalOptions,
-    /// The stock of spare segments.
+    /// The spare files, which are allocated in advance to become segments. The worker takes them over.
     pub spares: Spares,
 }
 
@@ -28,35 +32,36 @@ pub struct ReadyLog {
     /// The superblock as it is on disk.
     pub superblock: Superblock,
     pub superblock_file: SuperblockFile,
-    /// The segments that are still needed, oldest first, and the greatest index of an entry in
-    /// each; at least one segment.
+    /// The segments that are still needed, oldest first; there is at least one. Each comes with the greatest raft index
+    /// of an entry in it, or `None` if it has no entry.
     pub held: VecDeque<(Arc<Segment>, Option<u64>)>,
-    /// The entries that are not released.
+    /// The positions of all entries that are not released (purged).
     pub tail: Tail,
     /// Position of the next frame. Everything before it is durable.
     pub end: u64,
-    /// Checksum to which the next frame links.
+    /// The checksum that the next frame stores as its `link`: that of the last frame, or of the segment's header.
     pub chain: u32,
-    /// The torn write that was removed, if it left traces.
+    /// The torn write that was cut off the end of the log, if any part of it was found.
     pub cut: Option<CutTail>,
 }
 
 impl LogSetup {
-    /// Prepares the log in `options.dir`. Changes nothing yet.
+    /// Creates the setup for the log in `options.dir`. Changes nothing on disk yet.
     pub fn new(disk: Arc<dyn Disk>, options: WalOptions) -> Self {
         let spares = spares_of(&disk, &options, Vec::new());
         Self { disk, options, spares }
     }
 
-    /// Creates the log. The superblock comes first, so that segments without a superblock always mean damage.
+    /// Creates a new, empty log. The superblock is written first, so that segments without a superblock always mean
+    /// damage.
     pub fn create(&mut self) -> Result<ReadyLog> {
         let superblock = Superblock { epoch: self.next_epoch(0), ..Superblock::new(self.options.identity) };
         let superblock_file = SuperblockFile::create(&*self.disk, &self.options.dir, &superblock, self.sync())?;
         self.with_first_segment(superblock, superblock_file)
     }
 
-    /// Continues the log after its last valid frame, in a new epoch. Remains of a torn write then belong to an older
-    /// epoch and are never taken for valid frames again.
+    /// Continues the log that recovery has `found`: makes it durable, removes leftover files, and starts a new epoch.
+    /// Every frame records its epoch, so the remains of a torn write are never taken for valid frames again.
     pub fn reopen(&mut self, mut found: LogOnDisk) -> Result<ReadyLog> {
         if let Some((segment, _)) = found.segments.back() {
             self.rewrite_end(segment, &found)?;
@@ -173,7 +178,8 @@ fn spares_of(disk: &Arc<dyn Disk>, options: &WalOptions, ready: Vec<String>) -> 
     Spares::new(disk.clone(), &options.dir, options.segment_bytes, sync, ready)
 }
 
-/// Turns a spare file into the segment with this header. Its name and header are durable on return.
+/// Creates a segment with this header by renaming one of the `spares`, and waits for a spare if none is ready. The
+/// file's name and header are durable when this returns.
 pub fn write_segment(disk: &dyn Disk, options: &WalOptions, spares: &Spares, header: SegmentHeader) -> Result<Segment> {
     let name = segment::file_name(header.sequence);
     let path: PathBuf = options.dir.join(&name);

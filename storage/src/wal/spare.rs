@@ -1,5 +1,9 @@
-//! Spare segment files, filled with zeros before the log needs them. When the log later writes into
-//! these blocks, fdatasync need not write metadata of the file system. Knows nothing of frames.
+//! Spare files for the write-ahead log: files of the size of a segment that are filled with zeros in advance, or
+//! recycled from old segments. When the log later overwrites their blocks, fdatasync need not write any metadata of the
+//! file system, which makes each sync faster.
+//!
+//! The log's worker calls [`Spares::want`] before its current segment is full, [`Spares::take`] to begin the next
+//! segment, and [`Spares::recycle`] for a segment that it no longer needs.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -41,13 +45,14 @@ fn spare_name(number: u64) -> String {
     format!("{number:016x}{SPARE_SUFFIX}")
 }
 
-/// The number in the name of a spare file; none for other names.
+/// Returns the number in the name of a spare file; `None` if `name` is not such a name.
 pub fn spare_number(name: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_suffix(SPARE_SUFFIX)?, 16).ok()?;
     (spare_name(number) == name).then_some(number)
 }
 
-/// The spare files that are ready. The thread "wal-spare" makes them or, in simulations, the log's worker.
+/// The stock of spare files. Normally the thread "wal-spare" makes them. Simulations start no thread, and the log's
+/// worker makes them in [`Spares::step`].
 pub struct Spares {
     maker: Arc<Maker>,
     thread: Option<thread::JoinHandle<()>>,
@@ -77,7 +82,8 @@ struct Stock {
 }
 
 impl Spares {
-    /// Creates the stock of spares. `ready` names the spare files that already exist in `dir`.
+    /// Creates the stock for files of `segment_bytes` in `dir`. `ready` names the spare files that already exist there.
+    /// New files are synced only if `sync` is true.
     pub fn new(disk: Arc<dyn Disk>, dir: &Path, segment_bytes: u64, sync: bool, ready: Vec<String>) -> Self {
         let next_number = ready.iter().filter_map(|name| spare_number(name)).max().map_or(0, |greatest| greatest + 1);
         let stock = Stock { ready: ready.into(), next_number, is_wanted: false, failed: None, has_ended: false };
@@ -93,7 +99,7 @@ impl Spares {
         Self { maker: Arc::new(maker), thread: None }
     }
 
-    /// A shared flag that is true while the disk has no space for a spare.
+    /// Returns a shared flag that is true while the disk has no space for a spare.
     pub fn is_full(&self) -> Arc<AtomicBool> {
         self.maker.is_full.clone()
     }
@@ -107,7 +113,7 @@ impl Spares {
         Ok(())
     }
 
-    /// Asks for a spare, which will be needed soon.
+    /// Asks for a spare to be made, unless one is ready. Does not wait.
     pub fn want(&self) {
         let mut stock = self.maker.stock.lock();
         if stock.ready.is_empty() && !stock.is_wanted {
@@ -116,8 +122,8 @@ impl Spares {
         }
     }
 
-    /// Makes the spare that `want` asked for, unless a thread makes the spares. A full disk sets the flag of `is_full`
-    /// and is not returned as an error.
+    /// Makes the spare that [`Spares::want`] has asked for, on the calling thread. Does nothing if the background
+    /// thread runs. A full disk is not returned as an error, but sets the flag of [`Spares::is_full`].
     pub fn step(&self) -> Result<()> {
         if self.thread.is_some() || !self.maker.stock.lock().is_wanted {
             return Ok(());
@@ -128,7 +134,8 @@ impl Spares {
         }
     }
 
-    /// Renames a spare to `name`. Waits until one is made if there is none.
+    /// Takes a spare out of the stock and renames it to `name`. If none is ready, waits until one is made. Fails if the
+    /// disk is full or keeps failing.
     pub fn take(&self, name: &str) -> Result<()> {
         let maker = &*self.maker;
         let mut stock = maker.stock.lock();
@@ -154,7 +161,8 @@ impl Spares {
         maker.disk.rename(&maker.dir.join(&spare), &maker.dir.join(name))
     }
 
-    /// Turns a segment file that is no longer needed into a spare, or removes it. The caller syncs the directory.
+    /// Turns the segment file `name`, which is no longer needed, into a spare, or removes it if there are enough
+    /// spares. The caller must sync the directory.
     pub fn recycle(&self, name: &str) -> Result<()> {
         self.maker.add(&mut self.maker.stock.lock(), name)
     }

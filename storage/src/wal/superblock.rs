@@ -1,6 +1,10 @@
-//! The superblock: a file with two copies of the log's metadata. These hold the vote, the owner, the known segments and
-//! the durable floor (the position before which everything is durable). Frozen layout, see `docs/formats/wal.md`. Knows
-//! nothing of frames.
+//! The superblock: the small file with the metadata of the write-ahead log. It holds raft's vote, the ids of cluster
+//! and member, the range of segment files, and how much of the log is known to be durable. Recovery reads it first. The
+//! log's worker rewrites it for a vote or a change of segments, but not for ordinary appends. The file has two copies
+//! of the metadata, so that a torn write cannot destroy both.
+//!
+//! A *position* is a byte offset into the whole log, as if all segments were one file. Values that are marked as frozen
+//! are part of the format on disk, see `docs/formats/wal.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +19,7 @@ use super::{Identity, Vote, corrupt};
 pub const SUPERBLOCK_FILE: &str = "superblock";
 /// Name of the superblock file while it is created.
 pub const SUPERBLOCK_TMP_FILE: &str = "superblock.tmp";
-/// Distance of the two copies in bytes: no disk tears both with one write. Frozen.
+/// The offset of the second copy in bytes. It is so large that no disk tears both copies with one write. Frozen.
 pub const COPY_DISTANCE: u64 = 16 * 1024;
 /// Bytes of one copy: one sector. Frozen.
 pub const COPY_BYTES: usize = 512;
@@ -35,23 +39,25 @@ const STOPPED: u8 = 16;
 /// `epoch`, `durable_floor`, `last_segment` and the vote's term never go down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// Grows by one with each write. Of two valid copies the one with the greater number counts.
+    /// Grows by one with each write. Of two valid copies, the one with the greater number is used.
     pub write_number: u64,
-    /// The owner of the log.
+    /// The cluster and the member that the log belongs to.
     pub identity: Identity,
-    /// Number of times that the log was opened.
+    /// Identifies the latest opening of the log. Each opening raises it by a random amount. Every frame (record) of the
+    /// log stores its epoch, so that recovery can reject the remains of earlier torn writes.
     pub epoch: u32,
-    /// Where the log ended when it was last opened: valid frames after it belong to `epoch`.
+    /// The position where the log ended when it was last opened. Valid frames from there on belong to `epoch`.
     pub epoch_start: u64,
-    /// Everything before this position is durable.
+    /// Everything before this position is known to be durable, so a bad frame there is corruption and not a torn write.
+    /// The log may be durable further.
     pub durable_floor: u64,
-    /// Oldest segment that is still needed.
+    /// The sequence number of the oldest segment that is still needed.
     pub first_segment: u64,
-    /// Newest segment that may hold frames; 0 while there is none.
+    /// The sequence number of the newest segment that may hold frames; 0 while there is none.
     pub last_segment: u64,
-    /// The vote of the member.
+    /// The member's raft vote; `None` until one is saved.
     pub vote: Option<Vote>,
-    /// The newest released entry when segments were last recycled.
+    /// The newest entry that had been released (purged) when segments were last recycled.
     pub released: Option<LogId>,
     /// The log was stopped cleanly: this epoch has written nothing at or after `durable_floor`.
     pub is_stopped: bool,
@@ -170,7 +176,7 @@ impl std::fmt::Display for CopyFault {
     }
 }
 
-/// The open superblock file.
+/// The open superblock file. Methods with a parameter `sync` skip all syncs if it is false.
 pub struct SuperblockFile {
     file: Arc<dyn DiskFile>,
     /// The older or damaged copy. It is written first, so that the better one survives until the other is durable.
@@ -199,7 +205,8 @@ impl SuperblockFile {
         Ok(created)
     }
 
-    /// Reads both copies; returns the newer valid one.
+    /// Opens the file in `dir` and reads both copies. Returns the file and the newer valid copy. Fails if neither copy
+    /// is valid.
     pub fn load(disk: &dyn Disk, dir: &Path, mode: OpenMode) -> Result<(Self, Superblock)> {
         let path: PathBuf = dir.join(SUPERBLOCK_FILE);
         let file = disk.open(&path, mode)?;
@@ -239,8 +246,8 @@ impl SuperblockFile {
         self.store_rest(sync)
     }
 
-    /// Writes and syncs the first copy. Afterwards no crash loses the superblock. But until
-    /// [`store_rest`](Self::store_rest) is called, damage to this copy brings the previous superblock back.
+    /// Writes and syncs only one copy, for a caller that cannot wait for both. The new content then survives a crash.
+    /// But until [`store_rest`](Self::store_rest) is called, damage to this copy would bring the previous content back.
     pub fn store_first(&mut self, superblock: &Superblock, sync: bool) -> Result<()> {
         assert!(self.rest.is_none(), "the newer copy stands until the other one is durable");
         let bytes = superblock.encode();

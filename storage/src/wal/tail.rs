@@ -1,5 +1,9 @@
-//! The index of the log in memory: the position of each entry that is not released, and the newest
-//! entries themselves, so that reads rarely need a file. Never uses a file.
+//! The in-memory part of the write-ahead log. [`Tail`] records where each raft entry is on disk, and caches the newest
+//! entries, so that reads rarely need a file. Recovery fills it, the log's handle updates it with each append,
+//! truncation and release, and the log's worker adds the positions of the entries that it has written. It does no I/O.
+//!
+//! To *release* entries is to purge them from the front of the log. The remaining entries are *live*. A *position* is a
+//! byte offset into the whole log, as if all its files were one.
 
 use std::collections::VecDeque;
 
@@ -11,16 +15,16 @@ use super::{LogEntry, invariant};
 /// Marks a slot whose entry is not on disk yet. The other bits are the serial number of the entry.
 const QUEUED: u64 = 1 << 63;
 
-/// Where an entry is.
+/// Where a live entry is stored.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum EntryLocation {
-    /// Not on disk yet.
+    /// The entry waits to be written, and is only in memory.
     Queued,
-    /// At this position of the log.
+    /// The entry has been written at this position.
     At(u64),
 }
 
-/// The live entries, which are those that are not released.
+/// The term and the position of every live entry, and a cache of the newest entries.
 ///
 /// Invariants: `released` is before the first live index; live indexes are consecutive and end with `last`; terms never
 /// decrease; `entries` is a suffix of the live entries and has every entry that is not on disk yet.
@@ -42,7 +46,7 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// An empty log that keeps about `entry_bytes_max` bytes of entries in memory.
+    /// Creates the tail of an empty log. It will cache about `entry_bytes_max` bytes of entries.
     pub fn new(entry_bytes_max: u64) -> Self {
         Self {
             released: None,
@@ -57,13 +61,14 @@ impl Tail {
         }
     }
 
-    /// Sets the last entry of a log whose entries have all been removed.
+    /// Sets the entry that precedes all entries that will be pushed. Recovery calls this before it reads the oldest
+    /// remaining file. Panics if there are live entries.
     pub fn begin_after(&mut self, last: Option<LogId>) {
         assert!(self.slots.is_empty(), "only an empty log can begin");
         self.last = last;
     }
 
-    /// Newest entry; the newest released one if none is left.
+    /// Returns the newest entry, or the newest released one if no entry is live. `None` for an empty log.
     pub fn last(&self) -> Option<LogId> {
         self.last
     }
@@ -95,7 +100,7 @@ impl Tail {
         Some(LogId { term: self.terms[run - 1].1, index })
     }
 
-    /// Whether an entry with that id may follow `last`.
+    /// Checks that the entry `next` may follow `last`: its index must be one greater, and its term must not be lower.
     pub fn check_next(last: Option<LogId>, next: LogId) -> Result<()> {
         match last {
             Some(last) if next.index != last.index + 1 || next.term < last.term => {
@@ -105,8 +110,9 @@ impl Tail {
         }
     }
 
-    /// Adds an entry that is not on disk yet and has passed [`check_next`](Self::check_next). Returns a serial number,
-    /// by which `place` tells this entry from a later one with the same index.
+    /// Appends an entry that is not on disk yet and has passed [`check_next`](Self::check_next). Returns a serial
+    /// number for [`place`](Self::place). The number distinguishes this entry from one that replaces it after a
+    /// truncation.
     pub fn push_queued(&mut self, entry: LogEntry) -> u64 {
         let serial = self.next_serial;
         self.next_serial += 1;
@@ -116,7 +122,7 @@ impl Tail {
         serial
     }
 
-    /// Adds an entry that is on disk at `position`.
+    /// Appends an entry that recovery has found on disk at `position`. The entry itself is not cached.
     pub fn push_placed(&mut self, id: LogId, position: u64) {
         debug_assert!(self.entries.is_empty());
         self.push_slot(id, position);
@@ -134,7 +140,8 @@ impl Tail {
         self.last = Some(id);
     }
 
-    /// Records the position of a queued entry, unless it was truncated or released meanwhile.
+    /// Records that the queued entry `index` has been written at `position`. `serial` comes from
+    /// [`push_queued`](Self::push_queued). Does nothing if the entry was truncated or released meanwhile.
     pub fn place(&mut self, index: u64, serial: u64, position: u64) {
         let Some(at) = index.checked_sub(self.first) else { return };
         if let Some(slot) = self.slots.get_mut(at as usize).filter(|slot| **slot == QUEUED | serial) {
@@ -172,7 +179,8 @@ impl Tail {
         }
     }
 
-    /// Checks a truncation: the last kept entry must be live, or the newest released one.
+    /// Checks that the log may be truncated after `last_kept`, which must be a live entry or the newest released one.
+    /// `None` removes all entries, which is allowed only if none has been released.
     pub fn check_truncate(&self, last_kept: Option<LogId>) -> Result<()> {
         let known = match last_kept {
             Some(kept) => self.log_id(kept.index) == Some(kept),
@@ -185,7 +193,7 @@ impl Tail {
         Err(invariant(format!("cannot truncate the log after {kept}: not in the log, or released")))
     }
 
-    /// Removes the entries after `last_kept`.
+    /// Removes the entries after `last_kept`, or all entries for `None`.
     pub fn truncate_after(&mut self, last_kept: Option<LogId>) {
         let keep = last_kept.map_or(0, |kept| (kept.index + 1).saturating_sub(self.first)) as usize;
         while self.slots.len() > keep {
@@ -201,7 +209,8 @@ impl Tail {
         self.last = last_kept;
     }
 
-    /// Removes the entries up to `up_to`, which may be after the last one.
+    /// Releases the entries up to and including `up_to`. After a snapshot was installed, `up_to` may be beyond the last
+    /// entry.
     pub fn release(&mut self, up_to: LogId) {
         if self.released.is_some_and(|released| released.index >= up_to.index) {
             return;
@@ -222,18 +231,19 @@ impl Tail {
         }
     }
 
-    /// Where a live entry is.
+    /// Returns where the entry `index` is stored; `None` if it is not live.
     pub fn find(&self, index: u64) -> Option<EntryLocation> {
         let slot = *self.slots.get(index.checked_sub(self.first)? as usize)?;
         Some(if slot & QUEUED != 0 { EntryLocation::Queued } else { EntryLocation::At(slot) })
     }
 
-    /// Where the first live entry after `index` is.
+    /// Returns where the first live entry after `index` is stored; `None` if there is no such entry.
     pub fn find_after(&self, index: u64) -> Option<EntryLocation> {
         self.find(self.first.max(index + 1))
     }
 
-    /// The newest entry whose successor is at `position` or before.
+    /// Returns the newest live entry whose successor starts at or before `position`. Releasing up to that entry keeps
+    /// all of the log from `position` on. `None` if there is no such entry.
     pub fn last_before(&self, position: u64) -> Option<LogId> {
         // Slots of queued entries are greater than any position.
         let count = self.slots.partition_point(|slot| *slot <= position);
@@ -246,7 +256,7 @@ impl Tail {
         self.entries.get(at as usize)
     }
 
-    /// Checks after recovery that the live entries follow the released ones.
+    /// Checks after recovery that there is no gap between the released entries and the live ones.
     pub fn check_start(&self) -> std::result::Result<(), String> {
         match (self.released, self.first_index()) {
             (Some(released), Some(first)) if first != released.index + 1 => {
@@ -257,7 +267,8 @@ impl Tail {
     }
 }
 
-/// The size of an entry's frame. Limits for memory and for the size of answers count it.
+/// Returns the size of an entry on disk in bytes, including header and padding. The limits of the cache and of reads
+/// count entries with this size.
 pub fn entry_cost(entry: &LogEntry) -> u64 {
     frame_bytes(entry.payload.len()) as u64
 }
