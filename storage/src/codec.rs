@@ -1,7 +1,7 @@
-//! Varints, fixed-width integers and checksums, as files and keys contain them. The layout of each
-//! record is defined next to that record.
+//! Helpers that encode and decode varints and little-endian integers, and compute checksums. The formats of the log,
+//! the keyspace and snapshots are built from them. Each of these modules defines the layout of its own records.
 
-/// Maximum size of a varint.
+/// Maximum size in bytes of an encoded `u64` varint.
 pub const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends `value` as an LEB128 varint (7 bits a byte, low bits first).
@@ -14,7 +14,8 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Removes a varint from the front of `bytes`. None, with `bytes` unchanged, if it is incomplete or exceeds 64 bits.
+/// Decodes the varint at the front of `bytes` and advances `bytes` past it. Returns `None`, and leaves `bytes`
+/// unchanged, if the varint is incomplete or exceeds 64 bits.
 #[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
@@ -32,25 +33,25 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Little-endian `u32` at `at`. Panics if it does not fit, as slicing does.
+/// Reads a little-endian `u32` at the offset `at`. Panics if `bytes` is too short.
 #[inline]
 pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a range of 4 is 4 long"))
 }
 
-/// Little-endian `u64` at `at`. Panics if it does not fit, as slicing does.
+/// Reads a little-endian `u64` at the offset `at`. Panics if `bytes` is too short.
 #[inline]
 pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a range of 8 is 8 long"))
 }
 
-/// Writes a little-endian `u32` at `at`. Panics if it does not fit, as slicing does.
+/// Writes a little-endian `u32` at the offset `at`. Panics if `bytes` is too short.
 #[inline]
 pub fn put_u32_at(bytes: &mut [u8], at: usize, value: u32) {
     bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Writes a little-endian `u64` at `at`. Panics if it does not fit, as slicing does.
+/// Writes a little-endian `u64` at the offset `at`. Panics if `bytes` is too short.
 #[inline]
 pub fn put_u64_at(bytes: &mut [u8], at: usize, value: u64) {
     bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
@@ -62,7 +63,7 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
-/// CRC-32C of everything that gave `crc`, followed by `bytes`.
+/// Continues a checksum: given the CRC-32C `crc` of some data, returns that of the same data followed by `bytes`.
 #[inline]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, bytes)

@@ -1,5 +1,6 @@
-//! The errors of this crate. They are cheap to clone, because one failure is reported to every
-//! waiting caller. The callers decide which error a client gets.
+//! [`StorageError`], the error type of the disk, the log, the backend and snapshots. It is cheap to clone, because one
+//! failed write is reported to every caller that waits for it. The server decides whether an error stops the member,
+//! and what a client is told.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,30 +11,32 @@ use rustix::io::Errno;
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, StorageError>;
 
-/// An error of storage. Each message states the cause and, where there is one, the remedy. No
-/// variant has a source, because a log that prints all sources would repeat the cause.
+/// A failure of storage. Each message states the cause and, where there is one, the remedy. No variant has a
+/// `source()`, because a logger that prints the chain of sources would repeat the cause.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StorageError {
-    /// The operating system refused an operation.
+    /// The operating system refused the operation `what` on `path`.
     #[error("{what} failed on {}: {cause}{}", path.display(), remedy(cause))]
     Io { what: &'static str, path: PathBuf, cause: Arc<io::Error> },
-    /// The bytes on disk are not what was written, and it is not a torn write at the end of the log.
+    /// The bytes on disk are not what was written. A torn write at the end of the raft log does not count as
+    /// corruption.
     #[error("corrupt data in {} at offset {offset}: {what}", path.display())]
     Corrupt { path: PathBuf, offset: u64, what: String },
     /// The disk has no space left. The call can be retried once space is free.
     #[error("no space left for {}: free space on its file system, or raise its quota", path.display())]
     Full { path: PathBuf },
-    /// An entry is larger than a segment of the log. Nothing was appended.
+    /// A raft entry is larger than a segment file of the write-ahead log. Nothing was appended.
     #[error("an entry of {bytes} bytes does not fit into a log segment (at most {bytes_max}): split it")]
     TooLarge { bytes: u64, bytes_max: u64 },
-    /// The queue of the log is full. Nothing was appended, and the call can be retried.
+    /// Too many bytes are waiting to be written to the write-ahead log. Nothing was appended, and the call can be
+    /// retried.
     #[error("the log's queue holds {bytes} bytes already: the disk is slower than the writers")]
     QueueFull { bytes: u64 },
-    /// The key-value engine reported an error.
+    /// The backend (RocksDB) reported an error, or no further snapshot of it can be made at the moment.
     #[error("backend: {what}")]
     Backend { what: String },
-    /// The offered snapshot has already been received and is being checked or installed, or another snapshot is being
-    /// installed.
+    /// A snapshot from another member cannot be accepted now, because the same or another snapshot has been received
+    /// and is still being checked or installed. The sender should offer it again later.
     #[error("a snapshot that has been received is being checked or installed: ask again later")]
     SnapshotBusy,
     /// Another process uses the directory.
@@ -42,16 +45,17 @@ pub enum StorageError {
     /// The directory or file belongs to another program or has another format version.
     #[error("{} is not usable: {what}", path.display())]
     Format { path: PathBuf, what: String },
-    /// An invariant of this crate is violated.
+    /// An internal invariant is violated, or stored data contradicts itself.
     #[error("broken invariant: {what}")]
     Invariant { what: String },
-    /// The log has been stopped.
+    /// The write-ahead log has been stopped, or the operation, such as a snapshot transfer, was cancelled.
     #[error("storage has stopped")]
     Stopped,
 }
 
 impl StorageError {
-    /// Wraps an error of the operating system. A full file system or quota becomes [`StorageError::Full`].
+    /// Wraps an error of the operating system. `what` names the operation, such as "opening". A full file system or an
+    /// exceeded quota becomes [`StorageError::Full`].
     pub fn io(what: &'static str, path: &Path, cause: io::Error) -> Self {
         match cause.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Full { path: path.into() },

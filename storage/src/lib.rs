@@ -1,9 +1,10 @@
-//! Storage: the disk interface, the write-ahead log, the backend and the MVCC keyspace. It does not
-//! know raft's rules, commands or networks.
+//! Everything that a Daymark member keeps on disk: the write-ahead log, and the multi-version keyspace in RocksDB. This
+//! is the lowest crate. The raft crate stores its log and vote here, and the server stores the keys and the other
+//! replicated tables. All interfaces are synchronous, and the contents of log entries are opaque bytes.
 //!
-//! Reading order: [`disk`] (the only way to files), [`wal`] (raft's log and vote), [`backend`] (the
-//! interface to RocksDB), [`mvcc`] (the keyspace that clients see), [`snapshot`] (a copy of the
-//! state for another member), [`bbolt`] (etcd's snapshot file).
+//! Reading order: [`disk`] (the interface to the file system), [`wal`] (raft's log and vote), [`backend`] (the
+//! interface to RocksDB), [`mvcc`] (the keyspace that clients see), [`snapshot`] (a copy of the state for another
+//! member), [`bbolt`] (the format of etcd's snapshot file).
 
 pub mod codec;
 pub mod disk;

@@ -1,4 +1,5 @@
-//! The id of an entry in raft's log. It is not a revision of the keyspace.
+//! [`LogId`], the id of an entry in raft's log. The log, the keyspace and snapshots use it to say which entries they
+//! contain. It is unrelated to the revisions of the keyspace.
 
 use std::fmt;
 

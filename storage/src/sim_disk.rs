@@ -1,6 +1,7 @@
-//! A simulated disk in memory, driven by a seed. It loses what was not synced, sector by sector and
-//! name by name, fails on request, fills up, and loses power at any chosen operation. The same seed
-//! and the same operations give the same disk.
+//! [`SimDisk`], an implementation of [`Disk`] in memory, for crash tests, simulated clusters and members that run
+//! without files. A test can make it fail, fill up or lose power at any chosen operation. After a power cut, an
+//! arbitrary part of the unsynced sectors and directory changes is lost. A seed decides which part, so the same seed
+//! and the same operations always give the same disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -16,10 +17,11 @@ use crate::{Result, StorageError};
 /// Size of a sector. A power cut keeps or loses whole sectors, except for a few that are partly written.
 pub const SECTOR_BYTES: usize = 512;
 
-/// The simulated disk. Clones are the same disk.
+/// A simulated disk. Clones are handles of the same disk.
 ///
-/// Writes go to a cache, which all reads see. A sync copies a file to the platter. Now and then the disk copies some
-/// sectors without a sync. A power cut keeps the platter, and any part of the sectors and names that were not synced.
+/// The disk has two layers: the *cache*, which writes change and reads see, and the *platter*, which is durable. A sync
+/// copies a file from the cache to the platter. Now and then the disk also copies some sectors without a sync. A power
+/// cut keeps the platter, and an arbitrary part of the sectors and directory changes that were not synced.
 #[derive(Clone)]
 pub struct SimDisk {
     inner: Arc<Mutex<Inner>>,
@@ -31,7 +33,7 @@ struct Inner {
     files: HashMap<u64, Content>,
     next_file: u64,
     dirs: BTreeSet<PathBuf>,
-    /// The names that reads see, the names on the platter, and the steps between them.
+    /// The paths of files as reads see them, the paths on the platter, and the changes that were not synced yet.
     names: BTreeMap<PathBuf, u64>,
     platter_names: BTreeMap<PathBuf, u64>,
     pending: Vec<NameStep>,
@@ -55,6 +57,7 @@ struct Content {
     dirty: BTreeSet<usize>,
 }
 
+/// A change of a directory, which may not be durable yet.
 #[derive(Clone)]
 enum NameStep {
     Create(PathBuf, u64),
@@ -97,17 +100,19 @@ impl SimDisk {
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Sets the size of the disk.
+    /// Sets the size of the disk, which is unlimited at first. A write that needs more fails with
+    /// [`StorageError::Full`].
     pub fn set_capacity(&self, bytes: u64) {
         self.inner.lock().capacity = bytes;
     }
 
-    /// Advances the disk's clock by `time`.
+    /// Advances the clock that [`Disk::now`] returns by `time`. Each operation also advances it by a microsecond.
     pub fn pass(&self, time: Duration) {
         self.inner.lock().passed += time;
     }
 
-    /// Number of operations so far that change something: writes, syncs, allocations and changes of names.
+    /// Returns the number of operations so far. Only writes, syncs, allocations, and the creation, renaming and removal
+    /// of files count. [`SimDisk::crash_at`] and [`SimDisk::fail_at`] refer to this count.
     pub fn operations(&self) -> u64 {
         self.inner.lock().operations
     }
@@ -122,13 +127,14 @@ impl SimDisk {
         self.inner.lock().written_bytes
     }
 
-    /// Cuts the power during the operation with that number, counted from 1. Nothing works afterwards.
+    /// Schedules a power cut during the operation with the number `operation`, counted from 1. All later calls fail;
+    /// [`SimDisk::after_power_cut`] returns a disk that works again.
     pub fn crash_at(&self, operation: u64) {
         self.inner.lock().crash_at = Some(operation);
     }
 
-    /// Makes the operation with that number fail. A failed write writes a part. A failed sync loses
-    /// some sectors and marks all as clean, as Linux does.
+    /// Makes the operation with the number `operation` fail. A failed write stores only a part of its bytes. A failed
+    /// sync loses some sectors but marks all of them as clean, as Linux does.
     pub fn fail_at(&self, operation: u64) {
         self.inner.lock().fail_at = Some(operation);
     }
@@ -138,7 +144,8 @@ impl SimDisk {
         self.inner.lock().crashed
     }
 
-    /// The disk after a power cut at this moment; `seed` decides what survives. The original is not changed.
+    /// Returns a copy of the disk as a restart would find it after a power cut at this moment. `seed` decides which
+    /// unsynced data survives. The original is not changed.
     pub fn after_power_cut(&self, seed: u64) -> SimDisk {
         let mut inner = self.inner.lock().clone();
         inner.random = Random::new(seed);
@@ -146,7 +153,8 @@ impl SimDisk {
         Self::reset(inner)
     }
 
-    /// The disk after the process has died at this moment: the cache survives.
+    /// Returns a copy of the disk as a restart would find it if the process died at this moment: the cache survives,
+    /// and locks are released.
     pub fn after_process_exit(&self) -> SimDisk {
         Self::reset(self.inner.lock().clone())
     }
@@ -159,13 +167,13 @@ impl SimDisk {
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// All files as reads see them.
+    /// Returns the path and the content of every file, as reads see them.
     pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let inner = self.inner.lock();
         inner.names.iter().map(|(path, file)| (path.clone(), inner.files[file].cache.clone())).collect()
     }
 
-    /// Sets the durable content of a file; none removes it.
+    /// Creates or replaces the file at `path` with `bytes`, or removes it for `None`. The change is durable at once.
     pub fn set_content(&self, path: &Path, bytes: Option<Vec<u8>>) {
         let mut inner = self.inner.lock();
         let Some(bytes) = bytes else {
@@ -180,7 +188,7 @@ impl SimDisk {
         inner.platter_names.insert(path.into(), file);
     }
 
-    /// Flips a bit, in cache and on the platter.
+    /// Flips the bit number `bit` of the byte at `offset` in a file, both in the cache and on the platter.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) {
         let mut inner = self.inner.lock();
         let Some(file) = inner.names.get(path).copied() else { return };

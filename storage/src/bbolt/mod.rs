@@ -1,6 +1,8 @@
-//! The file format of bbolt, which etcd's snapshots and tools use: named buckets of sorted keys, each
-//! a B+ tree of pages. `writer` writes such files, `reader` reads them, and `sorter` sorts what is
-//! too large for memory. Does not know the content of the buckets.
+//! The file format of bbolt, etcd's database. Daymark does not keep its own data in it. The server uses this module to
+//! save and restore snapshot files that etcd's tools understand, and decides what the buckets contain.
+//!
+//! A file consists of named buckets of sorted keys, each a B+ tree of pages. [`BboltWriter`] writes such a file,
+//! [`BboltReader`] reads one, and [`Sorter`] sorts records that do not fit into memory.
 //!
 //! ```text
 //! page    = id u64, flags u16, count u16, overflow u32, content; 4096 bytes, times 1 + overflow
@@ -20,6 +22,7 @@ pub use reader::{BboltReader, Bucket};
 pub use sorter::{Key, Record, SortKey, Sorted, Sorter};
 pub use writer::{BboltWriter, BucketWriter, Extent};
 
+/// The page size of the files that [`BboltWriter`] writes. [`BboltReader`] accepts other sizes, too.
 pub const PAGE_BYTES: usize = 4096;
 
 const HEADER_BYTES: usize = 16;

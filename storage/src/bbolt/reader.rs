@@ -1,5 +1,7 @@
-//! Reads files in bbolt's format. A file may be damaged or forged, so every length, number and order is checked before
-//! it is used, no page is visited twice, and the size of a read is bounded. Ignores pages that no bucket uses.
+//! Reads the buckets of a file in bbolt's format. The server uses this to restore or inspect an etcd snapshot file.
+//!
+//! A file may be damaged or forged. So every length, page number and key order is checked before it is used, a scan
+//! visits no page twice, and the size of a read is bounded. Pages that no bucket uses are ignored.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,23 +20,24 @@ const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=65_536;
 const LEVELS_MAX: usize = 64;
 const META_BYTES: usize = 64;
 
-/// Receives the key and the value of each pair. An error ends the scan.
+/// The callback of a scan. It receives the key and the value of each pair, and can end the scan with an error.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<()> + 'a;
 
 /// Like [`Visit`], with the flags of the element.
 type VisitElement<'a> = dyn FnMut(u32, &[u8], &[u8]) -> Result<()> + 'a;
 
-/// An open file.
+/// A bbolt file that is open for reading.
 pub struct BboltReader {
     file: Arc<dyn DiskFile>,
     path: PathBuf,
     page_bytes: u64,
     /// Number of pages.
     pages: u64,
+    /// The page number of the root bucket, which lists all other buckets.
     root: u64,
 }
 
-/// A top-level bucket.
+/// A handle of a top-level bucket, as [`BboltReader::buckets`] returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
     pub name: Vec<u8>,
@@ -49,7 +52,8 @@ enum BucketRoot {
 }
 
 impl BboltReader {
-    /// Opens a file and reads only its first `length` bytes.
+    /// Opens the database in the first `length` bytes of the file at `path`. Later bytes, such as the checksum at the
+    /// end of an etcd snapshot, are ignored. Fails if neither of the two meta pages is valid.
     pub fn open(disk: &dyn Disk, path: &Path, length: u64) -> Result<Self> {
         let file = disk.open(path, OpenMode::Read)?;
         let what = match read_meta(&file, path, 0, length)? {
@@ -74,12 +78,12 @@ impl BboltReader {
         Err(refused(path, &what))
     }
 
-    /// Size of the database without the free space after the last page.
+    /// Returns the size of the database in bytes, without any unused space after its last page.
     pub fn byte_len(&self) -> u64 {
         self.pages * self.page_bytes
     }
 
-    /// The buckets of the root, by name.
+    /// Returns all top-level buckets, ordered by name.
     pub fn buckets(&self) -> Result<Vec<Bucket>> {
         let mut buckets = Vec::new();
         self.walk(&BucketRoot::Page(self.root), &mut |flags, name, value| {
@@ -106,7 +110,7 @@ impl BboltReader {
         })
     }
 
-    /// The last key of a bucket. It reads only the pages on the way there.
+    /// Returns the greatest key of a bucket, or `None` if the bucket is empty. Reads only the pages that lead to it.
     pub fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>> {
         let mut place = bucket.place.clone();
         for _ in 0..LEVELS_MAX {

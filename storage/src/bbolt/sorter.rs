@@ -1,5 +1,9 @@
-//! Sorts more records than fit into memory: writes sorted runs to disk and merges them each time they are read. If the
-//! disk has little space, the runs hold only the beginning of each record. Does not know what it sorts.
+//! An external merge sort for more records than fit into memory. The server needs it to save and restore etcd snapshot
+//! files, because etcd orders key-value pairs by revision and Daymark orders them by key.
+//!
+//! [`Sorter`] writes sorted batches of records (runs) to temporary files, and [`Sorted`] merges the runs each time it
+//! is read. If disk space is short, a run holds only the beginning of each record, and the caller has to fetch the rest
+//! from its source again.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -17,7 +21,8 @@ const READ_AHEAD_BYTES: usize = 64 << 10;
 /// Size of a record's header in a run: length of the key, length, stored length. The key and the record follow.
 const HEAD_BYTES: usize = 12;
 
-/// Accepts records in any order. Those with equal keys keep their order. A record is at most 4 GiB.
+/// Collects records in any order, each with a sort key. The sort is stable: records with equal keys keep their order. A
+/// record is an opaque byte string of less than 4 GiB.
 pub struct Sorter<'a, K = Key> {
     disk: &'a dyn Disk,
     dir: PathBuf,
@@ -31,16 +36,16 @@ pub struct Sorter<'a, K = Key> {
     runs: Vec<Arc<dyn DiskFile>>,
 }
 
-/// The sort key: two numbers, the first one is more significant.
+/// The default sort key: two numbers, such as the main and the sub part of a revision.
 pub type Key = (i64, u32);
 
-/// What records can be sorted by.
+/// A key by which a [`Sorter`] can order records.
 pub trait SortKey: Ord + Clone {
-    /// Appends the key as it is stored in a run.
+    /// Appends the key to `out`, in the form in which it is stored in a temporary file.
     fn encode(&self, out: &mut Vec<u8>);
     /// Reads what [`SortKey::encode`] has written.
     fn decode(bytes: &[u8]) -> Self;
-    /// Memory that the key points to.
+    /// Returns the bytes that the key owns on the heap. They count toward the sorter's memory limit.
     fn heap_bytes(&self) -> usize;
 }
 
@@ -78,43 +83,45 @@ struct BufferedRecord<K> {
     key: K,
     at: usize,
     length: u32,
-    /// Bytes that are always written.
+    /// The number of leading bytes that are written even if disk space is short.
     kept: u32,
 }
 
-/// The records of a [`Sorter`], in the order of their keys.
+/// The result of a [`Sorter`]: its records in the order of their keys. They can be read any number of times.
 pub struct Sorted<K = Key> {
     places: Vec<BufferedRecord<K>>,
     bytes: Vec<u8>,
     runs: Vec<Arc<dyn DiskFile>>,
 }
 
-/// A sorted record.
+/// One record, as it is read from [`Sorted`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Record<'a, K = Key> {
     pub key: K,
-    /// The record, or its beginning if there was not enough space.
+    /// The content of the record, or only its beginning if disk space was short.
     pub bytes: &'a [u8],
-    /// Length of the complete record.
+    /// The length of the complete record in bytes.
     pub length: usize,
 }
 
 impl<K> Record<'_, K> {
-    /// Whether the record is complete.
+    /// Whether `bytes` holds the complete record.
     pub fn is_whole(&self) -> bool {
         self.bytes.len() == self.length
     }
 }
 
 impl<'a, K: SortKey> Sorter<'a, K> {
-    /// Sorts with about `memory_bytes` of memory and with unnamed files in `dir`. Runs of complete records may take
-    /// about `space_bytes` on disk. Further runs hold only the first `kept` bytes of each record, see `push`.
+    /// Creates a sorter that uses about `memory_bytes` of memory, and unnamed temporary files in `dir`. It writes
+    /// complete records until they take about `space_bytes` on disk. After that it writes only the beginning of each
+    /// record, see [`Sorter::push`].
     pub fn new(disk: &'a dyn Disk, dir: &Path, memory_bytes: usize, space_bytes: u64) -> Self {
         let (places, bytes, runs) = (Vec::new(), Vec::new(), Vec::new());
         Self { disk, dir: dir.into(), memory_bytes, space_bytes, places, bytes, key_bytes: 0, runs }
     }
 
-    /// Adds a record. If disk space is short, only its first `kept` bytes are stored.
+    /// Adds a record. If disk space is short, only its first `kept` bytes are stored. `kept` must not exceed the length
+    /// of the record.
     pub fn push(&mut self, key: K, record: &[u8], kept: usize) -> Result<()> {
         if !self.places.is_empty() && self.waiting_bytes() + record.len() > self.memory_bytes {
             self.write_run()?;
@@ -125,13 +132,13 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         Ok(())
     }
 
-    /// Whether another record of that size would be stored completely.
+    /// Whether one more record of `bytes` bytes would be stored completely.
     pub fn has_space_for(&self, bytes: usize) -> bool {
         let waiting = self.waiting_bytes() + bytes;
         (self.runs.is_empty() && waiting <= self.memory_bytes) || waiting as u64 <= self.space_bytes
     }
 
-    /// Ends the input.
+    /// Ends the input and returns the sorted records.
     pub fn finish(mut self) -> Result<Sorted<K>> {
         if !self.runs.is_empty() {
             self.write_run()?;
@@ -144,7 +151,7 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         Ok(Sorted { places: self.places, bytes: self.bytes, runs: self.runs })
     }
 
-    /// Memory that the waiting records take. In a run they take less.
+    /// Memory that the buffered records take. In a run they take less.
     fn waiting_bytes(&self) -> usize {
         self.bytes.len() + self.key_bytes + self.places.len() * size_of::<BufferedRecord<K>>()
     }
@@ -188,7 +195,7 @@ impl<'a, K: SortKey> Sorter<'a, K> {
 }
 
 impl<K: SortKey> Sorted<K> {
-    /// Reads the records from the first one on.
+    /// Returns a reader that starts at the first record.
     pub fn read(&self) -> Result<Merge<'_, K>> {
         let mut runs = self.runs.iter().map(|file| Run::open(file.clone())).collect::<Result<Vec<Run<K>>>>()?;
         let heads = runs.iter_mut().enumerate().filter_map(|(run, at)| Some(Reverse((at.key.take()?, run)))).collect();
@@ -201,7 +208,7 @@ impl<K: SortKey> Sorted<K> {
     }
 }
 
-/// A position in the sorted records.
+/// Reads the records of a [`Sorted`] in order, by merging its runs.
 pub struct Merge<'a, K = Key> {
     sorted: &'a Sorted<K>,
     /// Index of the next record, if there are no runs.
@@ -209,11 +216,12 @@ pub struct Merge<'a, K = Key> {
     runs: Vec<Run<K>>,
     /// The current key of each run, except for the run whose record was returned last.
     heads: BinaryHeap<Reverse<(K, usize)>>,
+    /// The run whose record was returned last.
     shown: Option<usize>,
 }
 
 impl<K: SortKey> Merge<'_, K> {
-    /// The next record; none at the end.
+    /// Returns the next record, or `None` after the last one.
     pub fn next_record(&mut self) -> Result<Option<Record<'_, K>>> {
         if self.runs.is_empty() {
             let sorted = self.sorted;

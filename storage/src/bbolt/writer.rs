@@ -1,8 +1,9 @@
-//! Writes files in bbolt's format. Takes sorted input and produces the file from front to back, with
-//! one page of each level in memory. Does not write to disk.
+//! Produces a file in bbolt's format from sorted keys, so that the server can stream an etcd snapshot to a client. The
+//! bytes come out from front to back, and only one page for each level of a tree is in memory. The caller takes the
+//! finished pages and sends or stores them; this module does no I/O.
 //!
-//! The first pages name the root, which is written last. So the caller puts everything twice: first
-//! into a draft, which only counts pages, and then into the file.
+//! The meta pages at the start of the file contain the root's page number, but the root is written last. So the caller
+//! supplies all data twice: first to a *draft*, which only counts pages, and then to the real writer.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +13,15 @@ use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, META, P
 const ELEMENTS_MAX: usize = 0xfffe;
 /// Minimum number of elements in a branch. With one element per branch, the levels would never end.
 const BRANCH_ELEMENTS_MIN: usize = 2;
-/// A page ends only if at most its size divided by this stays free.
+/// A page is closed only if at most 1/`FREE_SPACE_DIVISOR` of it stays free. Otherwise it grows by overflow pages.
 const FREE_SPACE_DIVISOR: usize = 8;
 
 const FREE_LIST: u16 = 0x10;
 const FREE_LIST_PAGE: u64 = 2;
 const FIRST_PAGE: u64 = 3;
 
-/// The root and the size of a file, which its first pages contain.
+/// The result of a draft: the page number of the root and the number of pages, which the real writer needs for the meta
+/// pages.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
     root: u64,
@@ -27,13 +29,13 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// The length of the file.
+    /// Returns the length of the file in bytes.
     pub fn byte_len(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 }
 
-/// A file that is being written, or a draft.
+/// Writes one bbolt file, bucket by bucket. As a draft it only counts the pages.
 pub struct BboltWriter {
     is_draft: bool,
     /// The number of the next page.
@@ -44,12 +46,13 @@ pub struct BboltWriter {
 }
 
 impl BboltWriter {
-    /// Begins a draft, which only computes the extent.
+    /// Begins a draft. It produces no bytes; [`BboltWriter::finish`] returns the [`Extent`] of the file.
     pub fn draft() -> Self {
         Self { is_draft: true, next_page: FIRST_PAGE, finished: Vec::new(), roots: BTreeMap::new() }
     }
 
-    /// Begins a file with the extent of its draft. The caller must put the same buckets and pairs as into the draft.
+    /// Begins the real file, with the `extent` that its draft has returned. The caller must add the same buckets and
+    /// pairs as to the draft.
     pub fn new(extent: Extent) -> Self {
         let mut finished = Vec::with_capacity(FIRST_PAGE as usize * PAGE_BYTES);
         for page in 0..2 {
@@ -62,13 +65,14 @@ impl BboltWriter {
         Self { is_draft: false, finished, ..Self::draft() }
     }
 
-    /// Begins a bucket. Its name must be new.
+    /// Begins a top-level bucket. Panics if a bucket with this name was written before.
     pub fn bucket(&mut self, name: &[u8]) -> BucketWriter<'_> {
         assert!(!self.roots.contains_key(name), "a bucket is written once");
         BucketWriter { tree: Tree::new(self, 0), name: name.to_vec() }
     }
 
-    /// Completes the file; returns its extent and the remaining pages.
+    /// Completes the file. Returns its extent, and the last bytes of the file: all that [`BucketWriter::take_finished`]
+    /// has not returned.
     pub fn finish(mut self) -> (Extent, Vec<u8>) {
         let roots = std::mem::take(&mut self.roots);
         let mut tree = Tree::new(&mut self, IS_BUCKET);
@@ -92,19 +96,19 @@ impl BboltWriter {
     }
 }
 
-/// A bucket that is being written.
+/// Adds key-value pairs to one bucket. The bucket becomes part of the file with [`BucketWriter::finish`].
 pub struct BucketWriter<'a> {
     tree: Tree<'a>,
     name: Vec<u8>,
 }
 
 impl BucketWriter<'_> {
-    /// Adds a pair. The key must be greater than all previous ones.
+    /// Adds a key-value pair. The key must not be empty, and must be greater than all previous keys of the bucket.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         self.tree.put(key, value, value.len());
     }
 
-    /// Adds a pair to a draft, which needs only the length of the value.
+    /// Like [`BucketWriter::put`], but takes only the length of the value. Panics unless the bucket belongs to a draft.
     pub fn count(&mut self, key: &[u8], value_len: usize) {
         assert!(self.is_draft(), "a file needs its values");
         self.tree.put(key, b"", value_len);
@@ -115,7 +119,7 @@ impl BucketWriter<'_> {
         self.tree.out.is_draft
     }
 
-    /// Bytes of complete pages that were not taken yet, of this bucket and earlier ones.
+    /// Returns how many bytes [`BucketWriter::take_finished`] would return now.
     pub fn finished_bytes(&self) -> usize {
         self.tree.out.finished.len()
     }
@@ -125,7 +129,7 @@ impl BucketWriter<'_> {
         std::mem::take(&mut self.tree.out.finished)
     }
 
-    /// Ends the bucket.
+    /// Completes the bucket and adds it to the file's list of buckets.
     pub fn finish(mut self) {
         let root = self.tree.finish();
         self.tree.out.roots.insert(std::mem::take(&mut self.name), root);

@@ -1,5 +1,6 @@
-//! Repeats system calls that fail only for a moment: because of a signal, or because files or
-//! memory are short until others release them. Callers then see only real failures.
+//! Retries system calls that fail only temporarily: because a signal interrupted them, or because the system is short
+//! of file descriptors or memory. The real implementation of `Disk` wraps its calls in these functions, so that the
+//! rest of the program sees only lasting failures.
 
 use std::io;
 use std::thread;
@@ -7,17 +8,18 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-/// Number of attempts when files or memory are short, and the pause between them: ten seconds in total.
+/// Number of attempts while file descriptors or memory are short, and the pause between them: ten seconds in total.
 const TRIES_MAX: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Repeats `call` while it fails with a temporary error. A call that was interrupted may have taken effect already.
+/// Runs `call` until it succeeds or fails with a lasting error. An interrupted call is repeated at once, although it
+/// may have taken effect already. A shortage of resources is retried for ten seconds, which blocks the thread.
 pub(super) fn repeat<T, E: Into<io::Error>>(mut call: impl FnMut() -> Result<T, E>) -> io::Result<T> {
     let mut tries = 1;
     loop {
         match call().map_err(Into::into) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if is_lack(&error) && tries < TRIES_MAX => {
+            Err(error) if is_resource_shortage(&error) && tries < TRIES_MAX => {
                 tries += 1;
                 thread::park_timeout(PAUSE);
             }
@@ -26,8 +28,8 @@ pub(super) fn repeat<T, E: Into<io::Error>>(mut call: impl FnMut() -> Result<T, 
     }
 }
 
-/// Like [`repeat`], for removing and renaming. If an attempt was interrupted and the next one fails
-/// with "not found", the first one has succeeded.
+/// Like [`repeat`], for removing and renaming. If an attempt was interrupted and a later one fails with "not found",
+/// the interrupted attempt has done the work, so this returns success.
 pub(super) fn repeat_removal(mut call: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let mut was_interrupted = false;
     repeat(|| match call() {
@@ -39,7 +41,7 @@ pub(super) fn repeat_removal(mut call: impl FnMut() -> io::Result<()>) -> io::Re
     })
 }
 
-fn is_lack(error: &io::Error) -> bool {
+fn is_resource_shortage(error: &io::Error) -> bool {
     let of_others = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::AGAIN];
     error.raw_os_error().is_some_and(|number| of_others.iter().any(|errno| errno.raw_os_error() == number))
 }
