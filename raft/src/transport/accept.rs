@@ -1,5 +1,6 @@
-//! Accepts connections from other members: does the handshake, refuses those that may not connect, and serves the
-//! others.
+//! Handles a connection that another member has opened. The server accepts the socket and passes the stream to
+//! `Handle::accept_peer`, which runs [`serve_connection`]. This file answers the handshake, refuses members that may
+//! not connect, and passes the connection on to `inbound`, or to `snapshot` if it carries a snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +24,7 @@ use crate::state_machine::DaymarkRaft;
 /// How long the handshake may take.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves a connection until it ends or raft is closed.
+/// Does the handshake and serves the connection until it ends or raft stops. Errors are logged.
 pub(crate) async fn serve_connection(peers: Arc<Peers>, stream: PeerStream) {
     let mut closed = peers.context.shared.closed.subscribe();
     tokio::select! {
@@ -45,7 +46,7 @@ async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
         None => return tracing::warn!("closed a connection whose handshake timed out"),
     };
     let Some(raft) = raft else { return };
-    reader.set_bound(FRAME_BYTES_MAX);
+    reader.set_payload_bytes_max(FRAME_BYTES_MAX);
     peers.note_incoming(sender);
     let served = match kind {
         Kind::Snapshot => receive_snapshot(peers, raft, sender, reader, writer).await,
@@ -61,7 +62,8 @@ async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
     }
 }
 
-/// The other member and the purpose of the connection; none if it was refused, which is logged here.
+/// Reads the hello and answers it. Returns the id of the other member, the purpose of the connection and the writer, or
+/// `None` if the connection was refused, which is logged here.
 async fn handshake(
     context: &Context,
     reader: &mut FrameReader,

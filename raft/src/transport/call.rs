@@ -1,4 +1,6 @@
-//! Calls: requests of the server to other members that are not raft messages.
+//! The sending side of calls. A call is a request from this member's server to that of another member, for example to
+//! renew a lease on the leader. Request and answer are opaque bytes here. The other server answers through its
+//! implementation of the trait `Calls`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use super::message::{Wire, call_outcome, tag};
 use super::peers::Peers;
 use crate::runtime;
 
-/// Calls of one connection that may be in progress.
+/// How many calls may be in progress on one connection. Further ones fail with [`CallError::Busy`].
 pub(crate) const CALLS_MAX: usize = 1024;
 
 /// See [`Handle::call`](crate::Handle::call).
@@ -40,8 +42,9 @@ pub(crate) async fn call(
     runtime::timeout(timeout, calling).await.unwrap_or(Err(CallError::TimedOut))
 }
 
-/// Sends one request to a member of a cluster that this process has not joined yet. The other member answers it with
-/// [`Calls::ask`](crate::Calls::ask). Runs on any tokio runtime with timers that drives the stream.
+/// Sends one request over `stream` to a member of a cluster that this process has not joined yet, and returns the
+/// answer. The other member answers with [`Calls::ask`](crate::Calls::ask). This needs no running raft: any tokio
+/// runtime that has timers and drives `stream` will do.
 pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
     let unreachable = |why: String| CallError::Unreachable { member_id: 0, why };
     let (kind, version) = (Ok(Kind::Ask), String::new());
@@ -64,7 +67,7 @@ pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Resul
     runtime::timeout(timeout, asking).await.unwrap_or(Err(CallError::TimedOut))
 }
 
-/// The answer to a call, without the number of the request.
+/// Decodes the answer to a call. The request number in front of it must have been removed.
 fn decode_answer(mut answer: Bytes) -> Result<Bytes, CallError> {
     match u8::take(&mut answer) {
         Ok(call_outcome::ANSWERED) => Ok(answer),

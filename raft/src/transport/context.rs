@@ -1,4 +1,6 @@
-//! Opens this member's connections to the others, and logs each reason for a failure once.
+//! [`Context`], the state that all connections between this member and others share. It dials other members and does
+//! the handshake. It also remembers why a member could not be reached or was refused, so that each reason is logged
+//! once and not at every retry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,20 +19,23 @@ use super::stats::PeerStats;
 use crate::runtime::{self, Instant};
 use crate::shared::Shared;
 
-/// Reasons that are remembered for each member that cannot be reached.
+/// How many different reasons are remembered for each member that cannot be reached.
 const REASONS_MAX: usize = 8;
 
 /// How long a refusal of the same member for the same reason is not logged again.
 const REFUSAL_REMINDER: Duration = Duration::from_secs(600);
 
-/// Refusals that are remembered for that. Further ones are not logged, because strangers can choose their ids.
+/// How many refusals are remembered for [`REFUSAL_REMINDER`]. Further ones are not logged, because whoever connects can
+/// claim any id.
 const REFUSALS_REMEMBERED_MAX: usize = 64;
 
-/// What all connections of this member share.
+/// This member's identity, its means to open connections, and the recent failures to connect.
 pub(crate) struct Context {
-    // Fixed.
+    /// The ids of this cluster and this member.
     pub(crate) identity: Identity,
+    /// What the server provides: the dialer, the handler of calls, and the program's version.
     pub(crate) options: PeerOptions,
+    /// The state of this member's raft.
     pub(crate) shared: Arc<Shared>,
 
     failures: Mutex<HashMap<u64, Failures>>,
@@ -56,7 +61,8 @@ impl Context {
         Self { identity, options, shared, failures, refused, opened: AtomicU64::new(0) }
     }
 
-    /// Opens a connection and does the handshake.
+    /// Opens a connection of this `kind` to the member `target` and does the handshake, within two election timeouts.
+    /// Returns the two halves of the connection.
     pub(crate) async fn open(
         &self,
         target: u64,
@@ -78,18 +84,21 @@ impl Context {
         runtime::timeout(limit, opening).await.unwrap_or(Err(OpenError::TimedOut(limit)))
     }
 
-    /// The number of the next connection; never 0.
+    /// Returns a new number that identifies a connection of this member; never 0.
     pub(crate) fn next_connection(&self) -> u64 {
         self.opened.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The pause before the next attempt after `failures` failures. It starts at `first` and doubles up to an election
-    /// timeout, and up to half of it is random, so that members that have lost each other do not stay in step.
+    /// How long to wait before the next attempt to connect, after `failures` failed ones. The pause starts at `first`
+    /// and doubles up to an election timeout. Up to half of it is taken off at random, so that members that have lost
+    /// each other do not retry at the same moments.
     pub(crate) fn pause(&self, first: Duration, failures: u32) -> Duration {
         let whole = first.saturating_mul(1 << failures.min(16)).min(self.shared.election);
         whole / 2 + runtime::random_part(whole / 2)
     }
 
+    /// Records a failed attempt to connect to `target`, and logs the reason if it is new. If `target` has answered that
+    /// this member was removed from the cluster, this makes raft stop.
     pub(crate) fn note_failure(&self, target: u64, error: &OpenError) {
         if let OpenError::Refused { refusal: Refusal::Removed, member_id, cluster_id, .. } = error
             && (*member_id, *cluster_id) == (target, self.identity.cluster_id)
@@ -121,10 +130,12 @@ impl Context {
         known.is_none()
     }
 
+    /// Records that `target` was reached, and forgets the failures to connect to it.
     pub(crate) fn note_reached(&self, target: u64) {
         self.failures.lock().remove(&target);
     }
 
+    /// The members that could not be reached at the last attempt, each with the latest reason.
     pub(crate) fn unreachable(&self) -> Vec<Unreachable> {
         let failures = self.failures.lock();
         let unreachable = |(id, failures): (&u64, &Failures)| Unreachable {
@@ -135,7 +146,8 @@ impl Context {
         failures.iter().map(unreachable).collect()
     }
 
-    /// Whether to log that a member is refused. It may try again several times a second.
+    /// Records that this member has refused a connection from `sender`, and returns whether to log it. A refused member
+    /// may retry several times a second, so the same refusal is logged only once in ten minutes.
     pub(crate) fn is_new_refusal(&self, sender: u64, refusal: Refusal) -> bool {
         let (mut refused, now) = (self.refused.lock(), runtime::now());
         refused.retain(|_, logged| now.saturating_duration_since(*logged) < REFUSAL_REMINDER);
@@ -146,6 +158,8 @@ impl Context {
         is_new
     }
 
+    /// Counts a new connection to `target` in that member's `stats`. Logs it if no other connection to `target` is
+    /// open.
     pub(crate) fn note_open(&self, target: u64, stats: &PeerStats) {
         let is_first = {
             let mut traffic = stats.lock();
@@ -158,6 +172,7 @@ impl Context {
         }
     }
 
+    /// Counts the end of a connection to `target` in that member's `stats`, and logs `why` unless raft is stopping.
     pub(crate) fn note_lost(&self, target: u64, kind: Kind, stats: &PeerStats, why: &str) {
         {
             let mut traffic = stats.lock();

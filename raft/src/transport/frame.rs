@@ -1,5 +1,6 @@
-//! Frames: messages with length, checksum and tag on a stream. The encoding is described in `docs/formats/peer.md`.
-//! Does not know the content of messages.
+//! Splits the byte stream between two members into frames. A frame has a length, a checksum, a tag that gives the type
+//! of the message, and a payload (`docs/formats/peer.md`). [`FrameReader`] reads frames, and [`Outbox`] queues and
+//! writes them. The modules `hello` and `message` define the payloads.
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::runtime;
 /// Largest payload of a frame: an append with a full chunk of entries, followed by one entry of the maximum size.
 pub(crate) const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + READ_CHUNK_BYTES as usize + (1 << 20);
 
-/// Size of length, checksum and tag in front of a payload. Frozen.
+/// Size of the length, the checksum and the tag in front of a payload. It is part of the wire format.
 const HEADER_BYTES: usize = 9;
 
 /// How long closing a connection may take.
@@ -26,14 +27,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Buffer space for one read.
 const READ_BYTES: usize = 64 << 10;
 
-/// A message.
+/// One received message, whose checksum has been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
+    /// The type of the message.
     pub(crate) tag: u8,
     pub(crate) payload: Bytes,
 }
 
-/// The error that ends a connection.
+/// Why a frame could not be read, written or decoded. Any of these errors ends the connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("{0}")]
@@ -72,7 +74,7 @@ fn put_header(out: &mut BytesMut, tag: u8, parts: &[Bytes]) {
     out.put_u8(tag);
 }
 
-/// Encodes a small frame.
+/// Encodes a whole frame, for writing it without an [`Outbox`]. Copies `payload`, so it is meant for small ones.
 pub(crate) fn encode(tag: u8, payload: &[u8]) -> Bytes {
     let parts = [Bytes::copy_from_slice(payload)];
     let mut out = BytesMut::with_capacity(HEADER_BYTES + payload.len());
@@ -89,16 +91,17 @@ pub(crate) struct FrameReader {
 }
 
 impl FrameReader {
+    /// Creates a reader that rejects frames with a payload above `payload_bytes_max`.
     pub(crate) fn new(stream: ReadHalf<PeerStream>, payload_bytes_max: usize) -> Self {
         Self { stream, buffer: BytesMut::new(), payload_bytes_max }
     }
 
-    /// Sets the maximum payload, which is small before the handshake.
-    pub(crate) fn set_bound(&mut self, payload_bytes_max: usize) {
+    /// Changes the maximum size of a payload. Connections start with a small one and raise it after the handshake.
+    pub(crate) fn set_payload_bytes_max(&mut self, payload_bytes_max: usize) {
         self.payload_bytes_max = payload_bytes_max;
     }
 
-    /// The next frame; none at the end of the connection. Cancel safe.
+    /// Waits for the next frame. Returns `None` if the stream ends between two frames. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
             if let Some(frame) = self.next_buffered()? {
@@ -110,7 +113,8 @@ impl FrameReader {
         }
     }
 
-    /// The stream after the handshake, for connections without frames.
+    /// Joins the reader with `writer`, the other half of its stream, and returns the whole stream. A snapshot
+    /// connection does this after the handshake, because it has its own framing. Fails if unread bytes are buffered.
     pub(crate) fn into_stream(self, writer: WriteHalf<PeerStream>) -> Result<PeerStream, FrameError> {
         if !self.buffer.is_empty() {
             return Err(FrameError::Malformed("something was sent before the hello was answered"));
@@ -118,12 +122,12 @@ impl FrameReader {
         Ok(self.stream.unsplit(writer))
     }
 
-    /// Bytes of the next frame that have arrived.
+    /// How many bytes have been received but not yet returned as frames.
     pub(crate) fn partial_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The next frame, if it has arrived completely.
+    /// Returns the next frame if it is completely in the buffer. Does not read from the stream.
     pub(crate) fn next_buffered(&mut self) -> Result<Option<Frame>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let mut header = &header[..];
@@ -171,7 +175,7 @@ struct SendQueue {
 }
 
 impl Outbox {
-    /// Queues a frame; false if the connection has ended.
+    /// Queues a frame whose payload is the concatenation of `parts`. Returns false if the connection has ended.
     pub(crate) fn push(&self, tag: u8, parts: &[Bytes]) -> bool {
         let mut queue = self.queue.lock();
         if queue.closed {
@@ -205,8 +209,8 @@ impl Outbox {
         self.written.notify_waiters();
     }
 
-    /// Writes queued frames until the outbox is closed or the connection breaks. Calls `note` with the bytes of each
-    /// write.
+    /// Writes queued frames to `stream` until the outbox is closed or the connection breaks. Calls `note` with the
+    /// number of bytes after each write.
     pub(crate) async fn write_to(
         &self,
         mut stream: impl AsyncWrite + Unpin,

@@ -1,5 +1,7 @@
-//! The handshake: the first frame in each direction, with the ids of both members and the purpose of the connection,
-//! and the reasons for a refusal. The encoding is described in `docs/formats/peer.md`.
+//! The handshake at the start of every connection between members. The member that connects sends a [`Hello`] with the
+//! ids of both members and the purpose of the connection. The other member sends an [`Answer`], which may contain a
+//! [`Refusal`]. This file has both messages and the connecting side; `accept` has the other side.
+//! `docs/formats/peer.md` describes the encoding.
 
 use std::fmt;
 use std::io;
@@ -11,32 +13,34 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 use super::frame::{self, FRAME_BYTES_MAX, Frame, FrameError, FrameReader};
 use super::interface::PeerStream;
 
-/// The first bytes of every hello. Frozen.
+/// The first bytes of the payload of every hello and answer. They must not change.
 pub(crate) const MAGIC: [u8; 8] = *b"DAYMARKP";
 
-/// The protocol version of this program. A member answers a hello of another version with its own.
+/// The version of the protocol between members. A member refuses a hello of another version, and names its own version
+/// in the answer.
 pub(crate) const PROTOCOL: u16 = 1;
 
-/// Maximum size of a hello. Small, because before the handshake the other end may be anybody.
+/// Maximum size of a hello or an answer. It is small, because before the handshake the other end may be anybody.
 pub(crate) const HELLO_BYTES_MAX: usize = 1024;
 
 const TAG_HELLO: u8 = 1;
 const TAG_ANSWER: u8 = 2;
 const VERSION_BYTES_MAX: usize = 255;
 
-/// The purpose of a connection. Frozen numbers.
+/// The purpose of a connection. The numbers are part of the wire format.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     /// Log entries from the leader.
     Append = 1,
     /// Votes, heartbeats and leader transfers, which must not wait behind large messages.
     Control = 2,
+    /// One snapshot from the leader.
     Snapshot = 3,
-    /// Command batches and read barriers to the leader.
+    /// Command batches and requests for a read index, from a follower to the leader.
     Forward = 4,
-    /// Requests of the server.
+    /// Requests between the servers of two members that are not Raft messages.
     Call = 5,
-    /// Requests of a server that is not a member yet.
+    /// Requests of a process that is not a member yet, and so knows no cluster id.
     Ask = 6,
 }
 
@@ -47,6 +51,7 @@ impl Kind {
             .find(|kind| *kind as u8 == number)
     }
 
+    /// The name of the kind in log lines.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Append => "append",
@@ -62,23 +67,34 @@ impl Kind {
 /// The first frame of the member that opens a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
+    /// The sender's [`PROTOCOL`].
     pub(crate) protocol: u16,
     /// The purpose of the connection, or `Err` with its number if this version does not know it.
     pub(crate) kind: Result<Kind, u8>,
+    /// The sender's cluster. This and the two member ids are 0 for [`Kind::Ask`].
     pub(crate) cluster_id: u64,
+    /// The id of the member that connects.
     pub(crate) sender: u64,
+    /// The id of the member that the sender wants to reach.
     pub(crate) target: u64,
+    /// The sender's version of Daymark, for log lines.
     pub(crate) version: String,
 }
 
-/// Why a connection is refused. Frozen numbers.
+/// Why a member refuses a connection. The numbers are part of the wire format.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Refusal {
+    /// The two members belong to different clusters.
     OtherCluster = 1,
+    /// The hello is meant for another member, or its sender has the same id as the receiver.
     OtherTarget = 2,
+    /// The sender was removed from the cluster.
     Removed = 3,
+    /// The protocol versions differ.
     Protocol = 4,
+    /// The receiver does not know the [`Kind`] of connection.
     Kind = 5,
+    /// The receiver has too many connections, or its raft is not running.
     Busy = 6,
 }
 
@@ -118,16 +134,20 @@ impl fmt::Display for Refusal {
     }
 }
 
+/// The reply to a [`Hello`]. Apart from `refusal`, the fields describe the member that answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
+    /// `None` if the connection is accepted.
     pub(crate) refusal: Option<Refusal>,
     pub(crate) protocol: u16,
     pub(crate) cluster_id: u64,
     pub(crate) member_id: u64,
+    /// The version of Daymark, for log lines.
     pub(crate) version: String,
 }
 
 impl Hello {
+    /// Encodes the hello as a whole frame.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         out.put_slice(&MAGIC);
@@ -152,6 +172,7 @@ impl Hello {
 }
 
 impl Answer {
+    /// Encodes the answer as a whole frame.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         out.put_slice(&MAGIC);
@@ -199,7 +220,7 @@ fn take_version(rest: &mut &[u8]) -> Result<String, FrameError> {
     Ok(String::from_utf8_lossy(text).into_owned())
 }
 
-/// Why there is no connection.
+/// Why a connection to another member could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
     #[error("connecting failed: {0}")]
@@ -214,7 +235,8 @@ pub(crate) enum OpenError {
     Refused { refusal: Refusal, member_id: u64, cluster_id: u64, version: String },
 }
 
-/// Sends a hello on a new stream and waits for the answer. Then both halves are ready for frames.
+/// Sends `hello` on a new stream and waits for the answer. If the other member accepts, returns the two halves of the
+/// stream, ready for frames.
 pub(crate) async fn handshake(
     stream: PeerStream,
     hello: &Hello,
@@ -231,7 +253,7 @@ pub(crate) async fn handshake(
     if protocol > PROTOCOL {
         return Err(FrameError::Malformed("it answers with a protocol version that was not asked for").into());
     }
-    reader.set_bound(FRAME_BYTES_MAX);
+    reader.set_payload_bytes_max(FRAME_BYTES_MAX);
     Ok((reader, write))
 }
 

@@ -1,5 +1,6 @@
-//! The interface between raft's connections and the server: how streams to other members are opened, and what members
-//! ask each other beside raft. Knows no addresses and no TLS.
+//! What the server has to provide so that raft can talk to other members. It passes two trait objects in
+//! [`PeerOptions`]: a [`Dialer`] opens byte streams, which keeps addresses and TLS out of this crate, and [`Calls`]
+//! answers the requests between members that are not Raft messages.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub trait Dialer: Send + Sync + 'static {
     /// Opens a stream to a member. The future runs on the thread "raft", whose runtime has sockets and timers, and must
     /// not block. It is dropped if it takes too long.
     fn dial(&self, member_id: u64) -> BoxFuture<io::Result<PeerStream>>;
-    /// The members with a known URL. A member that joins knows some before its log has a membership.
+    /// The ids of the members whose URLs are known. A member that joins a cluster knows some URLs before its log
+    /// contains a membership.
     fn members(&self) -> Vec<u64>;
 }
 
@@ -33,20 +35,21 @@ pub struct Unreachable {
     pub member_id: u64,
     /// The reason, with a remedy if there is one.
     pub why: String,
-    /// The member that answers belongs to another cluster.
+    /// Whether the process at the member's URL answered, but belongs to another cluster.
     pub is_of_other_cluster: bool,
 }
 
-/// Answers requests of other members beside raft, and questions of raft that only the server can answer. Called on the
-/// thread "raft", so no method may block.
+/// The server's callbacks. They answer calls, which are requests of other members that are not Raft messages, and they
+/// tell raft facts that only the server knows. They run on the thread "raft", so no method may block.
 pub trait Calls: Send + Sync + 'static {
-    /// Answers a request of another member, now or later; see [`Handle::call`](crate::Handle::call).
+    /// Handles a request that the member `_from` has sent with [`Handle::call`](crate::Handle::call). The answer goes
+    /// to `_reply`, now or later.
     fn serve(&self, _from: u64, _request: Bytes, _reply: CallReply) {}
 
     /// Answers a request of a process that is not a member yet and knows no cluster id; see [`ask`](crate::ask).
     fn ask(&self, _request: Bytes, _reply: CallReply) {}
 
-    /// Whether a member was removed. Its connections are refused with that reason.
+    /// Whether a member was removed from the cluster. Its connections are refused with that reason.
     fn is_removed(&self, _member_id: u64) -> bool {
         false
     }
@@ -56,8 +59,8 @@ pub trait Calls: Send + Sync + 'static {
         None
     }
 
-    /// On a leader: whether its disk has space for the commands of a forwarded batch. The other member has checked only
-    /// its own disk.
+    /// On a leader: whether its disk has space for the commands of a batch that a follower has forwarded. The follower
+    /// has checked only its own disk.
     fn has_disk_space_for(&self, _commands: Bytes) -> bool {
         true
     }
@@ -68,14 +71,14 @@ pub trait Calls: Send + Sync + 'static {
 pub struct PeerOptions {
     /// Opens streams to other members.
     pub dialer: Arc<dyn Dialer>,
-    /// Answers requests beside raft.
+    /// Answers the requests of other members that are not Raft messages.
     pub calls: Arc<dyn Calls>,
     /// Daymark's version, for the log messages of other members.
     pub version: String,
 }
 
 impl PeerOptions {
-    /// For a member that never gets peers.
+    /// Options for a member that always stays alone: dialing fails, and no call is served.
     pub fn none() -> Self {
         Self { dialer: Arc::new(NoPeers), calls: Arc::new(NoPeers), version: String::new() }
     }
@@ -100,7 +103,7 @@ impl Dialer for NoPeers {
 pub struct CallReply(oneshot::Sender<Bytes>);
 
 impl CallReply {
-    /// A reply, and the receiver of the answer.
+    /// Creates a `CallReply` and the receiver that gets its answer.
     pub fn channel() -> (Self, oneshot::Receiver<Bytes>) {
         let (reply, answer) = oneshot::channel();
         (Self(reply), answer)
@@ -129,7 +132,7 @@ pub enum CallError {
     /// The other member does not support the request.
     #[error("the other member does not serve this request")]
     NotServed,
-    /// This member stops.
+    /// This member is stopping.
     #[error("server stopped")]
     Stopped,
 }

@@ -1,5 +1,7 @@
-//! The messages between members on the connections `append`, `control`, `forward` and `call`, and their frozen encoding
-//! (`docs/formats/peer.md`).
+//! Encodes and decodes the payloads of the frames that members exchange after the handshake: openraft's requests and
+//! responses, read indexes, and refusals of forwarded batches. Most types implement [`Wire`]. Snapshots have their own
+//! messages, in the module `snapshot`. Members of different versions must understand each other, so the encoding must
+//! not change (`docs/formats/peer.md`).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -17,35 +19,52 @@ use crate::batch::ProposeError;
 use crate::entry::{raft_entry, wal_entry};
 use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id, raft_log_id};
 
-/// Tags of frames. Frozen. No tag has two meanings, so that a frame on the wrong kind of connection is noticed.
+/// The tags of frames, which give the type of the message. No tag has two meanings, so that a frame on the wrong kind
+/// of connection is noticed.
 pub(crate) mod tag {
+    /// Checks that the other member is alive. Allowed on every connection.
     pub(crate) const PING: u8 = 8;
+    /// The answer to `PING`, with the wall clock of the member that answers.
     pub(crate) const PONG: u8 = 9;
+    /// Log entries from the leader.
     pub(crate) const APPEND: u8 = 16;
+    /// The answer to `APPEND`.
     pub(crate) const APPENDED: u8 = 17;
     pub(crate) const VOTE: u8 = 32;
     pub(crate) const PRE_VOTE: u8 = 33;
     pub(crate) const HEARTBEAT: u8 = 34;
+    /// The leader's announcement that it transfers leadership.
     pub(crate) const TRANSFER: u8 = 35;
+    /// The answer to `VOTE`, `PRE_VOTE`, `HEARTBEAT` or `TRANSFER`.
     pub(crate) const CONTROL_ANSWER: u8 = 36;
+    /// A command batch that a follower forwards to the leader. It gets an answer only if it is refused.
     pub(crate) const PROPOSE: u8 = 64;
+    /// The answer to `PROPOSE` if the batch was not proposed.
     pub(crate) const REFUSED: u8 = 65;
+    /// A follower's request for a read index.
     pub(crate) const READ: u8 = 66;
+    /// The answer to `READ`.
     pub(crate) const READ_AT: u8 = 67;
+    /// A request between the servers of two members that is not a Raft message.
     pub(crate) const CALL: u8 = 80;
+    /// The answer to `CALL`.
     pub(crate) const CALLED: u8 = 81;
 }
 
-/// Outcomes of calls. Frozen.
+/// The byte in a `CALLED` frame that says how the call ended.
 pub(crate) mod call_outcome {
+    /// The server's answer follows.
     pub(crate) const ANSWERED: u8 = 0;
+    /// The server dropped the request without an answer.
     pub(crate) const NOT_SERVED: u8 = 1;
+    /// Too many calls are in progress on the connection.
     pub(crate) const BUSY: u8 = 2;
 }
 
 /// Size of term, index, kind and length of an entry.
 const ENTRY_HEAD_BYTES: usize = 21;
 
+/// Size of an encoded vote: term, member id, and whether it is committed.
 pub(crate) const VOTE_BYTES: usize = 17;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -57,10 +76,12 @@ fn need(rest: &impl Buf, bytes: usize) -> Result<(), FrameError> {
     if rest.remaining() < bytes { Err(CUT) } else { Ok(()) }
 }
 
-/// A type with a frozen encoding.
+/// A type that is sent between members, as a whole message or as a part of one.
 pub(crate) trait Wire: Sized {
+    /// Appends the encoded value to `out`.
     fn put(&self, out: &mut BytesMut);
 
+    /// Decodes a value from the front of `rest`, and advances `rest` past it.
     fn take(rest: &mut Bytes) -> Result<Self, FrameError>;
 
     /// Encodes a whole message.
@@ -70,14 +91,14 @@ pub(crate) trait Wire: Sized {
         out.freeze()
     }
 
-    /// Decodes a whole message without trailing bytes.
+    /// Decodes a whole message. Fails if bytes are left over.
     fn decode(mut payload: Bytes) -> Result<Self, FrameError> {
         let message = Self::take(&mut payload)?;
         if payload.is_empty() { Ok(message) } else { Err(LEFT_OVER) }
     }
 }
 
-/// The wall clock of a member, in its answer to a ping.
+/// Encodes a member's wall clock for its answer to a ping, as milliseconds since 1970.
 pub(crate) fn encode_clock(time: SystemTime) -> Bytes {
     let since_1970 = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     Bytes::copy_from_slice(&(since_1970.as_millis() as u64).to_le_bytes())
@@ -269,7 +290,7 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
     }
 }
 
-/// The answer to a read barrier.
+/// The answer to a request for a read index.
 impl Wire for Result<u64, ProposeError> {
     fn put(&self, out: &mut BytesMut) {
         self.map_or_else(why_number, |_| 0).put(out);
@@ -282,8 +303,10 @@ impl Wire for Result<u64, ProposeError> {
     }
 }
 
-/// An append as the parts of a frame, without a copy of its payloads. `session` identifies a stream of appends on the
-/// connection, and `number` counts the appends of the stream.
+/// Encodes an append request. Returns the parts of the frame's payload, so that the entries need not be copied here.
+///
+/// openraft sends appends in streams, without waiting for each answer. `session` identifies the stream within the
+/// connection, and `number` is the position of this append in the stream.
 pub(crate) fn encode_append(session: u64, number: u64, request: Append) -> Vec<Bytes> {
     let mut head = BytesMut::with_capacity(96 + request.entries.len() * ENTRY_HEAD_BYTES);
     head.put_u64_le(session);
@@ -312,6 +335,7 @@ fn kind_number(kind: EntryKind) -> u8 {
     }
 }
 
+/// Decodes the result of [`encode_append`] into session, number and request.
 pub(crate) fn decode_append(payload: Bytes) -> Result<(u64, u64, Append), FrameError> {
     let mut rest = payload;
     let (session, number) = (u64::take(&mut rest)?, u64::take(&mut rest)?);
@@ -342,7 +366,7 @@ pub(crate) fn decode_append(payload: Bytes) -> Result<(u64, u64, Append), FrameE
     Ok((session, number, request))
 }
 
-/// openraft relies on entries without a hole.
+/// Checks that the entries follow `prev` and each other without a gap, which openraft relies on.
 fn check_order(prev: Option<&RaftLogId>, entries: &[RaftEntry]) -> Result<(), FrameError> {
     let mut next = prev.map_or(0, |prev| prev.index.saturating_add(1));
     let mut term = prev.map_or(0, |prev| log_id(prev).term);
@@ -381,7 +405,7 @@ fn why_of(number: u8) -> Result<ProposeError, FrameError> {
     })
 }
 
-/// The refusal of a forwarded batch.
+/// Encodes the leader's refusal of a forwarded batch. `sequence` is the sequence number in the batch's id.
 pub(crate) fn encode_refused(sequence: u64, why: ProposeError) -> Bytes {
     let mut out = BytesMut::with_capacity(9);
     sequence.put(&mut out);
@@ -389,6 +413,8 @@ pub(crate) fn encode_refused(sequence: u64, why: ProposeError) -> Bytes {
     out.freeze()
 }
 
+/// Decodes the result of [`encode_refused`] into the sequence number and the reason. Fails for a reason that does not
+/// prove that the batch was not proposed.
 pub(crate) fn decode_refused(mut payload: Bytes) -> Result<(u64, ProposeError), FrameError> {
     let sequence = u64::take(&mut payload)?;
     match why_of(u8::decode(payload)?)? {

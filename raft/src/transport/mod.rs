@@ -1,5 +1,6 @@
-//! The connections between members, over streams that the server opens and accepts. Only this module knows the bytes on
-//! the network; it knows no addresses and no TLS.
+//! The protocol between members. It carries openraft's messages, the writes and reads that followers forward to the
+//! leader, and requests between servers. The server resolves addresses, does TLS and supplies plain byte streams (see
+//! `interface`); this module defines what is sent over them (`docs/formats/peer.md`).
 //!
 //! ```text
 //!  openraft -- network ------+                                      +-- inbound --> openraft, server

@@ -1,4 +1,5 @@
-//! The other members: the connections to each of them, and what this member knows of them.
+//! [`Peers`], the table of the other members. Each [`Peer`] has this member's outgoing connections to one of them, and
+//! the statistics of their traffic. Whoever sends to another member looks it up here by its id.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,28 +18,33 @@ use super::stats::{PeerStats, PeerTraffic};
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 
-/// Connections that other members may have open: five from each, and some that are about to end.
+/// How many connections other members may have open to this one. Each needs five, and some more may be about to end.
 const INCOMING_MAX: usize = 256;
 
-/// All other members.
+/// The other members by id, and what the tasks that talk to them need. One instance exists per member.
 pub(crate) struct Peers {
+    /// Opens connections, and gives access to the state of this member's raft.
     pub(crate) context: Arc<Context>,
     peers: Mutex<HashMap<u64, Arc<Peer>>>,
-    /// A permit for each connection that another member has opened.
+    /// Limits incoming connections. Each one holds a permit.
     pub(crate) incoming: Semaphore,
     /// None before raft is open and after it was closed. Closing has to clear it, because openraft and the connections
     /// refer to each other.
     raft: Mutex<Option<DaymarkRaft>>,
 }
 
-/// One other member.
+/// One other member. Each [`Link`] maintains one connection to it, and opens that connection on demand.
 pub(crate) struct Peer {
     context: Arc<Context>,
     pub(crate) id: u64,
     pub(crate) stats: Arc<PeerStats>,
+    /// For log entries, while this member leads.
     pub(crate) append: Arc<Link>,
+    /// For votes, heartbeats and leader transfers.
     pub(crate) control: Arc<Link>,
+    /// For command batches and read index requests, while the peer leads.
     pub(crate) forward: Arc<Link>,
+    /// For the server's own requests, which are not Raft messages.
     pub(crate) call: Arc<Link>,
     /// The term of a leader, and one past the last of its entries that this peer has acknowledged.
     acknowledged: Mutex<(u64, u64)>,
@@ -55,16 +61,16 @@ impl Peer {
         Arc::new(Self { context, id, stats, append, control, forward, call, acknowledged })
     }
 
-    /// Records that the peer has all entries of the leader of `term` before `next_index`.
+    /// Records that the peer has acknowledged all entries before `next_index` to this member, the leader of `term`.
     pub(crate) fn note_acknowledged(&self, term: u64, next_index: u64) {
         let mut known = self.acknowledged.lock();
         let before = if known.0 == term { known.1 } else { 0 };
         *known = (term, before.max(next_index));
     }
 
-    /// Called when the peer lacks the entry at `index` of the leader of `term`. Logs an error if the peer had
-    /// acknowledged that entry, because it has then lost a part of its log. Raft sends the entries again, but cannot
-    /// restore lost votes.
+    /// Called when the peer tells this member, the leader of `term`, that it lacks the entry at `index`. Logs an error
+    /// if the peer had acknowledged that entry, because it has then lost a part of its log. Raft sends the entries
+    /// again, but cannot restore lost votes.
     pub(crate) fn note_missing(&self, term: u64, index: u64) {
         let mut known = self.acknowledged.lock();
         if known.0 != term || index >= known.1 {
@@ -96,11 +102,12 @@ impl Peers {
         })
     }
 
+    /// Returns the peer with this id, and creates it if it is unknown. Does not connect.
     pub(crate) fn peer(&self, id: u64) -> Arc<Peer> {
         self.peers.lock().entry(id).or_insert_with(|| Peer::new(&self.context, id)).clone()
     }
 
-    /// Closes the connections to members that are not in `members` any more.
+    /// Forgets all peers whose ids are not in `members`, and closes the connections to them.
     pub(crate) fn keep_only(&self, members: &[u64]) {
         let removed: Vec<_> = self.peers.lock().extract_if(|id, _| !members.contains(id)).collect();
         for (_, peer) in removed {
@@ -108,8 +115,8 @@ impl Peers {
         }
     }
 
-    /// Ends the pauses before reconnecting to member `id`. It has opened a connection, so it is probably reachable
-    /// again.
+    /// Called when the member `id` has connected to this one. It is probably reachable again, so the next attempt to
+    /// connect to it does not wait for the backoff.
     pub(crate) fn note_incoming(&self, id: u64) {
         let known = self.peers.lock().get(&id).cloned();
         if let Some(peer) = known {
@@ -117,21 +124,23 @@ impl Peers {
         }
     }
 
-    /// The metrics of a member; none if `id` is not in the cluster.
+    /// The traffic statistics of the member `id`; `None` if it is not in the current membership.
     pub(crate) fn stats_of_member(&self, id: u64) -> Option<Arc<PeerStats>> {
         let view = self.context.shared.leadership.view();
         let is_member = view.voters.contains(&id) || view.learners.contains(&id);
         is_member.then(|| self.peer(id).stats.clone())
     }
 
+    /// A copy of the traffic statistics of all peers, ordered by id.
     pub(crate) fn traffic(&self) -> Vec<PeerTraffic> {
         let mut traffic: Vec<_> = self.peers.lock().values().map(|peer| peer.stats.lock().clone()).collect();
         traffic.sort_by_key(|peer| peer.member_id);
         traffic
     }
 
-    /// The connection for requests to the leader of `term`, or why there is none. Returns None as soon as `leader` does
-    /// not lead any more: an attempt to connect may take two election timeouts, and there is another leader by then.
+    /// Returns the `forward` connection to `leader`, or `Some(Err(reason))` if connecting fails. Returns `None` as soon
+    /// as that member is no longer the known leader of `term`: an attempt to connect may take two election timeouts,
+    /// and the caller should turn to the new leader instead.
     pub(crate) async fn connect_to_leader(&self, leader: u64, term: u64) -> Option<Result<Arc<Connection>, String>> {
         let peer = self.peer(leader);
         let leadership = &self.context.shared.leadership;
@@ -143,10 +152,12 @@ impl Peers {
         }
     }
 
+    /// The running openraft instance; `None` before it has started and after it has stopped.
     pub(crate) fn raft(&self) -> Option<DaymarkRaft> {
         self.raft.lock().clone()
     }
 
+    /// Sets the openraft instance when it has started, and clears it with `None` when it stops.
     pub(crate) fn set_raft(&self, raft: Option<DaymarkRaft>) {
         let before = std::mem::replace(&mut *self.raft.lock(), raft);
         drop(before);

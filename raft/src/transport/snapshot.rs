@@ -1,5 +1,6 @@
-//! Sends a snapshot to a member that needs log entries which are already released, and receives one. A transfer
-//! continues after a lost connection. Works on any stream after the handshake.
+//! Both ends of a snapshot transfer. A leader calls [`send`] when a member needs entries that were already dropped from
+//! the log, and that member calls [`receive`]. A snapshot is a set of files, listed in a manifest. Each transfer has
+//! its own connection, and is resumed where it stopped if that connection is lost.
 //!
 //! ```text
 //!  leader                                      receiver
@@ -47,13 +48,13 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a transfer may make no progress.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// The snapshot type of openraft. On the sender it is empty, because the state on disk is the snapshot, and files are
-/// made when it is sent. On the receiver it holds the received files.
+/// The snapshot data as openraft sees it. On the sender it is empty, because the state on disk serves as the snapshot,
+/// and the files are made only when it is sent. On the receiver it holds the received files.
 #[derive(Default)]
 pub struct StateAsSnapshot(Option<(Received, Offload)>);
 
 impl StateAsSnapshot {
-    /// The received files.
+    /// Takes the received files; `None` on the sender.
     pub(crate) fn into_received(mut self) -> Option<Received> {
         self.0.take().map(|(received, _)| received)
     }
@@ -68,10 +69,12 @@ impl Drop for StateAsSnapshot {
     }
 }
 
-/// The snapshots on a member's disk, and where blocking work on them runs.
+/// This member's snapshot files, and the means to work on them without blocking the thread "raft".
 #[derive(Clone)]
 pub struct Snapshots {
+    /// Makes outgoing snapshots and stores incoming ones.
     pub store: Arc<SnapshotStore>,
+    /// Runs the blocking calls of `store` on other threads.
     pub offload: Offload,
 }
 
@@ -95,9 +98,10 @@ impl Snapshots {
     }
 }
 
+/// openraft's snapshot: its last log id and membership, and a [`StateAsSnapshot`].
 pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, StateAsSnapshot>;
 
-// The kinds of frames. Frozen.
+// The kinds of frames. The numbers are part of the wire format.
 const OFFER: u8 = 1;
 const HAVE: u8 = 2;
 const DATA: u8 = 3;
@@ -128,8 +132,11 @@ enum Failure {
     Protocol(&'static str),
 }
 
-/// Sends a snapshot that is at least as new as `snapshot`. Ends early when `cancel` completes; the receiver then keeps
-/// what it has for a while. Sends more slowly while the syncs of `log` are slow.
+/// Sends a snapshot that is at least as new as `snapshot` over `stream`, on which the handshake is done. Returns the
+/// receiver's response, which contains its vote.
+///
+/// `vote` is this leader's vote, and `peer` names the receiver in log lines. The transfer slows down while the syncs of
+/// `log` are slow. It ends early when `cancel` completes; the receiver then keeps its partial files for a while.
 pub async fn send(
     mut stream: PeerStream,
     snapshots: &Snapshots,
@@ -237,7 +244,8 @@ async fn send_files(
     Ok(())
 }
 
-/// Receives and installs a snapshot. Returns whether this member's state is now at least as new as the snapshot.
+/// Receives a snapshot over `stream` and installs it through `member`. `peer` names the sender in log lines. Returns
+/// whether this member's state is now at least as new as the snapshot. Errors are logged.
 pub async fn receive<P, I, F>(mut stream: PeerStream, snapshots: &Snapshots, peer: &str, member: Receiver<P, I>) -> bool
 where
     P: FnOnce() -> Option<(Option<u64>, RaftVote)>,
@@ -260,13 +268,13 @@ where
     false
 }
 
-/// The functions of the member that receives a snapshot.
+/// The two callbacks through which [`receive`] reaches this member's raft.
 pub struct Receiver<P, I> {
-    /// Returns the last committed index and the vote of this member. None while a snapshot is being installed, because
-    /// its last entry counts as committed long before the state has reached it. Called when the offer arrives, which
-    /// may be minutes after the connection.
+    /// Returns the last committed index and the vote of this member. Returns `None` while a snapshot is being
+    /// installed, because its last entry counts as committed long before the state has reached it. This is a callback
+    /// because it is needed when the offer arrives, which may be minutes after the connection was opened.
     pub position: P,
-    /// Gives a received snapshot to openraft, and returns the vote that openraft answers with.
+    /// Passes the sender's vote and the received snapshot to openraft, and returns the vote that openraft answers with.
     pub install: I,
 }
 
@@ -357,7 +365,7 @@ async fn busy_while<T>(stream: &mut PeerStream, work: impl Future<Output = Resul
     }
 }
 
-/// openraft's description of a snapshot.
+/// Converts a manifest to openraft's description of a snapshot: the last log id and the membership.
 pub(crate) fn meta_of(manifest: &Manifest) -> Result<SnapshotMeta, membership::DecodeError> {
     let last_membership = membership::decode_stored(&manifest.membership)?;
     Ok(SnapshotMeta { last_log_id: Some(raft_log_id(manifest.applied)), last_membership })

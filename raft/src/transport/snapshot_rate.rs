@@ -1,4 +1,5 @@
-//! Limits the rate of a snapshot that is being sent, so that clients do not wait longer meanwhile.
+//! Limits the rate at which a leader sends a snapshot, so that the transfer does not slow down client requests. The
+//! module `snapshot` creates a [`Pace`] for each transfer, and calls [`Pace::wait`] before it sends each piece.
 
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ const BYTES_PER_SEC_MAX: u64 = 32 << 20;
 /// The usual minimum, however slow the log is: a transfer has to end.
 const BYTES_PER_SEC_MIN: u64 = 4 << 20;
 
-/// A large snapshot raises both, so that it arrives in this time if the log is not slowed down, and in [`TIME_MAX`] if
-/// it is. `kubeadm join` gives a new member two minutes, in which the snapshot is also made, checked and installed.
+/// For a large snapshot both rates are raised, so that it arrives within this time at the maximum rate, and within
+/// [`TIME_MAX`] at the minimum rate. `kubeadm join` gives a new member two minutes, in which the snapshot is also made,
+/// checked and installed.
 const TIME: Duration = Duration::from_secs(45);
 const TIME_MAX: Duration = Duration::from_secs(90);
 /// The rates grow only up to this size, the largest quota that etcd recommends. Larger snapshots take longer, which
@@ -33,9 +35,10 @@ const SLOW_SYNC_MIN: Duration = Duration::from_millis(1);
 /// How often progress is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Paces one transfer. The rate halves while the syncs of the leader's log are slow or its thread is woken late,
-/// because clients wait for both. Otherwise it grows by an eighth. `BYTES_PER_SEC_MIN <= rate <= BYTES_PER_SEC_MAX`,
-/// unless the snapshot is large.
+/// The rate limiter of one transfer. Five times a second it adjusts the rate. It halves the rate if the syncs of the
+/// leader's write-ahead log have become slow or the thread "raft" wakes up late, because client requests wait for both.
+/// Otherwise it raises the rate by an eighth. `BYTES_PER_SEC_MIN <= rate <= BYTES_PER_SEC_MAX`, unless the snapshot is
+/// large.
 pub(super) struct Pace<'a> {
     log: Option<&'a Wal>,
     peer: &'a str,
@@ -48,7 +51,7 @@ pub(super) struct Pace<'a> {
     adjusted: Instant,
     /// The syncs up to `adjusted`.
     syncs: Syncs,
-    /// The largest delay of a wake since then.
+    /// The longest time by which the thread has overslept since `adjusted`.
     late: Duration,
 }
 
@@ -68,7 +71,8 @@ struct Rate {
 }
 
 impl<'a> Pace<'a> {
-    /// For a transfer of `total` bytes to `peer` that must not slow down `log`.
+    /// Creates the limiter for a snapshot of `total` bytes. `peer` names the receiver in log lines. `log` is the
+    /// write-ahead log whose sync times are watched.
     pub(super) fn new(total: u64, peer: &'a str, log: Option<&'a Wal>) -> Self {
         let now = runtime::now();
         let syncs = log.map(|log| Syncs::of(&log.stats())).unwrap_or_default();
@@ -76,7 +80,7 @@ impl<'a> Pace<'a> {
         Self { log, peer, total, sent: 0, logged: now, due: now, rate, adjusted: now, syncs, late: Duration::ZERO }
     }
 
-    /// Waits until the next `bytes` may be sent.
+    /// Waits until the next `bytes` may be sent. Logs the progress every few seconds.
     pub(super) async fn wait(&mut self, bytes: usize) {
         self.sent += bytes as u64;
         let now = runtime::now();

@@ -1,4 +1,5 @@
-//! Metrics of the traffic with one other member.
+//! Statistics of the traffic with one other member: bytes, failures, round trips and snapshots. The connections update
+//! them. The server gets copies from `Handle::peer_traffic` and exports them as metrics.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,24 +17,26 @@ pub const ROUND_TRIP_BUCKETS: usize = 16;
 /// Number of histogram buckets for the duration of snapshots, not counting the last one, which has no bound.
 pub const SNAPSHOT_BUCKETS: usize = 10;
 
-/// The traffic with one peer, written by the thread "raft".
+/// The [`PeerTraffic`] of one member behind a lock. The thread "raft" writes it, and any thread may read it.
 #[derive(Debug, Default)]
 pub(crate) struct PeerStats(Mutex<PeerTraffic>);
 
-/// Snapshots in one direction.
+/// Statistics of the snapshots that were sent to one member, or received from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotTraffic {
     /// Transfers in progress.
     pub under_way: u64,
     /// Transfers that ended before the snapshot was installed.
     pub failures: u64,
-    /// Successful transfers by duration, see [`snapshot_bounds`].
+    /// Histogram of the durations of successful transfers: a count for each bucket of [`snapshot_bounds`], and one for
+    /// longer transfers. The counts are not cumulative.
     pub times: [u64; SNAPSHOT_BUCKETS + 1],
-    /// The sum of their durations.
+    /// The total duration of the successful transfers.
     pub time_sum: Duration,
 }
 
-/// A transfer in progress. If it is dropped, it counts as failed.
+/// Guard that counts one snapshot transfer in the statistics. The transfer counts as failed if the guard is dropped
+/// without a call of [`end`](Self::end).
 pub(crate) struct Transfer<'a> {
     stats: &'a PeerStats,
     direction: Direction,
@@ -45,11 +48,13 @@ pub(crate) struct Transfer<'a> {
 type Direction = fn(&mut PeerTraffic) -> &mut SnapshotTraffic;
 
 impl<'a> Transfer<'a> {
+    /// Counts a transfer as in progress. `direction` selects the statistics of sent or of received snapshots.
     pub(crate) fn begin(stats: &'a PeerStats, direction: Direction) -> Self {
         direction(&mut stats.lock()).under_way += 1;
         Self { stats, direction, begun: runtime::now(), is_installed: false }
     }
 
+    /// Ends the transfer. It counts as successful if `is_installed`, and as failed otherwise.
     pub(crate) fn end(mut self, is_installed: bool) {
         self.is_installed = is_installed;
     }
@@ -77,21 +82,23 @@ pub struct PeerTraffic {
     pub member_id: u64,
     pub sent_bytes: u64,
     pub received_bytes: u64,
-    /// Messages that failed, without those whose answer was only late.
+    /// Requests and attempts to connect that failed. A request whose answer was only late does not count.
     pub sent_failures: u64,
     /// Connections that the other member has opened and that ended with an error.
     pub received_failures: u64,
     /// Heartbeats that this member, as leader, has sent more than an interval too late.
     pub late_heartbeats: u64,
-    /// Open connections to the other member.
+    /// Number of connections that this member currently has open to the other member.
     pub open: u64,
     /// How often the last open connection to the other member was lost.
     pub losses: u64,
-    /// Round trips of pings, see [`round_trip_bounds`].
+    /// Histogram of the round-trip times of pings: a count for each bucket of [`round_trip_bounds`], and one for longer
+    /// times. The counts are not cumulative.
     pub round_trips: [u64; ROUND_TRIP_BUCKETS + 1],
-    /// The sum of their durations.
+    /// The total of all round-trip times.
     pub round_trip_sum: Duration,
-    /// How far the other member's clock was ahead of this member's at the last ping; 0 if that is unknown.
+    /// How far the other member's clock was ahead of this member's at the last ping. Negative if it was behind; 0 if
+    /// unknown.
     pub clock_ahead_ms: i64,
     pub sent_snapshots: SnapshotTraffic,
     pub received_snapshots: SnapshotTraffic,
@@ -117,13 +124,14 @@ impl PeerStats {
         self.0.lock()
     }
 
+    /// Adds the round-trip time of a ping to the histogram.
     pub(crate) fn note_round_trip(&self, took: Duration) {
         let mut traffic = self.lock();
         traffic.round_trips[bucket(&round_trip_bounds(), took)] += 1;
         traffic.round_trip_sum += took;
     }
 
-    /// Compares the clocks of both members, read at about the same time.
+    /// Records the difference between the other member's clock and this member's, both read at about the same time.
     pub(crate) fn note_clock(&self, theirs: SystemTime, ours: SystemTime) {
         self.lock().clock_ahead_ms = match theirs.duration_since(ours) {
             Ok(ahead) => ahead.as_millis() as i64,
