@@ -1,5 +1,8 @@
-//! A command batch on its way into the log: its id, its bytes, and who waits for it. One batch becomes one log entry.
-//! The server encodes and collects the commands, which are only bytes here.
+//! Command batches: the commands that the server proposes together, and that become one log entry.
+//!
+//! The server encodes the commands and passes a [`CommandBatch`] to `Handle::propose`. The batch travels to the thread
+//! "raft" as a `Proposal`. There it gets its [`BatchId`] and becomes a `SealedBatch`, the payload of the log entry. The
+//! batch's [`Waiter`] receives the outcome.
 
 use std::any::Any;
 use std::fmt;
@@ -12,19 +15,21 @@ use bytes::Bytes;
 /// refused, because an entry that does not fit into a segment of the log would stop the member.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
 
-/// Size of the batch id in front of the commands. Frozen.
+/// Size of the [`BatchId`] in front of the commands. It is part of the log format and must not change.
 pub const BATCH_HEADER_BYTES: usize = 16;
 
-/// Why a batch or a read barrier has no result.
+/// Why a batch was not applied, or why a read barrier (the wait before a linearizable read) got no read index.
 ///
 /// Only [`NoLeader`](Self::NoLeader), [`TooManyRequests`](Self::TooManyRequests) and [`DiskFull`](Self::DiskFull) prove
-/// that a batch was not proposed. After any other error its commands may still take effect, so nothing is retried here.
+/// that a batch was not proposed. After any other error its commands may still take effect, so the batch must not be
+/// proposed again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// There is no leader, or the member that was asked does not lead.
     #[error("no leader")]
     NoLeader,
-    /// The leader changed while a read barrier was confirmed. Only reads may fail with this, because clients retry it.
+    /// The leader changed while it confirmed a read index. Only reads may fail with this error, because clients retry
+    /// it.
     #[error("leader changed")]
     LeaderChanged,
     /// The batch was sent to a leader that has been replaced. The new leader has committed its first entry, and the
@@ -37,24 +42,28 @@ pub enum ProposeError {
     /// The connection to the leader was lost after the batch had been sent, and the batch was not applied soon after.
     #[error("the connection to the leader was lost")]
     ConnectionLost,
-    /// Too many entries wait to be written to the leader's log. The batch is sent again later.
+    /// The leader is overloaded: too many entries wait to be written to its log, or too many reads are in progress.
+    /// Raft sends a batch that was refused for this reason again by itself. A waiter gets this error if its batch
+    /// exceeds the maximum size.
     #[error("too many requests")]
     TooManyRequests,
     /// The leader's disk has no space for the batch.
     #[error("the leader's disk is full")]
     DiskFull,
-    /// This member stops.
+    /// This member is stopping.
     #[error("server stopped")]
     Stopped,
 }
 
-/// Waits for the result of a batch. Either the apply thread gets the waiter with the committed entry, or
-/// [`fail`](Self::fail) is called. Exactly one of the two happens, once. Apply downcasts it to its own type, hence
-/// `Any`.
+/// Stands for the callers that wait for the results of a batch. The server implements this trait.
+///
+/// Exactly one of two things happens to a waiter: the server's apply thread receives it together with the committed
+/// entry, or [`fail`](Self::fail) is called. The trait requires `Any` so that the apply thread can downcast the waiter
+/// to its own type.
 pub trait Waiter: Any + Send {
-    /// The batch has no result on this member. Called on any thread; must not block.
+    /// Reports that this member will not deliver results for the batch. May be called on any thread and must not block.
     fn fail(self: Box<Self>, why: ProposeError);
-    /// Whether all callers have left or timed out. Such a batch is not proposed any more.
+    /// Whether all callers have disconnected or timed out. If the batch has not been proposed yet, it is then dropped.
     fn is_given_up(&self) -> bool {
         false
     }
@@ -62,14 +71,15 @@ pub trait Waiter: Any + Send {
 
 /// Commands that are proposed together, encoded by the server.
 pub struct CommandBatch {
-    /// [`BATCH_HEADER_BYTES`] for the id, then the commands. The log stores it without a copy.
+    /// [`BATCH_HEADER_BYTES`] bytes of space for the batch id, followed by the commands. The log stores this buffer
+    /// without copying it.
     pub payload: Vec<u8>,
     /// Waits for the results.
     pub waiter: Box<dyn Waiter>,
 }
 
 impl CommandBatch {
-    /// A batch with a copy of `commands`.
+    /// Creates a batch from a copy of `commands`, with space for the id in front.
     pub fn copy_of(commands: &[u8], waiter: Box<dyn Waiter>) -> Self {
         Self { payload: [&[0; BATCH_HEADER_BYTES][..], commands].concat(), waiter }
     }
@@ -77,14 +87,14 @@ impl CommandBatch {
 
 /// Identifies a batch across the cluster and across restarts.
 ///
-/// `sequence` starts at a random number with every start of a member and then counts up. So an entry of an earlier run
-/// that is replayed after a restart never meets a waiter of this run, which would be a false acknowledgement: two runs
-/// of 2^40 batches each overlap with a probability below 2^-22.
+/// `sequence` starts at a random number with every start of a member and then counts up. This keeps an entry that is
+/// replayed after a restart from matching a waiter of the new run, which would acknowledge the wrong write. Two runs of
+/// 2^40 batches each overlap with a probability below 2^-22.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BatchId {
     /// The member that received the commands and answers them.
     pub member_id: u64,
-    /// Unique within that member.
+    /// Unique among the batches of that member.
     pub sequence: u64,
 }
 
@@ -107,7 +117,7 @@ pub struct SealedBatch {
 }
 
 impl SealedBatch {
-    /// None if `payload` is too short for a batch id.
+    /// Wraps the payload of a log entry or of a forwarded batch. Returns `None` if it is too short to hold a batch id.
     pub(crate) fn from_payload(payload: Bytes) -> Option<Self> {
         (payload.len() >= BATCH_HEADER_BYTES).then_some(Self { payload })
     }
@@ -116,11 +126,12 @@ impl SealedBatch {
         BatchId::decode(self.payload.first_chunk().expect("from_payload checked the length"))
     }
 
+    /// The encoded commands, without the id.
     pub(crate) fn commands(&self) -> Bytes {
         self.payload.slice(BATCH_HEADER_BYTES..)
     }
 
-    /// Id and commands, as in the log.
+    /// The id and the commands, as they are stored in the log.
     pub(crate) fn payload(&self) -> Bytes {
         self.payload.clone()
     }
@@ -143,13 +154,15 @@ impl fmt::Display for SealedBatch {
     }
 }
 
-/// Receives the batches that openraft has refused.
+/// Is told when a batch is refused before it enters the leader's log. The handler is the table of pending batches if
+/// the batch comes from this member, and otherwise the connection of the follower that forwarded it.
 pub(crate) trait RefusalHandler: Send + Sync {
-    /// Reports that the batch with this `sequence` was certainly not proposed.
+    /// Reports that the batch whose [`BatchId`] has this `sequence` was certainly not proposed.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError);
 }
 
-/// A batch on its way to the thread "raft", where it gets its id.
+/// A batch on its way to the thread "raft", where it gets its id. Dropping a proposal fails its waiter with
+/// [`ProposeError::Stopped`].
 pub(crate) struct Proposal {
     payload: Vec<u8>,
     /// None once the waiter was notified or handed on.
@@ -157,7 +170,7 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Returns None if the batch is too large; its waiter has then been failed.
+    /// Wraps a batch. If it exceeds [`BATCH_BYTES_MAX`], fails its waiter and returns `None`.
     pub(crate) fn new(batch: CommandBatch) -> Option<Self> {
         let CommandBatch { mut payload, waiter } = batch;
         assert!(payload.len() >= BATCH_HEADER_BYTES, "a command batch without space for its id");
@@ -172,7 +185,7 @@ impl Proposal {
         Some(Self { payload, waiter: Some(waiter) })
     }
 
-    /// Writes the id into the batch.
+    /// Writes `id` into the batch. Returns the finished payload and the waiter.
     pub(crate) fn seal(mut self, id: BatchId) -> (SealedBatch, Box<dyn Waiter>) {
         let (mut payload, waiter) = (mem::take(&mut self.payload), self.waiter.take());
         payload[..BATCH_HEADER_BYTES].copy_from_slice(&id.encode());
@@ -184,6 +197,7 @@ impl Proposal {
         self.payload.len()
     }
 
+    /// See [`Waiter::is_given_up`].
     pub(crate) fn is_given_up(&self) -> bool {
         self.waiter.as_ref().is_some_and(|waiter| waiter.is_given_up())
     }

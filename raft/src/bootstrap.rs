@@ -1,5 +1,9 @@
-//! How a member starts: as a founder of a new cluster, as a member that a cluster has added, or again with its data.
-//! Checks that log and state fit together, and begins the first election.
+//! The ways in which a member's raft can start: as a founder (an initial member of a new cluster), as a member that was
+//! added to a running cluster, or from existing data.
+//!
+//! The server chooses a [`Bootstrap`]. Before openraft runs, `driver` uses the functions here to check that the
+//! write-ahead log and the applied state fit together. It then calls `begin`, which writes the first membership of a
+//! new cluster and may start an election.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,19 +20,21 @@ use crate::types::MemberNode;
 /// How a member starts.
 #[derive(Clone, Debug)]
 pub enum Bootstrap {
-    /// With an empty log, as a founder. Every founder gets the same members, all of them voters.
+    /// The log is empty, and this member founds a new cluster. Every founder gets the same `members`, all of them
+    /// voters.
     New { members: Vec<MemberInfo> },
-    /// With an empty log, as a member that a cluster has added. The leader sends it the log.
+    /// The log is empty, and a running cluster has added this member. The leader sends it the log.
     Joining,
-    /// With a log, which has the membership.
+    /// The member has run before, and its log or state contains the membership.
     Restarted,
-    /// With a log, and all other members are removed (`--force-new-cluster`).
+    /// Like `Restarted`, but all other members are removed from the cluster (`--force-new-cluster`).
     ForceNewCluster,
 }
 
 impl Bootstrap {
-    /// Chooses how to start from the recovered log. If the log is empty, an earlier start was interrupted before it
-    /// wrote the first membership. Nothing was promised then, so the member starts as `anew` says.
+    /// Chooses how to start, given what was found in the write-ahead log. Returns `anew`, the choice for a first start,
+    /// if the log has neither entries nor a vote. An earlier start may have been interrupted at that point, but it
+    /// cannot have promised anything to other members.
     ///
     /// A member with a vote but an empty log starts as `Joining`. It has voted for another founder, which has the first
     /// membership and sends it.
@@ -46,10 +52,10 @@ impl Bootstrap {
 /// Why raft did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// openraft refuses the durations.
+    /// openraft rejects the heartbeat interval or the election timeout.
     #[error("heartbeat and election times do not fit together: {0}")]
     Config(String),
-    /// The system refused a thread or a runtime.
+    /// The operating system could not create the thread or its async runtime.
     #[error("starting the thread \"raft\" failed: {0}")]
     Thread(#[from] io::Error),
     /// The log or the state cannot be used.
@@ -60,6 +66,7 @@ pub enum StartError {
         "the state ends at log id {} but the log begins behind {released}",
         applied.map_or("none".to_string(), |id| id.to_string())
     )]
+    /// The state has not applied some entries that were already released, that is, dropped from the log.
     StateBehindLog { applied: Option<LogId>, released: LogId },
     /// The log lacks entries that were applied, and perhaps later ones that were acknowledged.
     #[error("the log ends at log id {} but the state has applied {applied}", last.map_or("none".to_string(), |id| id.to_string()))]
@@ -68,18 +75,18 @@ pub enum StartError {
     /// stored vote is an old copy and later votes are lost.
     #[error("the vote is of term {voted} but the log holds entries of term {}: the superblock is older than the log", last.term)]
     VoteBehindLog { voted: u64, last: LogId },
-    /// A new cluster was requested, but the log belongs to one.
+    /// A new cluster was requested, but the log already belongs to a cluster.
     #[error("the log already belongs to a running cluster: start it as restarted, or use an empty data directory")]
     NotNew,
     /// A restart was requested, but the log is empty.
     #[error("the log is empty: nothing to go on with")]
     NotInitialized,
-    /// The member is not a founder, or a founder is not a voter.
+    /// This member is not among the initial members of the new cluster, or one of them is not a voter.
     #[error("member {member_id:x} is not among the founders of the cluster, or one of them has no vote")]
     Members { member_id: u64 },
 }
 
-/// Fails if the stored vote is of an earlier term than the last log entry. Such a vote is an old copy.
+/// Fails if the stored vote is of an earlier term than the last log entry, which means that later votes were lost.
 pub(crate) fn check_vote(wal: &Wal) -> Result<(), StartError> {
     let voted = wal.vote().map_or(0, |vote| vote.term);
     match wal.last().max(wal.released()) {
@@ -88,7 +95,8 @@ pub(crate) fn check_vote(wal: &Wal) -> Result<(), StartError> {
     }
 }
 
-/// Checks that `released <= applied <= last`; otherwise acknowledged entries are missing.
+/// Checks that the applied state lies within the log: `released <= applied <= last`, where `released` is the last entry
+/// that was dropped from the log. Otherwise acknowledged entries are missing.
 ///
 /// After a crash the log may end before the state, for two reasons. Entries are applied once a quorum has them, even if
 /// this member's disk does not. And a snapshot becomes the state before the log is reset to it. [`Applied::log_end`]
@@ -113,7 +121,8 @@ pub(crate) fn align_log(wal: &Wal, state: &Applied) -> Result<(), StartError> {
     wal.release(applied).map_err(|error| StartError::Open(error.to_string()))
 }
 
-/// Refuses a start that cannot work, before anything is written.
+/// Checks that `bootstrap` fits the data: a new cluster needs an empty log and this member among its voters, and a
+/// restart needs an existing log. Writes nothing.
 pub(crate) async fn check(raft: &DaymarkRaft, bootstrap: &Bootstrap, member_id: u64) -> Result<(), StartError> {
     let is_initialized = raft.is_initialized().await.map_err(|fatal| StartError::Open(fatal.to_string()))?;
     match bootstrap {
@@ -130,8 +139,8 @@ pub(crate) async fn check(raft: &DaymarkRaft, bootstrap: &Bootstrap, member_id: 
     }
 }
 
-/// Writes the first membership of a new cluster. A lone voter then campaigns at once, so that it leads within
-/// milliseconds.
+/// Writes the first membership if the cluster is new. Then starts an election at once if this member is the only voter,
+/// or the founder with the lowest id. A lone voter thus leads within milliseconds.
 pub(crate) async fn begin(raft: &DaymarkRaft, bootstrap: Bootstrap, member_id: u64) -> Result<(), String> {
     let is_new = matches!(bootstrap, Bootstrap::New { .. });
     if let Bootstrap::New { members } = bootstrap {
@@ -147,7 +156,7 @@ pub(crate) async fn begin(raft: &DaymarkRaft, bootstrap: Bootstrap, member_id: u
     Ok(())
 }
 
-/// Every founder writes the same first entry, unless it already has that of another founder.
+/// Every founder writes the same first entry, unless it has already received that entry from another founder.
 async fn write_first_membership(raft: &DaymarkRaft, members: Vec<MemberInfo>) -> Result<(), String> {
     let node = |mut peer_urls: Vec<String>| {
         peer_urls.sort();

@@ -1,5 +1,5 @@
-//! The conversion between openraft's entries and those of the write-ahead log. The bytes are described in
-//! `docs/formats/raft-entries.md`.
+//! Converts log entries between openraft's type and that of the write-ahead log (WAL). The log store and the messages
+//! between members both use the WAL's form. `docs/formats/raft-entries.md` describes the payloads.
 
 use std::io;
 
@@ -12,9 +12,11 @@ use crate::batch::SealedBatch;
 use crate::membership;
 use crate::types::{RaftEntry, log_id, raft_log_id};
 
-/// Bytes of payload that are read from the log at once, and so sent in one append. One entry may exceed this.
+/// Maximum bytes of payload that are read from the log at once, and thus sent in one append request. A single entry may
+/// exceed this.
 pub(crate) const READ_CHUNK_BYTES: u64 = 4 << 20;
 
+/// Converts an entry of openraft to an entry of the WAL.
 pub(crate) fn wal_entry(entry: RaftEntry) -> LogEntry {
     let id = log_id(&entry.log_id);
     let (kind, payload) = match entry.payload {
@@ -25,6 +27,7 @@ pub(crate) fn wal_entry(entry: RaftEntry) -> LogEntry {
     LogEntry { id, kind, payload }
 }
 
+/// Converts an entry of the WAL to an entry of openraft. Fails if the payload is malformed.
 pub(crate) fn raft_entry(entry: LogEntry) -> io::Result<RaftEntry> {
     let payload = match entry.kind {
         EntryKind::Blank => EntryPayload::Blank,

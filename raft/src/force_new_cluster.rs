@@ -1,6 +1,6 @@
-//! `--force-new-cluster`: one member continues alone after the cluster has lost its quorum for good. Before openraft
-//! reads the log, this member appends the new membership to it, because no quorum can commit one any more. All entries
-//! in the log stay, even if they were never committed.
+//! Implements `--force-new-cluster`, with which one member continues alone after the cluster has lost its quorum for
+//! good. No quorum can commit a change of membership any more, so `driver` calls [`make`] to write one directly to the
+//! log before openraft starts. All entries in the log are kept, even those that were never committed.
 
 use daymark_storage::wal::{EntryKind, LogEntry, Vote, Wal};
 use daymark_storage::{LogId, StorageError};
@@ -11,8 +11,8 @@ use crate::membership;
 use crate::state_machine::Applied;
 use crate::types::{MemberNode, RaftMembership};
 
-/// Appends a membership of this member alone, in a new term, unless the log already has one. The others count as
-/// removed: they are refused if they come back.
+/// Appends, in a new term, a membership that contains only `member_id`. Does nothing if the member is already alone.
+/// The other members count as removed, and are refused if they come back. `applied` is the position of the state.
 pub(crate) async fn make(wal: &Wal, applied: &Applied, member_id: u64) -> Result<(), String> {
     let newest = newest_membership(wal, applied)?;
     if membership::is_alone(&newest, member_id) {

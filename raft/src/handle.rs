@@ -1,5 +1,8 @@
-//! The interface of raft for the server. A handle is cheap to clone and usable from any thread; it shows no type of
-//! openraft.
+//! [`Handle`], through which the server uses raft: it proposes writes, gets read indexes, changes the membership and
+//! reads the status. Most methods read shared state or queue work for the thread "raft", which runs openraft.
+//!
+//! Two terms recur. An entry is "handed to apply" when it is committed and queued for the server's apply thread. The
+//! "published state" is the applied state that the server's readers can see.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,9 +33,11 @@ use crate::transport::stats::PeerTraffic;
 use crate::transport::{accept, call};
 use crate::types::TypeConfig;
 
+/// The receiver of openraft's metrics.
 pub(crate) type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 
-/// Controls the raft of this member.
+/// The server's access to this member's raft, returned by [`start`](crate::start). It is cheap to clone and usable from
+/// any thread. Dropping the last clone stops raft.
 #[derive(Clone)]
 pub struct Handle {
     inner: Arc<Inner>,
@@ -48,8 +53,11 @@ struct Inner {
 /// The queues to the thread "raft".
 #[derive(Clone)]
 pub(crate) struct Queues {
+    /// Futures to run on that thread.
     pub(crate) tasks: Spawner,
+    /// Command batches to propose.
     pub(crate) proposals: mpsc::UnboundedSender<Proposal>,
+    /// Requests for a read index.
     pub(crate) reads: ReadQueue,
 }
 
@@ -65,8 +73,9 @@ impl Handle {
         Self { inner: Arc::new(Inner { shared, queues, metrics, peers }) }
     }
 
-    /// Proposes a batch, which becomes one log entry. Does not block. Only the waiter learns the outcome: from apply,
-    /// or by [`Waiter::fail`](crate::Waiter::fail), which may be called before this returns.
+    /// Proposes a batch, which becomes one log entry. Does not block. The outcome goes to the batch's waiter: either
+    /// the apply thread receives the waiter with the committed entry, or [`Waiter::fail`](crate::Waiter::fail) is
+    /// called, possibly before this method returns.
     pub fn propose(&self, batch: CommandBatch) {
         if let Some(proposal) = Proposal::new(batch) {
             // Once raft has ended the proposal is dropped, which notifies its waiter.
@@ -74,14 +83,15 @@ impl Handle {
         }
     }
 
-    /// The index that the published state must have reached for a linearizable read, if this member leads and the
-    /// cluster has no other member. Costs one atomic load. None otherwise: use [`Self::read_barrier`].
+    /// The fast path of [`Self::read_barrier`], which costs one atomic load. Returns the read index if this member
+    /// leads and the cluster has no other member, and `None` otherwise.
     pub fn read_barrier_now(&self) -> Option<u64> {
         self.inner.shared.read_gate.index()
     }
 
-    /// The index that the published state must have reached for a linearizable read that began before this call.
-    /// Concurrent callers share one read index.
+    /// Returns a read index: the log index that the published state must have reached before a linearizable read that
+    /// began before this call may be served. The caller has to wait for that index itself. Concurrent callers share one
+    /// request to the leader.
     pub async fn read_barrier(&self) -> Result<u64, ProposeError> {
         match self.read_barrier_now() {
             Some(index) => Ok(index),
@@ -89,9 +99,9 @@ impl Handle {
         }
     }
 
-    /// Returns the index that the published state must have reached before clients are served. Otherwise a read could
-    /// return an older state than a read before the restart. Waits until this member leads and has handed all earlier
-    /// entries to apply, or until another leader has told it a read index.
+    /// Returns the log index that the published state must have reached before the server begins to serve clients.
+    /// Otherwise a read could return an older state than a read before the restart. Waits until this member leads and
+    /// has handed all earlier entries to apply, or until it has received a read index from another leader.
     pub async fn wait_ready(&self) -> Result<u64, ProposeError> {
         let shared = &self.inner.shared;
         let mut ready = shared.ready.subscribe();
@@ -105,7 +115,8 @@ impl Handle {
         }
     }
 
-    /// The current status. Allocates, so use [`Self::term`] and [`Self::read_barrier_now`] where every request passes.
+    /// The current status. This allocates, so code that runs for every request should use [`Self::term`] and
+    /// [`Self::read_barrier_now`].
     pub fn status(&self) -> Arc<RaftStatus> {
         let shared = &self.inner.shared;
         let view = shared.leadership.view();
@@ -124,14 +135,14 @@ impl Handle {
         })
     }
 
-    /// The current term: one atomic load.
+    /// The current term. Takes no lock and does not allocate.
     pub fn term(&self) -> u64 {
         self.inner.shared.leadership.term()
     }
 
-    /// Changes the membership, on a leader. `based_on` is the log entry of the membership that the caller has seen; if
-    /// there is a newer one, the change is refused. Returns the entry of the new membership, committed and handed to
-    /// apply.
+    /// Changes the membership. Works only on the leader. `based_on` is the log id of the membership that the caller has
+    /// seen; the change is refused if there is a newer one. Returns the log id of the new membership once it is
+    /// committed and handed to apply.
     pub async fn change_members(&self, change: MemberChange, based_on: LogId) -> Result<LogId, ChangeError> {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(ChangeError::Stopped)?;
@@ -140,20 +151,22 @@ impl Handle {
         queues.tasks.run(changing).await.unwrap_or(Err(ChangeError::Stopped))
     }
 
-    /// The members by the newest membership in the log, committed or not. At a start the state may not have it yet.
+    /// The members according to the newest membership in the log, committed or not. After a start, the applied state
+    /// may still have an older one.
     pub fn members(&self) -> Vec<MemberInfo> {
         membership::members_in(self.inner.metrics.borrow_watched().membership_config.membership())
     }
 
-    /// On a leader: the index of the last log entry that the member is known to have. None on other members, and for an
-    /// unknown member.
+    /// On a leader: the index of the last log entry that `member_id` is known to have. Returns `None` if this member
+    /// does not lead or `member_id` is unknown.
     pub fn matched_index(&self, member_id: u64) -> Option<u64> {
         let metrics = self.inner.metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
         Some(replication.get(&member_id)?.as_ref().map_or(0, |matched| matched.index))
     }
 
-    /// On a leader: how long the member has been answering without a break. None for one that does not answer.
+    /// On a leader: for how long `member_id` has been answering heartbeats without interruption. Returns `None` if it
+    /// does not answer.
     pub fn answering_for(&self, member_id: u64) -> Option<Duration> {
         let answering = self.inner.shared.leadership.answering.load();
         answering.get(&member_id).map(|since| runtime::now().saturating_duration_since(*since))
@@ -170,8 +183,8 @@ impl Handle {
         view.is_leader && (had_time || others.all(|id| answering.contains_key(id)))
     }
 
-    /// The term in which this member leads, if a quorum has confirmed that within the leader lease. Sends nothing, so
-    /// another leader may have been elected since that confirmation.
+    /// The term in which this member leads, if a quorum has confirmed its leadership within the leader lease; otherwise
+    /// `None`. This sends no message, so another leader may have been elected since that confirmation.
     pub fn leading_term(&self) -> Option<u64> {
         let Inner { shared, metrics, .. } = &*self.inner;
         if shared.read_gate.is_open() {
@@ -187,29 +200,32 @@ impl Handle {
         is_confirmed.then_some(view.term)
     }
 
-    /// Whether a batch would have to wait for a leader. False once raft is closed, because requests then fail with
-    /// `Stopped`.
+    /// Whether this member knows no leader, so that a batch would have to wait for one. False once raft has stopped,
+    /// because requests then fail at once with `Stopped`.
     pub fn is_leaderless(&self) -> bool {
         let shared = &self.inner.shared;
         shared.leadership.view().leader.is_none() && !shared.is_closed()
     }
 
-    /// Changes with every change of leader, term or membership, and when raft is closed; not with every commit.
+    /// Returns a receiver that is notified when the leader, the term or the membership changes, and when raft stops.
+    /// Commits do not notify it. The value only counts the changes.
     pub fn status_changed(&self) -> watch::Receiver<u64> {
         self.inner.shared.leadership.version()
     }
 
-    /// Reports that the state is durable up to `durable`, so that this member does not need the log up to there. Raft
-    /// releases it once no other member needs it; if that takes long, the caller must call this again. `durable` must
-    /// have been handed to apply.
+    /// Reports that the applied state is durable up to the entry `durable`, so that this member no longer needs the log
+    /// up to there. `durable` must have been handed to apply.
+    ///
+    /// Raft then releases (drops) the entries that no other member needs either. It does not try again by itself, so
+    /// the caller repeats the call until [`Self::released_log`] has advanced.
     pub fn release_log(&self, durable: LogId) {
         let shared = &self.inner.shared;
         shared.retention.note_durable(durable, shared.committed_index());
     }
 
-    /// Sets how many bytes of the log are kept for a member that is behind, and for one that receives a snapshot. A
-    /// member that needs older entries gets a new snapshot. The defaults are
-    /// [`LOG_KEPT_FOR_PEERS_BYTES`](crate::limits::LOG_KEPT_FOR_PEERS_BYTES) and no limit.
+    /// Sets how many bytes of the log are kept for a member that lags behind (`for_peers_bytes`), and for one that is
+    /// receiving a snapshot (`for_snapshots_bytes`). A member that needs older entries gets a new snapshot. The
+    /// defaults are [`LOG_KEPT_FOR_PEERS_BYTES`](crate::limits::LOG_KEPT_FOR_PEERS_BYTES) and no limit.
     pub fn set_log_retention(&self, for_peers_bytes: u64, for_snapshots_bytes: u64) {
         self.inner.shared.retention.set_limits(for_peers_bytes, for_snapshots_bytes);
     }
@@ -219,34 +235,36 @@ impl Handle {
         self.inner.shared.read_gate.is_open()
     }
 
-    /// The last log entry that has been released.
+    /// The last entry that has been dropped from the log; `None` if the log is still complete.
     pub fn released_log(&self) -> Option<LogId> {
         self.inner.shared.log.as_ref().and_then(Wal::released)
     }
 
-    /// Serves a connection that another member has opened, and logs its errors. The stream must have been made on the
-    /// thread "raft" (see [`Self::spawn_io`]) or need no runtime.
+    /// Serves a connection that another member has opened, in the background, and logs its errors. A stream that
+    /// depends on a tokio runtime must have been created on the thread "raft"; see [`Self::spawn_io`].
     pub fn accept_peer(&self, stream: PeerStream) {
         self.spawn_io(Box::pin(accept::serve_connection(self.inner.peers.clone(), stream)));
     }
 
-    /// Runs a task on the thread "raft", whose runtime has the sockets between members, for example a listener. The
-    /// task must not block, and is dropped when raft ends.
+    /// Runs a task, for example a listener, on the thread "raft", whose runtime owns the sockets between members. The
+    /// task must not block, and is dropped when raft stops.
     pub fn spawn_io(&self, work: BoxFuture<()>) {
         self.inner.queues.tasks.spawn(work);
     }
 
-    /// Sends a request of the server to a member, whose [`Calls`](crate::Calls) answer it. The target may be this
-    /// member itself.
+    /// Sends a request that is not a Raft message to the member `member_id`, and returns the answer of that member's
+    /// [`Calls`](crate::Calls). The target may be this member itself.
     pub async fn call(&self, member_id: u64, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
         let peers = self.inner.peers.clone();
         let calling = async move { call::call(&peers, member_id, request, timeout).await };
         self.inner.queues.tasks.run(calling).await.unwrap_or(Err(CallError::Stopped))
     }
 
-    /// Transfers leadership to the voter `to`, or to the most advanced one, and waits for the next leader, which is
-    /// returned. Writes wait meanwhile. Fails if `to` does not answer or does not catch up with the log within two
-    /// election timeouts, or if another member is elected.
+    /// Transfers leadership to the voter `to`, or to the voter with the most entries if `to` is `None`. Waits for the
+    /// next leader and returns its id. Writes wait meanwhile.
+    ///
+    /// If `to` is given, the transfer fails when that member does not answer and catch up with the log within two
+    /// election timeouts, or when a different member is elected.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, TransferError> {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(TransferError::Stopped)?;
@@ -254,12 +272,12 @@ impl Handle {
         transferred.await.unwrap_or(Err(TransferError::Stopped))
     }
 
-    /// Whether a snapshot of another member is replacing the state.
+    /// Whether a snapshot from the leader is replacing this member's state right now.
     pub fn is_installing(&self) -> bool {
         self.inner.shared.is_installing.load(Ordering::Relaxed)
     }
 
-    /// The voters that this member reaches, for messages while there is no leader.
+    /// Which voters this member can connect to. Meant for log lines and errors while there is no leader.
     pub fn reachability(&self) -> Reachability {
         reachability::reachability(&self.inner.peers)
     }
@@ -270,7 +288,7 @@ impl Handle {
         self.inner.peers.context.unreachable()
     }
 
-    /// The traffic with each other member since this one started.
+    /// Statistics of the traffic with each other member since this member started, ordered by member id.
     pub fn peer_traffic(&self) -> Vec<PeerTraffic> {
         self.inner.peers.traffic()
     }

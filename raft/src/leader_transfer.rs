@@ -1,5 +1,6 @@
-//! Transfers leadership to another voter, on request or because the disk of the leader's log hangs. openraft does the
-//! transfer itself.
+//! Transfers leadership to another voter, when the server asks for it or the disk of the leader's log hangs. This
+//! module chooses the target, waits until it has caught up, lets openraft do the transfer, and waits for the next
+//! leader.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::types::log_id;
 /// Why leadership was not transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// This member does not lead any more, or never did.
+    /// This member does not lead. Also returned if a different member than the target was elected.
     #[error("not leader")]
     NotLeader,
     /// The target is a learner or unknown.
@@ -28,7 +29,7 @@ pub enum TransferError {
     /// The target did not take over in time. This member or another one may lead now.
     #[error("leadership was not taken over in time")]
     TimedOut,
-    /// This member stops.
+    /// This member is stopping.
     #[error("server stopped")]
     Stopped,
 }
@@ -60,8 +61,9 @@ pub(crate) async fn transfer(raft: DaymarkRaft, shared: Arc<Shared>, to: Option<
     if leader == to { Ok(leader) } else { Err(TransferError::NotLeader) }
 }
 
-/// Transfers leadership to `to` and waits for the next leader. Writes of this member are held meanwhile. openraft stops
-/// its heartbeats afterwards, so that another member is elected if `to` does not take over.
+/// Transfers leadership to `to` without checking that member first, and returns the id of the next leader. This
+/// member's writes wait meanwhile. openraft stops its heartbeats, so that another member is elected if `to` does not
+/// take over.
 pub(crate) async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -> Result<u64, TransferError> {
     shared.leadership.set_transferring(true);
     raft.trigger().transfer_leader(to).await.map_err(|_| TransferError::Stopped)?;
@@ -70,7 +72,7 @@ pub(crate) async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -
     leader
 }
 
-/// Waits for another leader than this member.
+/// Waits until another member leads, and returns its id.
 async fn next_leader(shared: &Shared) -> Result<u64, TransferError> {
     let next = shared.leadership.wait_until(|view| view.leader.filter(|leader| *leader != shared.member_id));
     // This may take as long as a request, because votes have to be saved, perhaps on slow disks.
@@ -110,7 +112,7 @@ pub(crate) fn most_advanced(raft: &DaymarkRaft, shared: &Shared) -> Option<u64> 
     others.max_by_key(|id| (replicated(id), answered(id).map(|at| *at)))
 }
 
-/// On a leader: the last entry that a member is known to have on its disk.
+/// On a leader: the last entry that the member `id` is known to have on its disk.
 pub(crate) fn acknowledged(raft: &DaymarkRaft, id: u64) -> Option<LogId> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();

@@ -1,5 +1,6 @@
-//! The leader and the membership, as this member knows them. The module `status` writes them on the thread "raft", and
-//! any thread may read them.
+//! Holds what this member currently knows about term, leader and membership, as an immutable [`ClusterView`]. The
+//! module `status` computes each view from openraft's metrics on the thread "raft" and stores it in [`Leadership`]. Any
+//! thread may read the view or wait for it to change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,21 +26,27 @@ pub(crate) struct ClusterView {
     pub(crate) leader: Option<u64>,
     /// The last known leader, also after contact was lost.
     pub(crate) last_leader: Option<u64>,
+    /// Since when `leader` has had its current value; `None` without a leader.
     pub(crate) leader_since: Option<Instant>,
-    /// The leader is the same as before contact was lost.
+    /// Whether `leader` is the same member that led before contact was lost.
     pub(crate) leader_came_back: bool,
+    /// Whether `leader` is this member: it is elected, a quorum confirms it, and it is not transferring leadership.
     pub(crate) is_leader: bool,
     /// Whether openraft regards this member as the leader. This stays true after the quorum is lost, until the member
     /// learns of another leader.
     pub(crate) is_elected: bool,
     pub(crate) term: u64,
+    /// Whether this member is the only voter. There may be learners.
     pub(crate) is_sole_voter: bool,
-    /// There is no other member, not even a learner.
+    /// Whether there is no other member, not even a learner.
     pub(crate) is_alone: bool,
-    /// The log entry with the membership.
+    /// The log id of the newest membership, committed or not.
     pub(crate) membership_id: Option<LogId>,
+    /// The ids of the voters, sorted.
     pub(crate) voters: Arc<[u64]>,
+    /// The ids of the members without a vote, sorted. This includes new voters that have not caught up yet.
     pub(crate) learners: Arc<[u64]>,
+    /// How often this member has found a leader since it started: another one, or the same after contact was lost.
     pub(crate) leader_changes_seen: u64,
 }
 
@@ -50,7 +57,7 @@ impl ClusterView {
     }
 }
 
-/// The present [`ClusterView`], and the inputs from which it is computed, other than openraft's metrics.
+/// The current [`ClusterView`], and those inputs of the next view that do not come from openraft's metrics.
 pub(crate) struct Leadership {
     election: Duration,
     view: ArcSwap<ClusterView>,
@@ -63,11 +70,12 @@ pub(crate) struct Leadership {
     blank: Mutex<Option<LogId>>,
     /// Notified when the view may have changed although openraft's metrics have not.
     pub(crate) may_have_changed: Notify,
-    /// On a leader: since when each other member has answered without a break.
+    /// On a leader: for each other member that answers heartbeats, since when it has done so without interruption.
     pub(crate) answering: ArcSwap<BTreeMap<u64, Instant>>,
 }
 
 impl Leadership {
+    /// Starts with an empty view. `election` is the election timeout.
     pub(crate) fn new(election: Duration) -> Self {
         Self {
             election,
@@ -90,28 +98,30 @@ impl Leadership {
         self.view.load().term
     }
 
-    /// A number that grows with each change of the view.
+    /// Returns a receiver that is notified of each new view. Its value counts the views.
     pub(crate) fn version(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
 
+    /// Replaces the view and wakes all tasks that wait for a change.
     pub(crate) fn publish(&self, view: ClusterView) {
         self.view.store(Arc::new(view));
         self.version.send_modify(|version| *version += 1);
     }
 
-    /// Records that raft has stopped on this member.
+    /// Records that raft has stopped on this member, by storing a view without a leader.
     pub(crate) fn close(&self) {
         let before = self.view();
         self.publish(ClusterView { leader: None, is_leader: false, is_elected: false, ..(*before).clone() });
     }
 
-    /// Records that a blank entry, the first entry of a leader's term, was handed to apply.
+    /// Records that a blank entry, the first entry of a leader's term, was committed and queued for the apply thread.
     pub(crate) fn note_blank(&self, entry: LogId) {
         *self.blank.lock() = Some(entry);
         self.may_have_changed.notify_one();
     }
 
+    /// The entry that was last passed to [`note_blank`](Self::note_blank).
     pub(crate) fn last_blank(&self) -> Option<LogId> {
         *self.blank.lock()
     }
@@ -125,11 +135,12 @@ impl Leadership {
         }
     }
 
-    /// When `leader` was last in contact, if no other leader has been since.
+    /// When the last append or heartbeat of `leader` arrived; `None` if another leader has sent one since.
     pub(crate) fn last_contact(&self, leader: u64) -> Option<Instant> {
         self.contact.lock().filter(|(of, _)| *of == leader).map(|(_, at)| at)
     }
 
+    /// Whether an append or a heartbeat of `leader` has arrived within the last one and a half election timeouts.
     pub(crate) fn has_contact(&self, leader: u64) -> bool {
         self.last_contact(leader).is_some_and(|at| runtime::now().duration_since(at) <= self.contact_timeout())
     }
@@ -139,6 +150,7 @@ impl Leadership {
         self.election * 3 / 2
     }
 
+    /// Whether this member is transferring its leadership. It proposes nothing meanwhile.
     pub(crate) fn is_transferring(&self) -> bool {
         self.is_transferring.load(Ordering::Relaxed)
     }
@@ -162,12 +174,13 @@ impl Leadership {
         }
     }
 
-    /// Waits while this member leads alone, so that work which concerns other members costs nothing then.
+    /// Returns as soon as this member is not the leader of a one-member cluster. Tasks that deal with other members
+    /// wait here, so that they cost a lone member nothing.
     pub(crate) async fn wait_for_others(&self) {
         self.wait_until(|view| (!view.leads_alone()).then_some(())).await;
     }
 
-    /// Waits for a leader; returns it and its term.
+    /// Waits until a leader is known. Returns its id and its term.
     pub(crate) async fn wait_for_leader(&self) -> (u64, u64) {
         self.wait_until(|view| view.leader.map(|leader| (leader, view.term))).await
     }

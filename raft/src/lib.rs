@@ -1,5 +1,8 @@
-//! Replication by Raft, and the only crate that names openraft's types. A member keeps its vote, log, membership and
-//! applied id durably. Commands are opaque bytes here; this crate knows no keys, revisions or clients.
+//! Replicates the server's commands with Raft. This is the only crate that uses openraft directly.
+//!
+//! The server calls [`start`] and gets a [`Handle`], through which it proposes batches of commands and asks for read
+//! indexes. Committed entries come back through the trait [`Apply`], which the server implements and runs on its apply
+//! thread. Commands are opaque bytes here: keys, revisions and clients are the server's business.
 //!
 //! ```text
 //!  server --> handle --> proposals --> openraft --> log_store --> write-ahead log
@@ -9,14 +12,16 @@
 //!                 +--> read_barrier       +--> transport --> other members
 //! ```
 //!
-//! `driver` starts the thread "raft", which runs openraft and the loops around it. `election` corrects what openraft's
-//! elections lack. `shared` has the state that these parts share.
+//! `driver` starts the thread "raft", which runs openraft and the tasks around it. `pending` keeps the batches that
+//! wait for their commit. `election` works around weaknesses of openraft's elections. `shared` holds the state that all
+//! these modules share.
 //!
 //! # Invariants
 //!
-//! - `released <= durable state <= applied <= committed <= last index`
-//! - A waiter learns its outcome once: from apply, which takes it out of `pending`, or by a [`ProposeError`].
-//! - The thread "raft" never syncs a file and never calls the backend.
+//! - For log indexes, `released <= durable state <= applied <= committed <= last index`. An entry is released when it
+//!   has been dropped from the log.
+//! - The [`Waiter`] of a batch learns the outcome exactly once: from the apply thread, or as a [`ProposeError`].
+//! - The thread "raft" never syncs a file and never calls the database.
 
 // Roughly in the order of use: most files use only files above them.
 mod runtime;

@@ -1,5 +1,7 @@
-//! Decides how much of the log may be released: what the state holds durably and no other member needs. `driver` then
-//! asks openraft to purge it.
+//! Decides how much of the Raft log may be released, that is, dropped. An entry may be released once the applied state
+//! contains it durably and no other member needs it. The server reports the durable position through
+//! `Handle::release_log`. `driver` then calls [`LogRetention::update`], and asks openraft to purge the log up to
+//! [`LogRetention::releasable`].
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -20,8 +22,9 @@ use crate::types::{TypeConfig, log_id};
 /// a snapshot.
 pub const LOG_KEPT_FOR_PEERS_BYTES: u64 = 512 << 20;
 
-/// Log that other members keep. They do not know which entries the others lack, but may lead next. Without this a
-/// quorum that is slightly behind would wait until it has received the whole state.
+/// Bytes of log that a follower keeps. It does not know which entries the others lack, but it may become the leader.
+/// Without this margin, members that are slightly behind would need a snapshot, and the quorum might have to wait for
+/// it.
 const LOG_KEPT_BY_FOLLOWERS_BYTES: u64 = 64 << 20;
 
 /// How long a member that needs more of the log may make no progress.
@@ -36,8 +39,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// Invariant: `released <= min(durable state, entries that every peer has, snapshots that are being sent)`.
 pub(crate) struct LogRetention {
-    /// Up to where the state is durable. The same value again also counts as a change, because openraft forgets a
-    /// request for a snapshot that comes while it makes one.
+    /// The last entry that the state contains durably. Reporting the same value again also notifies the receivers,
+    /// because openraft ignores a request for a snapshot while it is making one.
     durable: watch::Sender<Option<LogId>>,
     /// The newest entry that no peer needs, as far as this member knows.
     unneeded_by_peers: Mutex<Option<LogId>>,
@@ -63,7 +66,8 @@ impl LogRetention {
         self.for_snapshots_bytes.store(for_snapshots_bytes, Ordering::Relaxed);
     }
 
-    /// Records that the state is durable up to `durable`, which must be committed.
+    /// Records that the state is durable up to `durable`. Logs an error and does nothing if that entry is beyond
+    /// `committed_index`.
     pub(crate) fn note_durable(&self, durable: LogId, committed_index: Option<u64>) {
         if committed_index < Some(durable.index) {
             tracing::error!(%durable, "asked to release log entries that were not applied");
@@ -76,12 +80,14 @@ impl LogRetention {
         });
     }
 
+    /// Returns a receiver of the durable position. It is also notified when the same position is reported again.
     pub(crate) fn durable_changed(&self) -> watch::Receiver<Option<LogId>> {
         self.durable.subscribe()
     }
 
-    /// The newest entry that may be released. `snapshot_in_use` is the oldest snapshot that is being sent: its receiver
-    /// needs the entries after it.
+    /// The newest entry that may be released; `None` until the server has reported a durable position.
+    /// `snapshot_in_use` is the last entry of the oldest snapshot that is being sent. Its receiver needs the entries
+    /// after it.
     pub(crate) fn releasable(&self, log: Option<&Wal>, snapshot_in_use: Option<LogId>) -> Option<LogId> {
         let durable = (*self.durable.borrow())?;
         let kept_bytes = self.for_snapshots_bytes.load(Ordering::Relaxed);
@@ -90,9 +96,12 @@ impl LogRetention {
         [snapshot, *self.unneeded_by_peers.lock(), Some(durable)].into_iter().flatten().min()
     }
 
-    /// Decides how much of the log is kept for peers. Returns the members that need more, make no progress, and keep
-    /// openraft from releasing the log; the caller closes their append connections. Returns None if the whole log is
-    /// kept.
+    /// Recomputes how much of the log is kept for other members. `snapshot_kept` is the last entry of the oldest
+    /// snapshot whose transfer is running or may be resumed.
+    ///
+    /// Returns the ids of the members that lag too far, make no progress, and keep openraft from releasing the log. The
+    /// caller closes the connections that carry entries to them, so that they get a snapshot. Returns `None` if the log
+    /// is too short to release anything.
     pub(crate) fn update(
         &self,
         laggards: &mut Laggards,
@@ -111,13 +120,15 @@ impl LogRetention {
     }
 }
 
-/// The released prefix of this member's log, and how much of the log the other members have, as far as a leader knows.
+/// The state of replication at one moment: how much of the log this member has released and, on a leader, how much of
+/// it each other member has.
 pub(crate) struct Replicas {
+    /// The last entry that openraft has purged from the log.
     pub(crate) released: Option<LogId>,
     /// Up to where openraft wants to release the log.
     to_release: Option<LogId>,
     others: Vec<Replica>,
-    /// There are other members, but this one does not lead.
+    /// Whether there are other members whose positions are unknown, because this member does not lead.
     are_unknown: bool,
 }
 
@@ -125,11 +136,12 @@ struct Replica {
     id: u64,
     /// The last entry that it has, once that is known.
     matched: Option<LogId>,
-    /// The part of this member's log that it lacks.
+    /// Bytes of this member's log that the other member lacks.
     lacks_bytes: u64,
 }
 
 impl Replicas {
+    /// Reads the positions from openraft's metrics. `own_id` is the id of this member.
     pub(crate) fn new(metrics: &RaftMetrics<TypeConfig>, wal: &Wal, own_id: u64) -> Self {
         let has_others = metrics.membership_config.membership().nodes().any(|(id, _)| *id != own_id);
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != own_id);
@@ -163,7 +175,8 @@ impl Replicas {
     }
 }
 
-/// Members that need more of the log than is kept for them, with the progress of each.
+/// The members that lag by more bytes than the log keeps for them, and the progress of each. The caller keeps this
+/// value between calls of [`LogRetention::update`].
 #[derive(Default)]
 pub(crate) struct Laggards(BTreeMap<u64, Progress>);
 

@@ -1,5 +1,9 @@
-//! Raft's membership and its frozen encoding (`docs/formats/raft-entries.md`). Names and client URLs of members are not
-//! part of it: the server replicates them as commands. `membership_change` changes it.
+//! Raft's membership: the ids and peer URLs of all members, and which of them vote. This file encodes it for log
+//! entries and for the applied state (`docs/formats/raft-entries.md`), and converts it to [`MemberInfo`] for the
+//! server. The encoding is stored on disk and must not change.
+//!
+//! Names and client URLs are not part of the membership: the server replicates them as commands. The module
+//! `membership_change` adds and removes members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,30 +13,32 @@ use daymark_storage::LogId;
 
 use crate::types::{MemberNode, RaftMembership, StoredMembership, log_id, raft_log_id};
 
-/// A member, as the server knows it.
+/// One member of the cluster, as raft and the server describe it to each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
     /// Never reused, not even after the member is removed.
     pub id: u64,
     /// Human-readable; not part of raft's membership.
     pub name: String,
-    /// Where other members reach it.
+    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it; not part of raft's membership.
+    /// The URLs at which clients reach this member; not part of raft's membership.
     pub client_urls: Vec<String>,
-    /// Whether it is a learner. A new voter that has not caught up yet has no vote either, but is no learner.
+    /// Whether the member was added as a learner and has not been promoted.
     pub is_learner: bool,
+    /// Whether the member votes now. False for a learner, and also for a member that was added as a voter but has not
+    /// caught up with the log yet.
     pub has_vote: bool,
 }
 
-/// First byte of a membership in which no member has flags. Frozen; a new layout takes the next number.
+/// First byte of a membership in which no member has flags. A new layout takes the next unused number.
 const FORMAT: u8 = 1;
-/// The same if there is a byte of flags for each member.
+/// First byte of a membership that has a byte of flags for each member.
 const FORMAT_WITH_FLAGS: u8 = 2;
 /// [`MemberNode::joins_as_voter`].
 const FLAG_JOINS_AS_VOTER: u8 = 1;
 
-/// Why bytes are not a membership.
+/// Why an encoded membership cannot be decoded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum DecodeError {
     #[error("it ends too early")]
@@ -55,20 +61,21 @@ impl From<TryGetError> for DecodeError {
     }
 }
 
-/// The payload of a membership entry.
+/// Encodes a membership as the payload of its log entry.
 pub(crate) fn encode(membership: &RaftMembership) -> Bytes {
     let mut out = BytesMut::with_capacity(128);
     put_membership(&mut out, membership);
     out.freeze()
 }
 
+/// Decodes the result of [`encode`].
 pub(crate) fn decode(bytes: &[u8]) -> Result<RaftMembership, DecodeError> {
     let mut rest = bytes;
     let membership = take_membership(&mut rest)?;
     if rest.is_empty() { Ok(membership) } else { Err(DecodeError::Trailing) }
 }
 
-/// The membership with the id of its log entry, as the state keeps it.
+/// Encodes a membership together with the id of its log entry. The applied state and snapshots store this form.
 pub(crate) fn encode_stored(id: LogId, membership: &RaftMembership) -> Bytes {
     let mut out = BytesMut::with_capacity(144);
     out.put_u64_le(id.term);
@@ -77,18 +84,19 @@ pub(crate) fn encode_stored(id: LogId, membership: &RaftMembership) -> Bytes {
     out.freeze()
 }
 
+/// Decodes the result of [`encode_stored`].
 pub(crate) fn decode_stored(bytes: &[u8]) -> Result<StoredMembership, DecodeError> {
     let mut rest = bytes;
     let id = LogId { term: rest.try_get_u64_le()?, index: rest.try_get_u64_le()? };
     Ok(StoredMembership::new(Some(raft_log_id(id)), decode(rest)?))
 }
 
-/// A membership and its log entry.
+/// A decoded membership, for the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipInfo {
-    /// The log entry.
+    /// The id of the log entry that contained the membership.
     pub id: LogId,
-    /// All members, by id. Names and client URLs are empty, because raft does not know them.
+    /// All members, ordered by id. Names and client URLs are empty, because raft does not know them.
     pub members: Vec<MemberInfo>,
 }
 
@@ -99,7 +107,7 @@ pub fn membership_of(stored: &[u8]) -> Result<MembershipInfo, String> {
     Ok(MembershipInfo { id, members: members_in(stored.membership()) })
 }
 
-/// All members, by id.
+/// Lists the members, ordered by id, with empty names and client URLs.
 pub(crate) fn members_in(membership: &RaftMembership) -> Vec<MemberInfo> {
     let member = |(id, node): (&u64, &MemberNode)| {
         let has_vote = membership.voter_ids().any(|voter| voter == *id);
@@ -115,7 +123,8 @@ pub(crate) fn members_in(membership: &RaftMembership) -> Vec<MemberInfo> {
     membership.nodes().map(member).collect()
 }
 
-/// Encodes the membership of a state that was not made by raft, as if the log entry `at` had brought it.
+/// Encodes `members` in the form that [`membership_of`] decodes, as if they came from the log entry `at`. This is for a
+/// state that is built without raft, such as one restored from a snapshot file.
 pub fn encode_members(at: LogId, members: &[MemberInfo]) -> Bytes {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
     let node = |member: &MemberInfo| MemberNode { peer_urls: member.peer_urls.clone(), joins_as_voter: false };
@@ -130,12 +139,12 @@ pub(crate) fn is_sole_voter(membership: &RaftMembership, member_id: u64) -> bool
     voters.next() == Some(member_id) && voters.next().is_none()
 }
 
-/// Whether there is no other member, not even a learner.
+/// Whether `member_id` is the only member. Learners count as members.
 pub(crate) fn is_alone(membership: &RaftMembership, member_id: u64) -> bool {
     is_sole_voter(membership, member_id) && membership.nodes().count() == 1
 }
 
-/// The log entry of a stored membership.
+/// The id of the log entry that contained the membership; `None` before the first membership.
 pub(crate) fn stored_id(stored: &StoredMembership) -> Option<LogId> {
     stored.log_id().as_ref().map(log_id)
 }

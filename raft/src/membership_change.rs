@@ -1,6 +1,9 @@
-//! Changes of the membership, one at a time. The leader proposes each as one log entry on top of the membership that
-//! the caller has seen. A new voter first receives the log and gets its vote when it has caught up, so that no change
-//! makes a quorum harder to reach. The server decides which changes are safe.
+//! Adds, promotes and removes members, one at a time, on the leader. The server decides whether a change is safe and
+//! calls `Handle::change_members`. Each change becomes one log entry, and is refused if the membership has changed
+//! since the caller read it.
+//!
+//! A new voter starts without a vote, so that adding it does not make a quorum harder to reach. The task
+//! `watch_members` promotes it once it has caught up with the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,20 +27,23 @@ use crate::types::{MemberNode, RaftMembership, TypeConfig, log_id, raft_log_id};
 /// How often a leader checks which members answer and which have caught up.
 pub(crate) const MEMBERS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Log entries that a new member may lack when it gets its vote: it receives them in one or two rounds.
+/// How many log entries a new member may still lack when it gets its vote. It receives that many in one or two round
+/// trips.
 pub const PROMOTION_LAG_MAX: u64 = 128;
 
-/// It may also lack the entries of the last election timeout divided by this, because a busy leader commits more than
-/// [`PROMOTION_LAG_MAX`] entries before the first acknowledgement arrives.
+/// A new member may also lack the entries that were committed within the last
+/// `election timeout / PROMOTION_LAG_DIVISOR`, because a busy leader commits more than [`PROMOTION_LAG_MAX`] entries
+/// before the first acknowledgement arrives.
 const PROMOTION_LAG_DIVISOR: u32 = 2;
 
+/// A change of the membership. `id` is the id of the member that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a member without a vote.
     AddLearner { id: u64, peer_urls: Vec<String> },
     /// Adds a member that gets its vote once it has caught up.
     AddVoter { id: u64, peer_urls: Vec<String> },
-    /// Gives a member its vote.
+    /// Makes a member without a vote a voter.
     Promote { id: u64 },
     /// Removes a member. The server remembers the id, which is never used again.
     Remove { id: u64 },
@@ -64,13 +70,13 @@ pub enum ChangeError {
     /// The outcome was not known in time; the change may still take effect.
     #[error("timed out")]
     TimedOut,
-    /// This member stops.
+    /// This member is stopping.
     #[error("server stopped")]
     Stopped,
 }
 
-/// Changes the membership, if the newest one is still that of the log entry `based_on`. Returns the entry of the new
-/// membership, committed and handed to apply.
+/// Makes `change`, provided that the newest membership is still the one in the log entry `based_on`, and logs the
+/// outcome. Returns the log id of the new membership once it is committed and queued for the apply thread.
 pub(crate) async fn change(
     raft: &DaymarkRaft,
     shared: &Shared,
@@ -147,8 +153,8 @@ fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> C
     }
 }
 
-/// On a leader: records since when each other member has answered, and promotes new voters that have caught up. Runs
-/// until openraft ends.
+/// On a leader: records since when each other member has been answering heartbeats, and promotes new voters that have
+/// caught up. Never returns: `driver` cancels the task when raft stops.
 pub(crate) async fn watch_members(raft: DaymarkRaft, shared: Arc<Shared>) -> String {
     let (mut answering, mut commits) = (BTreeMap::new(), RecentCommits::new());
     let started = runtime::now();
@@ -166,9 +172,9 @@ pub(crate) async fn watch_members(raft: DaymarkRaft, shared: Arc<Shared>) -> Str
         if view.voters.len() + view.learners.len() == 1 {
             continue;
         }
-        // A member that answers a new leader at once was there before. Followers exchange no messages, so it
-        // counts since this member has started. Otherwise each change of leader would delay the next change of the
-        // membership.
+        // A member that answers a new leader at once was presumably running before. Followers exchange no messages, so
+        // its time counts from the start of this member. Otherwise each change of leader would delay the next change of
+        // the membership.
         let now = runtime::now();
         let is_new = view.leader_since.is_some_and(|since| now.saturating_duration_since(since) <= shared.election);
         note_answers(&raft, &shared, &mut answering, if is_new { started } else { now });
@@ -182,8 +188,8 @@ pub(crate) async fn watch_members(raft: DaymarkRaft, shared: Arc<Shared>) -> Str
     }
 }
 
-/// Updates the members that answer. Silence for an election timeout is a break. A member that did not answer before
-/// counts from `since`.
+/// Updates `answering`, which says since when each member has been answering. A member is taken out after an election
+/// timeout of silence. A member that is not in it yet enters with the time `since`.
 fn note_answers(raft: &DaymarkRaft, shared: &Shared, answering: &mut BTreeMap<u64, Instant>, since: Instant) {
     let answers = raft.metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
     let silence = |at: <Runtime as openraft::AsyncRuntime>::Instant| at.elapsed();

@@ -1,4 +1,7 @@
-//! The batches of this member that wait for their commit. Their waiters get an error if the outcome stays unknown.
+//! Keeps the command batches that this member has accepted until they are committed. The module `proposals` enters each
+//! batch into [`Pending`] and sends it to the leader, which may be this member. When the entry is committed, the state
+//! machine takes out the batch's [`Waiter`] and passes it to the server's apply thread, which answers the clients. If
+//! the outcome of a batch cannot be known, its waiter gets an error.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,9 +13,9 @@ use tokio::sync::Notify;
 use crate::batch::{BatchId, Proposal, ProposeError, RefusalHandler, SealedBatch, Waiter};
 use crate::runtime::{self, Instant};
 
-/// Bytes of batches that may wait for their commit. Further ones stay with the server, which proposes no more until
-/// earlier batches are answered. The largest ordinary use is 200 concurrent writes of 1.5 MB: with 24 net threads they
-/// fill half of this.
+/// Bytes of batches that may wait for their commit. Further batches stay in the queue, and the server proposes no more
+/// until earlier ones are answered. The largest ordinary use is 200 concurrent writes of 1.5 MB: if the server spreads
+/// them over 24 threads, they fill half of this.
 const PENDING_BYTES_MAX: usize = 128 << 20;
 
 /// How long a batch is held after its leader has refused it, unless the leader changes before. Doubles each time the
@@ -48,7 +51,7 @@ pub(crate) struct Pending {
     admitted: Notify,
     /// Notified when a batch is held.
     held: Notify,
-    /// Notified when another leader is known, or none any more.
+    /// Notified when the leader or the term changes, including when the leader is lost.
     pub(crate) leader_changed: Notify,
 }
 
@@ -79,21 +82,25 @@ struct PendingBatch {
 }
 
 impl Pending {
-    /// `first` is the random start of the sequence, see [`BatchId`].
+    /// Creates an empty table. `first` is the sequence number of the first batch, which must be random; see
+    /// [`BatchId`]. A batch fails if it is not committed within `timeout`.
     pub(crate) fn new(member_id: u64, first: u64, timeout: Duration) -> Self {
         let table = BatchTable { first, slots: VecDeque::new(), held: VecDeque::new(), bytes: 0, is_stopped: false };
         let (admitted, held, leader_changed) = Default::default();
         Self { member_id, timeout, table: Mutex::new(table), admitted, held, leader_changed }
     }
 
-    /// Whether a batch of that size may enter. One batch always may, whatever its size.
+    /// Whether a batch of `bytes` fits into the table. An empty table takes a batch of any size.
     pub(crate) fn has_space_for(&self, bytes: usize) -> bool {
         let waiting = self.table.lock().bytes;
         waiting == 0 || waiting + bytes <= PENDING_BYTES_MAX
     }
 
-    /// Gives the batch its id. `term` is the term in which this member leads, or 0. Returns the batch if the caller has
-    /// to propose it now. If `term` is 0 or earlier batches are held, holds the batch and returns None.
+    /// Gives the batch its id and enters it into the table. `term` is the term in which this member leads, or 0 if it
+    /// does not lead.
+    ///
+    /// Returns the batch if the caller has to propose it now. Returns `None` if the batch is held instead, because
+    /// `term` is 0 or earlier batches are held. After [`stop`](Self::stop), fails the batch and returns `None`.
     pub(crate) fn admit(&self, proposal: Proposal, term: u64) -> Option<SealedBatch> {
         let mut table = self.table.lock();
         if table.is_stopped {
@@ -137,8 +144,9 @@ impl Pending {
         }
     }
 
-    /// The next held batch that is still wanted. The caller sends it to the leader of `term` on the connection with the
-    /// number `connection`. If `connection` is 0, this member leads and the caller proposes the batch.
+    /// Returns the next held batch and records it as sent to the leader of `term`, on the connection with the number
+    /// `connection`. The caller has to send it. If `connection` is 0, this member leads and the caller proposes the
+    /// batch. Batches whose callers have all left are failed and skipped.
     pub(crate) fn take_held(&self, term: u64, connection: u64) -> Option<SealedBatch> {
         loop {
             let sequence = {
@@ -155,7 +163,7 @@ impl Pending {
         }
     }
 
-    /// Holds a batch again, because the connection ended before the batch was sent.
+    /// Undoes [`take_held`](Self::take_held), because the connection ended before the batch was sent.
     pub(crate) fn return_held(&self, sequence: u64) {
         let mut table = self.table.lock();
         if let Some(pending) = table.get(sequence) {
@@ -164,7 +172,8 @@ impl Pending {
         }
     }
 
-    /// Batch `id` is committed: returns its waiter, if it waits on this member.
+    /// Removes the committed batch `id` and returns its waiter. Returns `None` if the batch came from another member or
+    /// has already failed.
     pub(crate) fn commit(&self, id: BatchId) -> Option<Box<dyn Waiter>> {
         if id.member_id != self.member_id {
             return None;
@@ -196,7 +205,7 @@ impl Pending {
         fail_all(lost, ProposeError::ConnectionLost);
     }
 
-    /// Fails all batches, and every later one.
+    /// Fails all batches with `Stopped`, and also those that are admitted later.
     pub(crate) fn stop(&self) {
         let all = {
             let mut table = self.table.lock();
@@ -225,8 +234,8 @@ impl Pending {
 }
 
 impl RefusalHandler for Pending {
-    /// Holds the batch for the next leader if this one does not lead or its log has fallen behind. Otherwise the waiter
-    /// fails.
+    /// Holds the batch for another attempt after a pause, if the member that was asked does not lead or is overloaded.
+    /// After any other refusal the waiter fails.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError) {
         let may_pass = matches!(why, ProposeError::NoLeader | ProposeError::TooManyRequests);
         let pause = may_pass.then(|| self.table.lock().pause_after_refusal(sequence)).flatten();

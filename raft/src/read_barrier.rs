@@ -1,5 +1,9 @@
-//! The read barrier: the log index that the published state must have reached before a linearizable read. The server
-//! waits for it. A lone member does not need this, see [`ReadGate`](crate::read_gate::ReadGate).
+//! Gets read indexes for linearizable reads (Raft's ReadIndex). The server serves a read once its applied state has
+//! reached the read index; this wait is called the read barrier.
+//!
+//! `Handle::read_barrier` puts a request into the [`ReadQueue`]. On the thread "raft", [`answer_reads`] asks the leader
+//! once for all requests that wait. A cluster of one member takes a shortcut, see
+//! [`ReadGate`](crate::read_gate::ReadGate).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +32,7 @@ pub(crate) struct ReadRequest {
     deadline: Instant,
 }
 
-/// The queue to [`answer_reads`].
+/// The sending end of the queue that [`answer_reads`] serves. Usable from any thread.
 #[derive(Clone)]
 pub(crate) struct ReadQueue {
     timeout: Duration,
@@ -42,7 +46,7 @@ impl ReadQueue {
         (Self { timeout, requests }, receiver)
     }
 
-    /// Waits for the next read index.
+    /// Requests a read index and waits for it.
     pub(crate) async fn read_index(&self) -> Result<u64, ProposeError> {
         let (reply, answer) = oneshot::channel();
         // If raft has ended the request is dropped, and its reply with it.
@@ -51,9 +55,11 @@ impl ReadQueue {
     }
 }
 
-/// Gets one read index after the other, each for all callers that arrived before the leader was asked (Raft thesis,
-/// section 6.4). Later callers need the next one, because the leader may have looked at its commit index before they
-/// asked. `ask` asks the leader.
+/// Serves the queue of requests. Each call of `ask` gets one read index from the leader, which answers all requests
+/// that arrived before that call (Raft thesis, section 6.4). Later requests need the next call, because the leader may
+/// have read its commit index before they were made.
+///
+/// Returns only when the queue is closed, with a text that gives this reason.
 pub(crate) async fn answer_reads(
     shared: Arc<Shared>,
     mut requests: mpsc::UnboundedReceiver<ReadRequest>,
@@ -100,7 +106,8 @@ pub(crate) async fn ask_leader(raft: &DaymarkRaft, shared: &Shared, peers: &Peer
     })
 }
 
-/// The read index of this member, if a quorum confirms that it leads. openraft provides the index and its term.
+/// On a leader: returns the read index after a quorum has confirmed that this member still leads. Fails on other
+/// members.
 pub(crate) async fn read_index(raft: &DaymarkRaft, peers: &Peers) -> Result<u64, ProposeError> {
     match raft.get_read_linearizer(LinearizerOption::new(None, true)).await {
         Ok(linearizer) => {
@@ -113,8 +120,8 @@ pub(crate) async fn read_index(raft: &DaymarkRaft, peers: &Peers) -> Result<u64,
     }
 }
 
-/// Marks a follower as ready once it knows a read index. A leader is ready with the first entry of its term, see
-/// `status`.
+/// Runs once after the start. On a follower, gets a first read index and stores it in `Shared::ready`, which ends
+/// `Handle::wait_ready`. On a leader, the module `status` stores the index of the term's first entry instead.
 pub(crate) async fn wait_until_ready(shared: Arc<Shared>, reads: ReadQueue) {
     while shared.ready.borrow().is_none() {
         let (leader, _) = shared.leadership.wait_for_leader().await;

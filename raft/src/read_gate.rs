@@ -1,29 +1,33 @@
-//! Decides whether a member may answer linearizable reads without asking anybody.
+//! The fast path of linearizable reads in a cluster of one member, which needs no confirmation by a quorum. The module
+//! `status` opens the [`ReadGate`] while this member leads alone, and `Handle::read_barrier_now` reads it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Open while this member leads and there is no other member. A read then costs one atomic load.
+/// Holds a fixed read index while this member leads and there is no other member. The gate is then called open, and a
+/// read index costs one atomic load. While the gate is closed, reads go through the module `read_barrier`.
 ///
 /// # Why this is linearizable
 ///
-/// The gate shows the index `b` of the blank entry with which this leader began its term, once that entry is committed.
-/// Take a write that was acknowledged before the read began.
+/// The gate holds the index `b` of the blank entry with which this leader began its term, once that entry is committed.
+/// The published state is the applied state that readers can see. Consider a write that was acknowledged before the
+/// read began. There are two cases:
 ///
-/// - It was acknowledged in this leadership. Only this member acknowledges writes, and it publishes a write before it
-///   acknowledges it. So the published state contains it.
-/// - It was acknowledged in an earlier leadership. Then it was in the log of this member, the only voter, before `b`
-///   was appended. So a state that has applied `b` contains it.
+/// - It was acknowledged in the current term. Only this member acknowledges writes, and it publishes a write before it
+///   acknowledges it. So the published state contains the write.
+/// - It was acknowledged in an earlier term. Then it was in the log of this member, the only voter, before `b` was
+///   appended. So a state that has applied `b` contains the write.
 ///
 /// Hence a published state that has reached `b` contains every acknowledged write, and a read waits for `b` only in the
 /// moments after a start. Nobody else can lead meanwhile, because an election needs the vote of this member.
 ///
-/// This ends with the first log entry that names another member, even a learner: that member takes entries, and may
-/// show one before this member does. So [`close_at`](Self::close_at) is called before such an entry is appended. The
-/// gate opens again after a committed membership of this member alone. Writes that other members have acknowledged come
-/// before that membership in the log, so the gate then shows its index, if that is above `b`.
+/// The argument fails with the first log entry that names another member, even a learner: that member receives entries,
+/// and may show a write to its clients before this member does. So [`close_at`](Self::close_at) is called before such
+/// an entry is appended. The gate opens again after a membership with only this member is committed. Writes that other
+/// members have acknowledged come before that membership in the log, so the gate then holds the index of the
+/// membership, if that is above `b`.
 #[derive(Default)]
 pub struct ReadGate {
-    /// Index of the blank entry + 1; 0 while closed.
+    /// The read index + 1; 0 while the gate is closed.
     open_from: AtomicU64,
     /// Index of the last entry that named another member + 1; 0 if there was none.
     closed_at: AtomicU64,
@@ -31,7 +35,8 @@ pub struct ReadGate {
 
 impl ReadGate {
     /// Opens the gate, unless an entry after `membership_index` names another member. Called when this member leads,
-    /// its blank entry at `blank_index` is committed, and the committed entry `membership_index` has left it alone.
+    /// its blank entry at `blank_index` is committed, and the committed membership at `membership_index` contains only
+    /// this member.
     pub(crate) fn open(&self, blank_index: u64, membership_index: u64) {
         let is_alone = || membership_index >= self.closed_at.load(Ordering::SeqCst);
         if is_alone() {
@@ -43,12 +48,13 @@ impl ReadGate {
         }
     }
 
+    /// Closes the gate until the next call of [`open`](Self::open).
     pub(crate) fn close(&self) {
         self.open_from.store(0, Ordering::SeqCst);
     }
 
-    /// Closes the gate, because an entry that names another member is about to be appended at `index`. The gate stays
-    /// closed until a later entry leaves this member alone.
+    /// Closes the gate, because an entry that names another member is about to be appended at `index`. Only a later
+    /// membership that contains just this member can open it again.
     pub(crate) fn close_at(&self, index: u64) {
         self.closed_at.fetch_max(index + 1, Ordering::SeqCst);
         self.close();
@@ -58,7 +64,7 @@ impl ReadGate {
         self.index().is_some()
     }
 
-    /// The index that the published state must have reached for a read; none while closed.
+    /// The index that the published state must have reached for a linearizable read; `None` while the gate is closed.
     pub(crate) fn index(&self) -> Option<u64> {
         self.open_from.load(Ordering::Acquire).checked_sub(1)
     }

@@ -1,13 +1,14 @@
-//! A candidate refuses pre-votes until its own election is decided. Each vote takes a sync or two of the voter's disk,
-//! which may be seconds.
+//! Tracks the elections in progress, so that a slow election is not interrupted by the next one. A vote takes one or
+//! two syncs of the voter's disk, which may last seconds. The network code and the log store record votes in
+//! [`Campaign`]. `failover` consults it, and refuses pre-votes while this member's own election is undecided.
 //!
-//! openraft's candidate grants every pre-vote. A member that has voted quickly, because its disk is fast, would then
-//! ask for a pre-vote before the vote from a slow disk has arrived. The candidate would be elected and replaced at
-//! once, and the slow disk would have to save another vote, again and again. The refusal delays no leader, because it
-//! ends as soon as another member refuses the candidate its vote.
+//! In openraft, a candidate grants every pre-vote. A member with a fast disk could vote, time out, and ask for a
+//! pre-vote before the vote from a slow disk has arrived. The candidate would be elected and replaced at once, and the
+//! slow disk would have to save another vote, again and again. Refusing pre-votes does not delay the election of a
+//! leader, because the candidate stops refusing as soon as another member denies it a vote.
 //!
-//! Upstream: not reported. This can go when `Engine::handle_pre_vote_req` refuses while the member's own election is
-//! open.
+//! Upstream: not reported. This file can be removed when `Engine::handle_pre_vote_req` refuses pre-votes while the
+//! member's own election is undecided.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,12 +19,12 @@ use crate::config::leader_lease;
 use crate::runtime::{self, Instant};
 use crate::types::RaftVote;
 
-/// The elections in which this member is a candidate or votes.
+/// The progress of the elections in which this member is a candidate or a voter.
 #[derive(Default)]
 pub(crate) struct Campaign {
-    /// The last election in which it was a candidate.
+    /// The last election in which this member was a candidate.
     own: Mutex<Election>,
-    /// An election in which this member has voted may still be undecided until then.
+    /// Until this time, the last election in which this member has voted may still be undecided.
     undecided_until: Mutex<Option<Instant>>,
     /// Whether openraft is waiting for a vote to become durable.
     is_saving_vote: AtomicBool,
@@ -39,15 +40,15 @@ struct Election {
     is_refused: bool,
 }
 
-/// A request for a vote. Dropped when it is answered or has failed.
+/// Guard for a vote request that has no answer yet. The caller drops it when the request is answered or has failed.
 pub(crate) struct AwaitedVote<'a> {
     campaign: &'a Campaign,
     term: u64,
 }
 
 impl Campaign {
-    /// Records that this member asks another one for its vote in `term`. The vote is awaited until the result is
-    /// dropped.
+    /// Records that this member asks another one for its vote in `term`. The vote counts as outstanding until the
+    /// returned guard is dropped.
     pub(crate) fn await_vote(&self, term: u64) -> AwaitedVote<'_> {
         let mut election = self.own.lock();
         if election.term != term {
@@ -57,7 +58,8 @@ impl Campaign {
         AwaitedVote { campaign: self, term }
     }
 
-    /// Whether this member, whose present vote is `vote`, may still win its election.
+    /// Whether this member is a candidate that may still win: some votes are outstanding, and none was refused. `vote`
+    /// is this member's current vote.
     pub(crate) fn is_open(&self, own_id: u64, vote: &RaftVote) -> bool {
         let election = self.own.lock();
         let is_candidate =
@@ -65,20 +67,25 @@ impl Campaign {
         is_candidate && election.votes_awaited > 0 && !election.is_refused
     }
 
+    /// Called by the log store before and after it makes a vote durable.
     pub(crate) fn set_saving_vote(&self, is_saving: bool) {
         self.is_saving_vote.store(is_saving, Ordering::Relaxed);
     }
 
+    /// Whether a vote is being written to the disk right now.
     pub(crate) fn is_saving_vote(&self) -> bool {
         self.is_saving_vote.load(Ordering::Relaxed)
     }
 
-    /// Records that this member needed `took` to save a vote. The election counts as undecided for twice that time, at
-    /// most for a leader lease: other disks may take as long, and the winner then has to send its first heartbeat.
+    /// Records that this member has saved a vote, which lasted `took`. `election` is the election timeout. The election
+    /// counts as undecided for twice `took`, but at most for a leader lease: other disks may take as long, and the
+    /// winner then has to send its first heartbeat.
     pub(crate) fn note_voted(&self, took: Duration, election: Duration) {
         *self.undecided_until.lock() = Some(runtime::now() + (2 * took).min(leader_lease(election)));
     }
 
+    /// Whether the last election in which this member has voted may still produce a leader. The member asks for no
+    /// pre-votes meanwhile.
     pub(crate) fn is_undecided(&self) -> bool {
         self.undecided_until.lock().is_some_and(|until| runtime::now() < until)
     }
@@ -92,6 +99,7 @@ impl AwaitedVote<'_> {
         }
     }
 
+    /// Records that the other member has refused its vote.
     pub(crate) fn note_refusal(&self) {
         self.election(|election| election.is_refused = true);
     }

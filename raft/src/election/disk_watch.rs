@@ -1,11 +1,13 @@
-//! A leader whose disk hangs transfers leadership. Its followers still accept its entries and heartbeats, so they would
-//! not replace it. But it can commit only while all others answer, and it cannot vote.
+//! Makes a leader transfer leadership when the disk of its log hangs. Its followers still receive entries and
+//! heartbeats, so they would not replace it. But such a leader does not count towards a quorum: it cannot make an entry
+//! durable or save a vote. The module `status` calls [`DiskWatch::check`] several times per election timeout.
 //!
 //! The new leader must have a disk that is several times as fast, measured by the time to make one entry durable. If
 //! all disks are slow, a change of leader only costs more syncs. Two equal disks never differ that much: an entry waits
 //! for the sync in progress, so one disk takes at most twice as long as the other.
 //!
-//! Upstream: openraft leaves the decision to the application, with `Trigger::transfer_leader`. So this stays.
+//! Upstream: openraft leaves this decision to the application and only offers `Trigger::transfer_leader`, so this file
+//! is permanent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,15 +35,17 @@ pub(crate) struct DiskWatch(Option<AwaitedEntry>);
 /// An entry that is not durable on this member yet.
 struct AwaitedEntry {
     entry: LogId,
-    /// When it was the last entry of the log.
+    /// When the entry was seen as the last one of the log.
     since: Instant,
     /// The last durable entry at that time.
     durable: Option<LogId>,
-    /// The minimum time that the fastest other member has taken for it.
+    /// A lower bound for the time that the fastest other member needed to make the entry durable.
     taken: Option<Duration>,
 }
 
 impl DiskWatch {
+    /// Called regularly on a leader that has other voters. Times one entry after the other, and starts a transfer in
+    /// the background if this member's disk is too slow and the others can elect a leader without it.
     pub(crate) fn check(&mut self, raft: &DaymarkRaft, shared: &Arc<Shared>) {
         let durable = raft.watch_log_progress().get().and_then(|flushed| flushed.last_log_id).map(|id| log_id(&id));
         let is_awaited = |entry: &LogId| durable < Some(*entry);
@@ -53,7 +57,7 @@ impl DiskWatch {
         let waited = runtime::now().duration_since(awaited.since);
         let has_it = |id: &u64| leader_transfer::acknowledged(raft, *id) >= Some(awaited.entry);
         let Some(to) = leader_transfer::most_advanced(raft, shared).filter(has_it) else { return };
-        // It may have had the entry right after the last check.
+        // The other member may have had the entry since just after the last check.
         let taken = *awaited.taken.get_or_insert(waited.saturating_sub(shared.election / CHECKS_PER_ELECTION));
         if waited < shared.election / 2 + SLOWER_MAX * taken || shared.leadership.is_transferring() {
             return;
@@ -68,9 +72,9 @@ impl DiskWatch {
     }
 }
 
-/// Whether the other members can elect a leader soon, because this member cannot save a vote. A quorum of them must
-/// have the entry, and must have answered since it was written. Members that lacked earlier entries count, too, because
-/// a leader that cannot read its disk may never send them.
+/// Whether the other members can soon elect a leader without this member, which cannot save a vote. A quorum of them
+/// must have the entry, and must have answered since it was written. Members that lacked earlier entries count, too,
+/// because a leader that cannot read its disk may never send them.
 fn can_others_elect(raft: &DaymarkRaft, shared: &Shared, awaited: &AwaitedEntry, waited: Duration) -> bool {
     let answers = raft.metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
     let is_there = |id: &u64| answers.get(id).is_some_and(|at| at.is_some_and(|at| at.elapsed() < waited));

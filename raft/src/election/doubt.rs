@@ -1,5 +1,6 @@
-//! Records whether this member doubts its leader. A member with a doubt votes for another leader without waiting for
-//! the election timeout. The module `failover` decides when a doubt begins.
+//! Records whether this member suspects that its leader has failed. Such a suspicion is called a doubt. A member with a
+//! doubt grants votes to other candidates without waiting for the election timeout. The module `failover` decides when
+//! a doubt begins, and consults it for each vote request.
 
 use std::time::Duration;
 
@@ -11,17 +12,17 @@ use crate::types::RaftVote;
 /// Why a leader is doubted.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// Its process has ended.
+    /// The leader's process has ended.
     ProcessEnded,
-    /// This member cannot connect to it.
+    /// This member cannot connect to the leader.
     Unreachable,
 }
 
-/// The doubt about the present leader.
+/// This member's doubt about the current leader, if it has one.
 #[derive(Default)]
 pub(crate) struct LeaderDoubt {
-    /// The leader that is being investigated. This is an id, because the next leader may fail before the investigation
-    /// is over.
+    /// The leader whose failure is being checked. A flag would not do, because the next leader may fail before the
+    /// check is over.
     investigated: Mutex<Option<u64>>,
     doubt: Mutex<Option<Doubt>>,
 }
@@ -34,16 +35,19 @@ struct Doubt {
 }
 
 impl LeaderDoubt {
-    /// Records that `failover` is checking whether `leader` has failed. Returns false if such a check is already
-    /// running.
+    /// Records that `failover` is checking whether the member `leader` has failed. Returns false if such a check is
+    /// already running.
     pub(crate) fn begin_investigation(&self, leader: u64) -> bool {
         self.investigated.lock().replace(leader) != Some(leader)
     }
 
+    /// Records that the check of `leader` is over.
     pub(crate) fn end_investigation(&self, leader: u64) {
         self.investigated.lock().take_if(|investigated| *investigated == leader);
     }
 
+    /// Begins to doubt the leader that was elected with `vote`. An existing doubt about the same leader because of
+    /// [`Reason::Unreachable`] is kept instead.
     pub(crate) fn begin(&self, vote: RaftVote, reason: Reason) {
         let mut doubt = self.doubt.lock();
         // An unreachable leader may still send heartbeats, which end the other kind of doubt.
@@ -53,6 +57,7 @@ impl LeaderDoubt {
         }
     }
 
+    /// Ends the doubt, whatever its reason.
     pub(crate) fn clear(&self) {
         *self.doubt.lock() = None;
     }
@@ -62,9 +67,12 @@ impl LeaderDoubt {
         self.doubt.lock().take_if(|doubt| doubt.reason == Reason::Unreachable);
     }
 
-    /// Why this member doubts the leader that was elected with `vote`; None if it has no doubt. A doubt because of
-    /// [`Reason::ProcessEnded`] ends with the next contact, unless that contact comes within `grace` after the doubt
-    /// began: messages that the leader sent before its end may be read after the end was noticed.
+    /// Why this member doubts the leader that was elected with `vote`; `None` if it has no doubt. A doubt about another
+    /// leader is discarded.
+    ///
+    /// `last_contact` is when the leader's last append or heartbeat arrived. Such a message ends a doubt because of
+    /// [`Reason::ProcessEnded`], unless it arrives within `grace` after the doubt began: messages that the leader sent
+    /// before it died may be read after its death was noticed.
     pub(crate) fn reason(&self, vote: RaftVote, last_contact: Option<Instant>, grace: Duration) -> Option<Reason> {
         let mut doubt = self.doubt.lock();
         let is_over = |doubt: &mut Doubt| {

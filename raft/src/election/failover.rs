@@ -1,13 +1,16 @@
-//! When the leader's process has ended, followers replace the leader at once, not after an election timeout. There are
-//! two signs: its connections have broken, and nothing listens at its URL. Each follower checks both itself before it
-//! doubts the leader. A member that still has contact with the leader refuses its vote, so the broken network of one
-//! member replaces no leader (Raft thesis, section 9.6). A leader that hangs, or whose machine has failed, cannot be
-//! detected this way; the election timeout covers it.
+//! Fast failover: when the leader's process has ended, followers replace it at once, not after an election timeout. The
+//! transport calls [`suspect`] when a connection ends, and [`vote`] for each vote request.
+//!
+//! There are two signs of an ended process: its connections have broken, and nothing listens at its URL. Each follower
+//! checks both itself. It then records a doubt about the leader (see `doubt`), asks for pre-votes, and grants votes to
+//! others. A member that still has contact with the leader refuses its vote, so one member with a broken network cannot
+//! depose a leader (Raft thesis, section 9.6). A leader that hangs, or whose machine has failed, cannot be detected
+//! this way; the election timeout covers it.
 //!
 //! Followers also replace a leader whose heartbeats arrive but that they cannot connect to: see `reachability`.
 //!
-//! Upstream: openraft has no such hint. This can go when the application can end the lease of a leader, and pre-votes
-//! respect that.
+//! Upstream: openraft cannot be told that a leader has failed. This file can be removed when the application can end a
+//! leader lease, and pre-votes respect that.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -27,19 +30,20 @@ use crate::transport::message::{Wire, tag};
 use crate::transport::peers::Peers;
 use crate::types::{LeaderId, RaftLogId, RaftVote, TypeConfig, raft_log_id};
 
-/// Rounds of pre-votes before a follower waits for the election timeout. The other members may notice the failure
-/// later.
+/// Rounds of pre-votes that a follower tries before it falls back on the election timeout. One round is not enough,
+/// because the other members may notice the failure later.
 const ROUNDS: u32 = 6;
 
-/// Turns in one election timeout. Followers begin one after the other, so that one is elected before the next begins.
-const TURNS: u32 = 25;
+/// An election timeout is divided into this many time slots. Followers begin one slot apart, in the order of their ids,
+/// so that one is elected before the next begins.
+const SLOTS: u32 = 25;
 
-/// Turns that a round waits for answers: a round trip may take as long. A member that does not answer must not delay
-/// the next round.
-const ANSWER_TURNS: u32 = 7;
+/// How many slots a round waits for answers. This is enough for a round trip, and keeps a member that does not answer
+/// from delaying the next round.
+const ANSWER_SLOTS: u32 = 7;
 
-/// Entries by which the log of a candidate may be shorter while the leader still writes. A candidate that lacks more
-/// would end the term of the leader and not be elected.
+/// How many entries a candidate may lack and still get a pre-vote while an unreachable leader keeps writing. A
+/// candidate that lacks more would end the leader's term without being elected.
 const GROWTH_MAX: u64 = 1024;
 
 /// Called when a connection that `member` had opened has ended. If `member` is the leader, starts a task that checks
@@ -48,8 +52,8 @@ pub(crate) fn suspect(peers: &Arc<Peers>, member: u64) {
     replace(peers, member, Reason::ProcessEnded);
 }
 
-/// Tries to replace `leader`. Called when this member has failed to connect to it for a while, although its heartbeats
-/// arrive.
+/// Starts a task that tries to replace `leader`. Called when this member has failed to connect to the leader for a
+/// while, although its heartbeats arrive.
 pub(crate) fn replace_unreachable(peers: &Arc<Peers>, leader: u64) {
     if let Some(raft) = peers.raft() {
         begin_doubt(peers, &raft, leader, Reason::Unreachable);
@@ -86,12 +90,12 @@ async fn investigate(peers: &Peers, raft: &DaymarkRaft, leader: u64, reason: Rea
         begin_doubt(peers, raft, leader, reason);
     }
     tracing::warn!(leader = shared.label(leader), why = ?reason, "asking for votes to replace the leader");
-    let turn = shared.election / TURNS;
+    let slot = shared.election / SLOTS;
     let earlier = voters.iter().filter(|id| **id != leader && **id < shared.member_id).count();
-    runtime::sleep(turn * u32::try_from(earlier).unwrap_or(ROUNDS)).await;
+    runtime::sleep(slot * u32::try_from(earlier).unwrap_or(ROUNDS)).await;
     for _ in 0..ROUNDS {
         let Some((vote, _)) = doubted(peers, raft) else { break };
-        let wins = runtime::timeout(ANSWER_TURNS * turn, would_win(peers, &voters, vote)).await == Some(true);
+        let wins = runtime::timeout(ANSWER_SLOTS * slot, would_win(peers, &voters, vote)).await == Some(true);
         // An election is under way while a vote is saved, although `doubted` still sees the old vote. Another member
         // may also lead by now, or the old leader may be back. A new election would end any of that.
         if wins && !shared.campaign.is_saving_vote() && doubted(peers, raft).is_some_and(|(now, _)| now == vote) {
@@ -100,7 +104,7 @@ async fn investigate(peers: &Peers, raft: &DaymarkRaft, leader: u64, reason: Rea
             shared.doubt.clear();
             return raft.trigger().elect(false).await;
         }
-        runtime::sleep(turn / 2 + runtime::random_part(turn)).await;
+        runtime::sleep(slot / 2 + runtime::random_part(slot)).await;
     }
     Ok(())
 }
@@ -112,16 +116,16 @@ fn begin_doubt(peers: &Peers, raft: &DaymarkRaft, leader: u64, reason: Reason) {
     }
 }
 
-/// The vote by which the present leader leads, if this member doubts it, and the reason.
+/// If this member doubts the current leader: the vote with which that leader was elected, and the reason.
 fn doubted(peers: &Peers, raft: &DaymarkRaft) -> Option<(RaftVote, Reason)> {
     let shared = &peers.context.shared;
     let vote = raft.metrics().borrow_watched().vote;
     let last_contact = shared.leadership.last_contact(vote.leader_id().voted_for);
-    shared.doubt.reason(vote, last_contact, shared.election / TURNS).map(|reason| (vote, reason))
+    shared.doubt.reason(vote, last_contact, shared.election / SLOTS).map(|reason| (vote, reason))
 }
 
-/// Whether a quorum would vote for this member now. openraft's own rounds of pre-votes end with each entry that still
-/// arrives from the old leader.
+/// Asks for pre-votes, and returns whether a quorum would vote for this member now. openraft's own pre-votes cannot be
+/// used, because each entry that still arrives from the old leader cancels them.
 async fn would_win(peers: &Peers, voters: &[u64], old: RaftVote) -> bool {
     let shared = &peers.context.shared;
     let leader_id = LeaderId { term: old.leader_id.term + 1, voted_for: shared.member_id };
@@ -133,8 +137,8 @@ async fn would_win(peers: &Peers, voters: &[u64], old: RaftVote) -> bool {
     quorum_read::ask_quorum(peers, voters.len(), others, tag::PRE_VOTE, request, is_granted).await == Ok(true)
 }
 
-/// Answers a vote or a pre-vote. openraft alone would refuse both while the leader lease lasts, even if this member
-/// doubts the leader.
+/// Answers another member's request for a vote or a pre-vote. If this member doubts its leader, the leader lease is
+/// ignored; openraft alone would refuse both requests until the lease has ended.
 pub(crate) async fn vote(
     peers: &Peers,
     raft: &DaymarkRaft,
@@ -164,10 +168,12 @@ pub(crate) async fn vote(
     raft.vote(request).await
 }
 
-/// Refuses a pre-vote while this member may still win its own election, unless the other one has more of the log, and
-/// while the disk saves a vote, which may take seconds. openraft would answer the pre-vote after that but before the
-/// vote itself. The candidate that waits for the vote would begin the next election, and the vote would come too late,
-/// again and again.
+/// Returns a refusal for a pre-vote in two cases:
+///
+/// - This member may still win its own election, and the other member's log is not ahead of its own.
+/// - The disk is saving a vote, which may take seconds. openraft would answer the pre-vote after the sync but before it
+///   sends the vote. The candidate that waits for the vote would begin the next election, and the vote would come too
+///   late, again and again.
 fn refuse_while_undecided(
     peers: &Peers,
     raft: &DaymarkRaft,

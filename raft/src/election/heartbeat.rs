@@ -1,4 +1,5 @@
-//! A follower answers a heartbeat as soon as openraft has accepted it.
+//! Lets a follower answer a heartbeat as soon as openraft has accepted it. The transport calls [`answer_heartbeat`] for
+//! each heartbeat that arrives.
 //!
 //! openraft would answer only when all earlier entries are durable. On a slow disk the leader's lease ends before that,
 //! and the leader refuses reads and writes although all members follow it.
@@ -15,15 +16,16 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use crate::state_machine::DaymarkRaft;
 use crate::types::TypeConfig;
 
-/// Passes a heartbeat to openraft and returns the answer without waiting for the disk. None once openraft has ended.
+/// Passes a heartbeat to openraft and returns the answer without waiting for the disk. Returns `None` if openraft has
+/// stopped.
 pub(crate) async fn answer_heartbeat(
     raft: &DaymarkRaft,
     heartbeat: AppendEntriesRequest<TypeConfig>,
 ) -> Option<AppendEntriesResponse<TypeConfig>> {
     let vote = heartbeat.vote;
     let mut taking = pin!(raft.append_entries(heartbeat));
-    // The first poll queues it. openraft has one queue, so the next question is answered after the heartbeat was
-    // accepted.
+    // The first poll queues the heartbeat. openraft has one queue, so it answers `with_raft_state` only after it has
+    // handled the heartbeat.
     if let Poll::Ready(answer) = poll!(&mut taking) {
         return answer.ok();
     }

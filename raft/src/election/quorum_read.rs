@@ -1,12 +1,13 @@
-//! For a linearizable read a leader sends heartbeats and waits until a quorum has answered them (Raft thesis, section
-//! 6.4).
+//! Confirms that this member still leads before it gives out a read index: it sends heartbeats and waits until a quorum
+//! has answered them (Raft thesis, section 6.4). `read_barrier` calls [`confirm`] for linearizable reads, and
+//! `failover` uses [`ask_quorum`] for its pre-votes.
 //!
-//! openraft does so, too, but it mistakes the answer to an append for the answer to a later empty append, because both
-//! end at the same log id. A leader that was suspended could count answers from before, and return data that the next
-//! leader had already replaced.
+//! openraft has the same check, but it mistakes the answer to an append for the answer to a later empty append, because
+//! both end at the same log id. A leader that was suspended could count answers from before the suspension, and return
+//! data that the next leader had already replaced.
 //!
 //! Upstream: openraft 0.10.2 counts an answer for the first append that ends at the answer's log id. With that version
-//! `confirm` can go.
+//! `confirm` can be removed.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -19,7 +20,8 @@ use crate::transport::message::{Wire, tag};
 use crate::transport::peers::Peers;
 use crate::types::{LeaderId, RaftVote};
 
-/// Checks that this member still leads in `term`.
+/// Checks that this member still leads in `term`. Fails with `LeaderChanged` if a voter knows a higher vote, and with
+/// `TimedOut` if no quorum answers within an election timeout.
 pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError> {
     let voters = peers.context.shared.leadership.view().voters.clone();
     let vote = RaftVote { leader_id: LeaderId { term, voted_for: peers.context.identity.member_id }, committed: true };
@@ -35,9 +37,11 @@ pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError
     }
 }
 
-/// Sends the same request to all `members`. Returns whether a quorum agrees within an election timeout. `voters` is the
-/// number of voters. This member counts as agreeing if it is one of `members`. `agrees` judges each answer, and its
-/// error ends the call.
+/// Sends a request with `tag` and `body` to all `members`, and returns whether a majority of `voters`, the number of
+/// voters in the cluster, agrees within an election timeout.
+///
+/// This member counts as agreeing if it is one of `members`. `agrees` decodes each answer and says whether it is an
+/// agreement. If `agrees` fails, this function returns its error at once.
 pub(crate) async fn ask_quorum<E>(
     peers: &Peers,
     voters: usize,

@@ -1,15 +1,16 @@
-//! Each member connects to all others, to detect what messages do not show:
+//! Keeps a connection from this member to every other member. The task [`watch_peers`] uses these connections to detect
+//! three situations that Raft's own messages do not reveal:
 //!
-//! - The leader cannot be reached, although its heartbeats arrive on a connection that it has opened. It would lead on
-//!   while every request to the other members fails. If a quorum cannot reach the leader, it elects another one;
-//!   otherwise it refuses the request for votes of a single member (`failover`).
-//! - Another follower has failed. Followers do not send messages to each other, so they keep a connection only for
-//!   this.
-//! - This member was removed. The leader stops sending to it at once, perhaps before it gets the last membership. So a
-//!   member without a leader connects to the others, and one that knows of the removal refuses the handshake for that
-//!   reason.
+//! - The leader cannot be reached, although its heartbeats arrive on a connection that it has opened. It would stay
+//!   leader while its followers cannot forward any request to it. So a follower tries to replace it (see `failover`),
+//!   which succeeds only if a quorum has the same problem.
+//! - Another follower has failed. Followers send no Raft messages to each other, so their connections exist only to
+//!   show this in logs and metrics.
+//! - This member was removed from the cluster. The leader stops sending to it at once, perhaps before it has received
+//!   the entry that removes it. So a member without a leader connects to the others, and one that knows of the removal
+//!   gives it as the reason for refusing the handshake.
 //!
-//! Upstream: openraft only knows whether its own messages arrive. This stays.
+//! Upstream: openraft only knows whether its own messages arrive, so this file is permanent.
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,12 +32,12 @@ const REPLACE_PAUSE_MAX: u32 = 64;
 /// How often a member without a leader logs which members are missing.
 const LEADERLESS_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The voters that a member reaches. Displayed as `1 of 3 members reachable (b, c missing); 2 are needed`.
+/// Which voters this member can connect to. Displayed as `1 of 3 members reachable (b, c missing); 2 are needed`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reachability {
-    /// Number of voters.
+    /// Number of voters in the cluster.
     pub voters: usize,
-    /// Names of the voters that are not reached; the id if a name is unknown.
+    /// Sorted names of the voters that this member has no connection to. The id stands in for an unknown name.
     pub missing: Vec<String>,
 }
 
@@ -51,7 +52,7 @@ impl fmt::Display for Reachability {
     }
 }
 
-/// A member counts as reached while there is an open connection to it.
+/// Reports which voters are reachable now, that is, have an open connection from this member.
 pub(crate) fn reachability(peers: &Peers) -> Reachability {
     let shared = &peers.context.shared;
     let view = shared.leadership.view();
@@ -63,7 +64,8 @@ pub(crate) fn reachability(peers: &Peers) -> Reachability {
     Reachability { voters: view.voters.len(), missing }
 }
 
-/// Regularly connects to the other members, and acts on the three cases in the file header. Runs until raft is closed.
+/// Connects to the other members twice per election timeout, and handles the three situations in the file header. Never
+/// returns: `driver` cancels the task when raft stops.
 pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> String {
     let now = runtime::now();
     // When there was last a leader, and when this member could last connect to it.
