@@ -1,4 +1,5 @@
-//! Counts applied commands for the metrics.
+//! Metrics of applied commands. For each command, the apply thread calls [`operation`] to get its label in the metrics,
+//! and [`count`] to count the puts, deletes, ranges and transactions that it has executed.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::response_op::Response;
@@ -8,7 +9,7 @@ use crate::metrics::applied::Operation;
 use crate::metrics::{AppliedCounters, Counter};
 use crate::request::Reply;
 
-/// The name of a command in the metrics.
+/// The label under which a command appears in the metrics.
 pub(super) fn operation(command: &Command) -> Operation {
     match command {
         Command::Put(_) => Operation::Put,
@@ -37,7 +38,8 @@ pub(super) fn operation(command: &Command) -> Operation {
     }
 }
 
-/// Counts the operations of a command that was applied with this reply.
+/// Adds the operations of an applied command to `counters`. They are read from the command's reply, which shows the
+/// branch that a transaction took. A transaction is counted as such only if it executed more than one operation.
 pub(super) fn count(counters: &AppliedCounters, reply: &Reply) {
     match reply {
         Reply::Put(_) => counters.puts.add(1),

@@ -1,4 +1,6 @@
-//! Bounds the memory of large replies between apply and the net threads that take them.
+//! Limits the memory of large replies to writes, such as deletes with `prev_kv`. The apply thread produces replies
+//! without waiting for the threads that send them to clients, so replies could pile up. It therefore passes each one
+//! through [`reserve`], which charges it to a [`Budget`] or replaces it with an error.
 
 use std::sync::Arc;
 
@@ -12,18 +14,19 @@ use crate::limits;
 use crate::published::mailbox::{Answer, CommandResult};
 use crate::request::Reply;
 
-/// Memory for all large replies that no net thread has taken yet.
+/// Memory for all large replies that their callers have not taken yet.
 const REPLIES_BYTES_MAX: usize = 4 * limits::TXN_ANSWER_BYTES_MAX;
-/// Replies with at most this many bytes of pairs do not count.
+/// A reply whose key-value pairs take at most this many bytes is not charged to the budget.
 const UNCOUNTED_REPLY_BYTES: usize = 16 << 10;
 
-/// An empty budget for the replies of one member.
+/// Creates the budget that all replies of one member share.
 pub(super) fn budget() -> Arc<Budget> {
     Budget::new(REPLIES_BYTES_MAX, REPLIES_BYTES_MAX)
 }
 
-/// Reserves memory for a reply until its caller takes it. If no memory is left, the caller gets an error: the write
-/// succeeded, but its reply was lost.
+/// Charges a large reply to `budget` until the returned [`Answer`] gives up its reservation. Small replies and errors
+/// pass unchanged. If the budget is used up, the reply is replaced with `Error::AnswerLost`, which tells the client
+/// that its write succeeded but the reply was dropped.
 pub(super) fn reserve(result: CommandResult, budget: &Arc<Budget>) -> Answer {
     let bytes = result.as_ref().map_or(0, pairs_bytes);
     match result {

@@ -1,12 +1,14 @@
-//! Decides when a member has been without a leader for so long that streams which require one have to end.
+//! Decides when a member has been without a leader for so long that it must end the streams whose clients require one
+//! (etcd's `WithRequireLeader`). Each thread that serves clients checks regularly whether there is a leader, and
+//! records the result in its [`LeaderlessChecks`].
 
 use std::time::Duration;
 
 use crate::limits;
 
 /// Counts how many checks in a row have found no leader. There is one check in each `STREAM_CHECK_INTERVAL`. As in
-/// etcd, this counts checks and does not measure time: a process that was suspended would count its pause as time
-/// without a leader.
+/// etcd, checks are counted instead of measuring time, because a process that was suspended would otherwise take its
+/// pause for time without a leader.
 #[derive(Default)]
 pub struct LeaderlessChecks {
     /// How many checks in a row have found no leader.
@@ -14,7 +16,8 @@ pub struct LeaderlessChecks {
 }
 
 impl LeaderlessChecks {
-    /// Records a check. Returns whether there has been no leader for three election timeouts.
+    /// Records the result of a check. Returns true if there has been no leader for at least three times `election`, the
+    /// election timeout.
     pub fn miss_leader(&mut self, has_leader: bool, election: Duration) -> bool {
         self.without = if has_leader { 0 } else { self.without.saturating_add(1) };
         !has_leader && self.without * limits::STREAM_CHECK_INTERVAL >= 3 * election

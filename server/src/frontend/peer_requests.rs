@@ -1,5 +1,7 @@
-//! Answers the requests of other members: what only the leader can do, and questions about this
-//! member's hash, disk space, format and state.
+//! Answers the requests that other members send to this one outside of Raft. Followers forward what only the leader can
+//! do: renewing a lease, reading its remaining time, and changing the membership. Any member may ask for this member's
+//! hash of the keys, its disk space, the newest data format that it supports, and its status. [`Frontend`] passes the
+//! requests to the same services that answer clients.
 
 use std::rc::Rc;
 
@@ -13,8 +15,8 @@ use crate::peers::{PeerReply, PeerRequest};
 use crate::published::DiskSpace;
 
 impl Frontend {
-    /// Answers other members until raft has ended. One net thread runs this. `report` returns the state of this member
-    /// for their consoles.
+    /// Answers the requests from `questions` until raft has stopped. Only one of the threads that serve clients runs
+    /// this. `report` returns this member's status as JSON, for the web consoles of other members.
     pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>, report: Rc<dyn Fn() -> String>) {
         let answer = |request| {
             let (this, report) = (self.clone(), report.clone());

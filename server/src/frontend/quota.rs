@@ -1,5 +1,6 @@
-//! The quota on the size of the data (`--quota-backend-bytes`): how much a request may add, and how a member refuses
-//! it. The size is an estimate that is read with a few atomic loads. Disk space is checked elsewhere.
+//! Enforces the quota on the size of the data (`--quota-backend-bytes`). Before a write is proposed, the front end
+//! estimates its size with [`added_bytes`] and asks [`Quota::fits`]. If the write does not fit, it is refused and the
+//! NOSPACE alarm is raised, as in etcd. Free disk space is a separate limit, which `check.rs` enforces.
 
 use std::rc::Rc;
 
@@ -13,12 +14,13 @@ use crate::propose::Proposer;
 use crate::read::Reader;
 use crate::request::Request;
 
-/// What etcd assumes for a key beside the bytes of key and value.
+/// The overhead that etcd charges for a put, in addition to the bytes of key and value.
 const PUT_BYTES: u64 = 256;
-/// What etcd assumes for a lease.
+/// The bytes that etcd charges for a lease.
 const LEASE_BYTES: u64 = 64;
 
-/// How many bytes a request may add; 0 if the quota never refuses it.
+/// Estimates how many bytes a request may add to the data. Returns 0 for requests that the quota never refuses, such as
+/// reads and deletes.
 pub fn added_bytes(request: &Request) -> u64 {
     match request {
         Request::Put(put) => put_bytes(put),
@@ -49,21 +51,24 @@ fn op_bytes(op: &pb::RequestOp) -> u64 {
 
 /// Checks the quota, and raises the alarm NOSPACE.
 pub struct Quota {
+    /// Supplies the quota, the current size of the data and the active alarms.
     pub reader: Rc<Reader>,
+    /// Proposes the command that raises the alarm.
     pub proposer: Rc<Proposer>,
 }
 
 impl Quota {
-    /// Whether the data may grow by `added_bytes`. This is checked before a request, and with 0 bytes after a write.
+    /// Whether the data stays below the quota if it grows by `added_bytes`. Always true if the quota is disabled. Costs
+    /// a few atomic loads. The front end calls this before a write, and again with 0 bytes after it.
     pub fn fits(&self, added_bytes: u64) -> bool {
         let quota = self.reader.settings.quota_bytes;
         u64::try_from(quota)
             .map_or(true, |quota| self.reader.published.size.bytes(self.reader.keyspace()) + added_bytes < quota)
     }
 
-    /// Raises the alarm if writes through other members, which have their own quotas, exceed the
-    /// quota of this member. As in etcd, this is checked only after such a write. Otherwise an
-    /// alarm that an operator has disarmed would come back by itself. Never returns.
+    /// Watches the applied writes, and raises the alarm when they take the data beyond this member's quota. This covers
+    /// writes through other members, which check only their own quotas. As in etcd, the size is checked only after a
+    /// write; otherwise an alarm that an operator has disarmed would come back by itself. Never returns.
     pub async fn follow_writes(&self) {
         let is_no_space = |alarm: &pb::AlarmMember| alarm.alarm == pb::AlarmType::Nospace as i32;
         let mut looked_at = self.writes_that_add();

@@ -1,4 +1,6 @@
-//! The front end as the transport sees it.
+//! Connects the network layer to the request handling. The gRPC and HTTP servers in `net` decode requests and pass them
+//! to the trait [`Handler`]. This file implements that trait for [`Frontend`], which checks and authorizes each request
+//! and passes it to a service. It also supplies the facts for health checks.
 
 use std::rc::Rc;
 

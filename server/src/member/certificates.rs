@@ -1,4 +1,5 @@
-//! Reports certificates of this member that expire soon or have expired.
+//! Keeps track of when this member's own TLS certificates expire. A background task logs those that expire soon or have
+//! expired, and metrics and the web console list them all.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,13 +8,16 @@ use crate::net::listen::tls::Tls;
 use crate::net::listen::tls::own_certs::{DAY, OwnCertificate};
 use crate::peers::tls::PeerTls;
 
-/// How often changed files are read. Handshakes read them, too, but connections live for months.
+/// How often the certificate files are checked for changes. Handshakes check them, too, but may be rare, because
+/// connections live for months.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// All certificates of this member.
+/// The TLS configurations that hold this member's certificates.
 #[derive(Clone, Default)]
 pub(super) struct OwnCertificates {
+    /// TLS towards clients; `None` if it is not used.
     pub clients: Option<Arc<Tls>>,
+    /// TLS between members; `None` if it is not used.
     pub peers: Option<Arc<PeerTls>>,
 }
 
@@ -33,8 +37,8 @@ impl OwnCertificates {
         }
     }
 
-    /// Reports once a day which certificates expire soon, and at once when one has expired. New files are reported when
-    /// they are read.
+    /// Logs once a day which certificates expire soon, and logs at once when one has expired. Also reloads changed
+    /// files, whose certificates are checked as they are read. Never returns.
     pub async fn watch_expiry(self) {
         loop {
             let left = self.list().into_iter().map(|own| own.left() + 1).filter(|left| *left > 0).min();

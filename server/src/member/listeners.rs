@@ -1,5 +1,6 @@
-//! The ports of one member for clients, metrics and the console. They are bound at the start, and accept connections
-//! once the member can answer. `peers/accept.rs` serves the ports for other members.
+//! The ports on which a member listens for clients, metrics and the web console. The start of a member binds them
+//! first, so that a port in use is noticed early. It hands them to the net threads, which serve the connections, once
+//! the member can answer. The ports for other members are served by `peers/accept.rs`.
 
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
@@ -10,7 +11,8 @@ use crate::net::listen::listener::{BoundListener, Role, bind};
 pub(super) struct Listeners(Vec<BoundListener>);
 
 impl Listeners {
-    /// The ports for clients.
+    /// Binds the ports of `--listen-client-urls` and `--listen-client-http-urls`. If the second flag is set, the ports
+    /// of the first serve only gRPC.
     pub(super) fn of_clients(config: &Config) -> Result<Self, StartError> {
         let apart = !config.listen_client_http.is_empty();
         let role = if apart { Role::ClientGrpc } else { Role::Client };
@@ -19,15 +21,16 @@ impl Listeners {
         Ok(Self(bound))
     }
 
-    /// The ports for metrics, health checks and the console. They answer even while the member still waits for other
-    /// members.
+    /// Binds the ports of `--listen-metrics-urls` and `--listen-console-urls`. They are opened before the ports for
+    /// clients, so that they answer while the member still waits for other members.
     pub(super) fn of_operators(config: &Config) -> Result<Self, StartError> {
         let mut bound = bind(&config.listen_metrics, Role::Metrics, config.socket)?;
         bound.extend(bind(&config.listen_console, Role::Console, config.socket)?);
         Ok(Self(bound))
     }
 
-    /// Begins to accept connections. Until the returned function is called, only `daymark status` gets an answer.
+    /// Begins to accept connections, but answers only the requests for metrics and health that `daymark status` makes.
+    /// Calling the returned function begins full service and logs the addresses.
     pub(super) fn open_early(self, net: &NetThreads) -> impl FnOnce() + use<> {
         let facts =
             |bound: &BoundListener| (bound.role(), bound.address().to_owned(), bound.is_plain(), bound.is_secure());
@@ -39,19 +42,19 @@ impl Listeners {
         }
     }
 
-    /// Begins to serve.
+    /// Begins to accept connections with full service, and logs the addresses.
     pub(super) fn open(self, net: &NetThreads) {
         self.open_early(net)();
     }
 }
 
-/// Scripts of users wait for these log lines.
+/// Logs that a port is being served. The texts must not change, because users' scripts wait for them.
 fn log(role: Role, address: &str, is_plain: bool, is_secure: bool) {
     let traffic = match role {
         Role::Client => "grpc+http",
         Role::ClientGrpc => "grpc",
         Role::ClientHttp => "http",
-        // `PeerAcceptor` opens the first, and only connections have the second.
+        // `PeerAcceptor` opens the ports for peers, and `Starting` is a role of connections, never of a port.
         Role::Peer | Role::Starting => return,
         Role::Console => return tracing::info!(address, "serving the console"),
         Role::Metrics => return tracing::info!(address, "serving metrics"),

@@ -1,5 +1,6 @@
-//! The metrics that a member does not count on its net threads: raft, data, log, watchers, bookmarks. Each value is read
-//! when somebody scrapes.
+//! Writes the Prometheus metrics that describe the member as a whole: raft, cluster, data, disk, watchers and
+//! bookmarks. Each value is read from its owner when `/metrics` is scraped. The metrics of requests and connections are
+//! not here: the threads that serve clients count those themselves.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::published::{DiskSpace, Published};
 use crate::watch::gauges::WatchGauges;
 use crate::{CLUSTER_VERSION, ETCD_VERSION};
 
-/// Returns the function that writes all of these metrics.
+/// Returns the function that writes all of these metrics at each scrape. `watched` has the watch statistics of each
+/// thread that serves clients, `name` is the member's name, and `gates` are the settings of `--feature-gates`.
 pub(super) fn source(
     shared: Arc<Shared>,
     wal: Wal,
@@ -182,7 +184,7 @@ fn watchers(watched: &[Arc<WatchGauges>], out: &mut Exposition) {
 fn bookmarks(published: &Published, out: &mut Exposition) {
     /// Only the bookmarks that lag most have series of their own.
     const NAMED_MAX: usize = 100;
-    // Requests report an error of storage, and stop the member.
+    // A storage error is skipped here. The next request that meets it reports it and stops the member.
     let Ok(listing) = published.keyspace.pin().tables().and_then(|tables| Listing::read(&tables)) else { return };
     let mut bookmarks: Vec<Bookmark> = listing.bookmarks(unix_secs() as i64).collect();
     let mut counts = out.gauges("daymark_bookmarks", "bookmarks by state");
@@ -205,7 +207,8 @@ fn bookmarks(published: &Published, out: &mut Exposition) {
     named("daymark_bookmark_lag_seconds", "how long the oldest of these events has waited", |lag| lag.seconds);
 }
 
-/// The log's durations with etcd's bounds, from 1 ms on. The log also has smaller classes.
+/// Converts the write-ahead log's counts of durations to a histogram with etcd's buckets, which begin at 1 ms. The
+/// log's finer buckets below that are merged into the first.
 fn class_histogram(classes: &[u64], total: Duration) -> HistogramSample {
     const FIRST_BOUND: Duration = Duration::from_millis(1);
     let mut count = 0;

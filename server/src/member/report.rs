@@ -1,5 +1,6 @@
-//! The state of this member in a few figures, for the console of any member. Numbers that may need all 64 bits are
-//! texts, because JavaScript would round them.
+//! Summarizes this member's status as JSON: leader, term, revision, sizes, certificates and watchers. The web console
+//! shows one such report for each member, and fetches those of the other members over the peer connections. Numbers
+//! that may need all 64 bits are strings, because JavaScript would round them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,16 +13,18 @@ use crate::machine::unix_secs;
 use crate::published::DiskSpace;
 use crate::watch::gauges::WatchGauges;
 
-/// Reads the state of this member when somebody asks.
+/// Builds the status report of this member on demand.
 #[derive(Clone)]
 pub(super) struct Reporter {
+    /// Gives access to raft, the applied state and the settings.
     pub shared: Arc<Shared>,
+    /// The statistics of watches, one for each thread that serves clients.
     pub watched: Arc<[Arc<WatchGauges>]>,
     pub certificates: OwnCertificates,
 }
 
 impl Reporter {
-    /// The state now. Members of other versions read it, so a field keeps its name and meaning.
+    /// Returns the current status. Members of other versions read it, so a field must keep its name and meaning.
     pub fn report(&self) -> Value {
         let (published, raft) = (&self.shared.published, self.shared.raft.status());
         let keyspace = &published.keyspace;
@@ -48,13 +51,13 @@ impl Reporter {
         })
     }
 
-    /// The sum of a gauge over all net threads.
+    /// Adds up, over all threads, the value of the watch statistics that `gauge` selects.
     pub fn watch_total(&self, gauge: fn(&WatchGauges) -> &AtomicU64) -> u64 {
         self.watched.iter().map(|thread| gauge(thread).load(Ordering::Relaxed)).sum()
     }
 }
 
-/// The id of a member or a cluster, as the log and `etcdctl` write it.
+/// Formats the id of a member or a cluster in hexadecimal, as log lines and `etcdctl` do.
 pub(super) fn id_text(id: u64) -> String {
     format!("{id:x}")
 }

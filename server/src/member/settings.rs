@@ -1,4 +1,5 @@
-//! Logs the settings of a member at its start: the values in use, under the names of etcd, without passwords.
+//! Logs the settings of a member at its start. The log lines show the values in effect, under the names that etcd uses,
+//! and contain no passwords.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,8 @@ use crate::config::tls::{CertificateSource, TlsOptions, Versions};
 use crate::config::values::duration_text;
 use crate::config::{AutoCompaction, Config, LogOutput, LogRotation};
 
-/// Logs all settings. This comes after all checks of flags, so that a refused start logs only its error.
+/// Logs all settings, and warns of directories that other users may access. `is_initialized` says whether the member
+/// has data from an earlier run. Called after all flags have been checked, so that a refused start logs only its error.
 pub(super) fn log(config: &Config, is_initialized: bool) {
     log_member(config, is_initialized);
     log_service(config);

@@ -1,4 +1,5 @@
-//! Logs what a start waits for, if it takes long. It knows none of the steps.
+//! Tells the operator what a slow start is waiting for. Before each step that may block, the member's start describes
+//! it to [`StartLog`]. If the start takes more than a few seconds, the current description is logged at intervals.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -21,6 +22,7 @@ pub(super) struct StartLog {
 }
 
 impl StartLog {
+    /// Starts the logging thread. It logs nothing until a step has been described.
     pub(super) fn begin() -> Self {
         Self::writing(limits::WAIT_LOGGED_AFTER, limits::WAIT_LOG_INTERVAL, |what, waited| {
             tracing::info!(waited_secs = waited.as_secs(), "still starting: waiting for {what}");
@@ -39,18 +41,19 @@ impl StartLog {
                 pause = interval;
             }
         };
-        // If there are no more threads, the start fails at its next one and says so.
+        // If no thread can be created, the start fails when it creates its next thread, and reports the error then.
         let thread = thread::Builder::new().name("start-log".into()).spawn(run).ok();
         Self { step, running: thread.map(|thread| (end, thread)) }
     }
 
-    /// The next step waits for `what`.
+    /// Describes the step that begins now. The log line reads "still starting: waiting for `what`".
     pub(super) fn wait_for(&self, what: impl Into<String>) {
         let what = what.into();
         self.follow(move || Some(what.clone()));
     }
 
-    /// What the next step waits for changes over time.
+    /// Like [`wait_for`](Self::wait_for), for a description that changes over time. `step` is called for each log line,
+    /// and returns `None` to skip the line.
     pub(super) fn follow(&self, step: impl Fn() -> Option<String> + Send + 'static) {
         *self.step.lock() = Box::new(step);
     }

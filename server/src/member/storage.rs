@@ -1,4 +1,6 @@
-//! What one member has on its disk: the log, the state, and the free space beside them.
+//! Opens a member's storage during its start: locks the data directory, and opens Raft's write-ahead log and the
+//! database with the applied state. Also sets up the other parts that use the disk: the monitor of free space, and the
+//! two kinds of snapshots.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,13 +26,15 @@ use crate::services::snapshot::Snapshots;
 /// Where a member keeps its log and its state.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(super) enum Medium {
+    /// The real file system and RocksDB.
     #[cfg(feature = "rocksdb")]
     Disk,
-    /// A simulated disk and the memory backend.
+    /// A simulated disk and a database in memory, for tests.
     Memory,
 }
 
 impl Medium {
+    /// Creates the file system for this medium. For `Memory`, each call returns a new, empty one.
     pub(super) fn disk(self) -> Arc<dyn Disk> {
         match self {
             #[cfg(feature = "rocksdb")]
@@ -68,19 +72,25 @@ impl Medium {
     }
 }
 
-/// The opened log and state.
+/// The opened write-ahead log and database. The start of the member distributes the fields to its threads.
 pub(super) struct Storage {
+    /// The keys and their history, for readers.
     pub(super) keyspace: Arc<Keyspace>,
+    /// The only writer of `keyspace`, for the apply thread.
     pub(super) writer: daymark_storage::mvcc::Writer,
+    /// The write-ahead log.
     pub(super) wal: Wal,
+    /// Writes and syncs the log. The caller has to run it on a thread.
     pub(super) worker: wal::WalWorker,
+    /// What was found in the log when it was opened.
     pub(super) recovered: Recovered,
     /// The last log entry that the installed snapshot covers. `None` if the state did not begin with a snapshot.
     pub(super) installed: Option<LogId>,
 }
 
 impl Storage {
-    /// Opens the log and then the state. If the log is damaged, nothing on the disk is changed.
+    /// Opens the write-ahead log and then the database. If the log is damaged, nothing on the disk is changed.
+    /// `identity` has the ids of cluster and member, and `memory` the sizes of the caches.
     pub(super) fn open(
         config: &Config,
         medium: Medium,
@@ -115,11 +125,13 @@ impl Storage {
     }
 }
 
+/// The directory of the write-ahead log: `--wal-dir`, or else `member/wal` in the data directory.
 pub(crate) fn wal_dir(config: &Config) -> PathBuf {
     config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"))
 }
 
-/// Makes the data directory if it is missing, and locks it. A directory that no member can use is left unchanged.
+/// Creates the data directory if it is missing, and locks it against other processes. Fails without a change if the
+/// directory holds data that Daymark cannot use.
 pub(super) fn lock_data_dir(disk: &dyn Disk, dir: &Path) -> Result<DirLock, StartError> {
     identity::refuse_unusable(disk, dir)?;
     disk.create_dir_all(dir)?;
@@ -150,7 +162,8 @@ fn directory(disk: &dyn Disk, path: PathBuf) -> Directory {
     Directory::on_volume(path, volume_bytes)
 }
 
-/// The snapshots that raft sends to members that lag far behind the leader, and receives if this member does.
+/// Creates the store of Raft snapshots, which a leader sends to members that lag too far behind to catch up from the
+/// log.
 pub(super) fn state_snapshots(
     config: &Config,
     disk: &Arc<dyn Disk>,
@@ -162,7 +175,8 @@ pub(super) fn state_snapshots(
     SnapshotStore::new(disk.clone(), dir, cluster_id, keyspace.clone(), MEMBERSHIP, reserve_bytes)
 }
 
-/// Snapshots for clients. Their temporary files lie beside the data, as far as its volume has space beyond the reserve.
+/// Creates the service that exports snapshots to clients (`etcdctl snapshot save`). It keeps its temporary files in the
+/// data directory, and leaves the reserve of free space on that volume untouched.
 pub(super) fn snapshots(config: &Config, disk: Arc<dyn Disk>) -> Snapshots {
     let dir = config.data_dir.clone();
     let reserve_bytes = directory(&*disk, dir.clone()).reserve_bytes;

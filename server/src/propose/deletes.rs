@@ -1,7 +1,12 @@
-//! Admission of writes that replace or delete many keys. They take disk space, because history keeps the old values,
-//! and memory, because a command becomes one write batch. Both are reserved before the command is proposed: every
-//! member has to apply a committed command, and a member that cannot would find it in its log again after each start.
-//! An estimate never refuses a write: if it is too high, the keys are read and measured.
+//! Admission control for writes that delete or replace many keys. The KV and lease services get a [`Reservation`] from
+//! [`Deletes`] before they propose such a write. If the reservation fails, they refuse the write.
+//!
+//! Such a write needs disk space, because the history keeps the old values, and memory, because a command becomes one
+//! write batch of the database. Both must be checked before the proposal: every member has to apply a committed
+//! command, and a member that crashes on it would find it in its log again after each start.
+//!
+//! A reservation is either estimated, from a cheap upper bound, or measured, by reading the keys. An estimate never
+//! causes a refusal: if it does not fit, the keys are measured.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -63,7 +68,7 @@ impl Capacity {
     }
 }
 
-/// What deletes have reserved on this member, from all net threads.
+/// The total of all current [`Reservation`]s on this member. All threads that serve clients share it.
 #[derive(Default)]
 pub struct Reserved {
     totals: Mutex<Totals>,
@@ -86,7 +91,8 @@ impl Totals {
     }
 }
 
-/// Capacity that a delete has reserved until this is dropped.
+/// Disk space and memory that are set aside for one delete. Dropping the reservation frees them, so it must be kept
+/// until the command is applied or has failed.
 pub struct Reservation {
     reserved: Arc<Reserved>,
     size: DeleteSize,
@@ -107,35 +113,41 @@ impl Drop for Reservation {
 
 /// The keys that a command deletes.
 pub enum Deleted {
+    /// The keys in these ranges.
     Ranges(Vec<KeyRange>),
-    /// The keys that are attached to a lease.
+    /// The keys that are attached to the lease with this id.
     Lease(i64),
 }
 
-/// The next step in ending a list of expired leases: the leases that one command may end, and those that have to wait
-/// for disk space.
+/// The next step in revoking a list of expired leases, as planned by [`Deletes::measure_expired`]. It covers the first
+/// leases of the list; the others are left for later steps.
 pub struct ExpiryStep {
+    /// The command to propose. It has as many leases as one command may revoke, and may have none.
     pub expire: LeaseExpire,
-    /// Ids of leases whose keys the disk has no space to delete.
+    /// Ids of the leases that have to wait, because the disk has no space for deleting their keys.
     pub without_space: Vec<i64>,
     size: DeleteSize,
 }
 
-/// Reserves capacity for the deletes of one net thread.
+/// Reserves disk space and memory for deletes. Each thread that serves clients has its own.
 pub struct Deletes {
+    /// Gives access to the keyspace, the settings and the threads for long reads.
     pub reader: Rc<Reader>,
+    /// Knows how many keys one batch of commands may write.
     pub proposer: Rc<Proposer>,
-    /// Shared with the other net threads.
+    /// The reservations of all threads.
     pub reserved: Arc<Reserved>,
-    /// The queue of long work that measures the keys of expired leases.
+    /// Runs the measurements of expired leases in the background, one at a time.
     pub expired: LongWork,
 }
 
 impl Deletes {
-    /// Reserves disk space and memory for a write that deletes ranges, or whose number of single keys, `keys`, is more
-    /// than a command batch may write. Returns `None` for any other write, and fails if there is not enough. An
-    /// estimate from the key count mostly suffices. The keys are read and measured if the estimate does not fit. A
-    /// large delete is read in any case, so that apply finds its keys in the cache.
+    /// Reserves disk space and memory for a put, a delete or a transaction. `keys` is the number of single keys that
+    /// the request may write. Returns `None` if no reservation is needed: the request deletes no range, and `keys` is
+    /// within [`Deletes::keys_per_batch`]. Fails if there is not enough disk space or memory.
+    ///
+    /// An estimate from the number of keys is usually enough. The keys are read and measured if the estimate does not
+    /// fit. A large delete is always read, so that the apply thread finds its keys in the cache.
     pub async fn reserve_for(&self, request: &Request, keys: usize) -> Result<Option<Reservation>, Error> {
         let has_many = keys > self.proposer.batcher.keys_max();
         let mut ranges = query::replaced_ranges(request, false);
@@ -162,8 +174,9 @@ impl Deletes {
         keys.unsigned_abs().min(all).saturating_mul(each)
     }
 
-    /// How many keys the commands of one batch may write if each replaces a value of maximal size. These values may
-    /// take half of the memory limit for deletes, because other deletes may need the other half at the same time.
+    /// How many keys the commands of one batch (one log entry) may write without a reservation. The number assumes that
+    /// each write replaces a value of the maximum size. These values may take half of the memory limit for deletes,
+    /// because other deletes may need the other half at the same time.
     pub fn keys_per_batch(&self) -> usize {
         let capacity =
             Capacity { disk_bytes: u64::MAX, memory_bytes: self.reader.settings.delete_memory_bytes_max / 2 };
@@ -176,9 +189,11 @@ impl Deletes {
         keys
     }
 
-    /// Reserves the upper bound for deleting the keys of these leases. Returns `None` if the bound does not fit, or if
-    /// the leases have too many keys to count quickly. It reads nothing if the whole store has at most `most` keys and
-    /// a delete of all of them fits. Otherwise it reads the names of a few keys.
+    /// Reserves an upper bound for deleting the keys of the leases `ids`. Returns `None` if the bound does not fit, or
+    /// if the leases have too many keys to count quickly. The caller then has to measure them.
+    ///
+    /// If the whole store has at most `most` keys and a delete of all of them fits, that is reserved and nothing is
+    /// read. Otherwise the keys of the leases are counted, up to a small limit.
     pub fn estimate_leases(&self, ids: &[i64], most: u64) -> Result<Option<Reservation>, Error> {
         let keyspace = self.reader.keyspace();
         let all = keyspace.keys_at_most(&KeyRange::all()).map(i64::unsigned_abs);
@@ -220,7 +235,9 @@ impl Deletes {
         DeleteSize { keys, bytes: keys.saturating_mul(largest).min(everything) }
     }
 
-    /// Measures a delete and reserves what it needs. Fails if there is not enough.
+    /// Reads the keys on another thread to get their exact size, and reserves what deleting them needs. Fails with
+    /// `NoSpace` if the disk is too full, with `DeleteTooLarge` if the delete exceeds the memory limit, and with
+    /// `TooManyRequests` if other deletes are using that memory at the moment.
     pub async fn measure(&self, deleted: Deleted) -> Result<Reservation, Error> {
         let (keyspace, capacity) = (self.reader.published.keyspace.clone(), self.capacity());
         let size =
@@ -228,9 +245,11 @@ impl Deletes {
         self.reserve(size).await
     }
 
-    /// Measures the keys of expired leases, and reserves capacity for the first command that ends some of them. There
-    /// is no reservation if other deletes use the capacity at the moment. A lease whose keys need too much memory ends
-    /// in parts. It has to end at some time, but deleting all of its keys at once could stop every member.
+    /// Measures the keys of the expired leases in `due`. Returns the next step in revoking them, and the reservation
+    /// for that step. The reservation is `None` if other deletes are using the memory at the moment.
+    ///
+    /// A lease whose keys need too much memory is revoked in several steps. Its expiry cannot be refused, but deleting
+    /// all of its keys at once could stop every member.
     pub async fn measure_expired(&self, due: LeaseExpire) -> Result<(ExpiryStep, Option<Reservation>), Error> {
         let (keyspace, capacity) = (self.reader.published.keyspace.clone(), self.capacity());
         let (_waits, caller) = CancelOnDrop::begin();

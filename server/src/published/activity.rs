@@ -1,4 +1,6 @@
-//! Lets periodic work slow down while the member is idle. It knows nothing of that work.
+//! Lets periodic work slow down while the member is idle, so that an idle member uses almost no CPU. Code that handles
+//! work calls [`Activity::note`]. Periodic tasks and threads sleep between their rounds with [`Activity::pause`] or
+//! [`Activity::pause_thread`].
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,16 +11,17 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The member is idle after this time without work. Work that follows a write, such as a flush, begins before.
+/// The member is idle after this time without work. The time is long enough for the work that follows a write, such as
+/// a flush, to begin.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The interval of all periodic work while the member is idle.
 const IDLE_INTERVAL_SECS: u64 = 1;
 
-/// When the member last had work: a command, an applied entry, a change of leader, or unfinished periodic work.
+/// Records when the member last had work: a command, an applied entry, a change of leader, or unfinished periodic work.
 ///
-/// Periodic work pauses here between its rounds. On a busy member a pause takes the interval of that work. On an idle
-/// member it lasts until the next full second, so that all timers of a thread expire together. New work ends it at
-/// once.
+/// On a busy member, a pause lasts for the interval that the caller asks for. On an idle member it is a long pause,
+/// which lasts until the next full second, so that all timers of a thread expire together. New work ends a long pause
+/// at once.
 pub struct Activity {
     begun: Instant,
     /// The time of the last work, in milliseconds since `begun`.
@@ -46,7 +49,8 @@ impl Activity {
         }
     }
 
-    /// Pauses a task between two rounds.
+    /// Sleeps for `interval` if the member is busy. If it is idle, sleeps until the next full second or until there is
+    /// new work.
     pub async fn pause(&self, interval: Duration) {
         if !self.is_idle() {
             return tokio::time::sleep(interval).await;
@@ -58,7 +62,7 @@ impl Activity {
         }
     }
 
-    /// Pauses this thread between two rounds. [`Thread::unpark`] ends the pause.
+    /// Like [`Activity::pause`], but blocks the calling thread. [`Thread::unpark`] ends the pause early.
     pub fn pause_thread(&self, interval: Duration) {
         if !self.is_idle() {
             return thread::park_timeout(interval);

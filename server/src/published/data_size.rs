@@ -1,5 +1,6 @@
-//! The size of the data, cheap enough to be read for each write. It is measured now and then, and
-//! estimated from the written bytes in between. The quota is checked elsewhere.
+//! Tracks the size of the member's data, in a form that is cheap enough to read for every write. A background thread
+//! (`background/upkeep.rs`) measures the size several times a second. Readers get the last measurement plus the bytes
+//! written since. The quota check, the admission of large deletes and the metrics use it.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
@@ -9,11 +10,12 @@ use parking_lot::Mutex;
 
 use super::durability_lag::DurabilityLag;
 
-/// Steps of the upkeep between two measurements of the uncompressed size: a minute.
+/// Minimum number of calls of `measure_wanted_uncompressed` between two measurements. On a busy member that is a
+/// minute.
 const UNCOMPRESSED_INTERVAL: u32 = 240;
 
-/// The published size. It grows at once with each write, by the most that the write can take on
-/// disk, and shrinks when it is measured after a flush or a merge.
+/// The size of the data. It grows at once with each write, by the most that the write can take on disk. It shrinks when
+/// it is measured after RocksDB has flushed or compacted files. All methods take the member's keyspace.
 #[derive(Default)]
 pub struct DataSize {
     /// Bytes of files and of unflushed data when it was measured, minus [`Keyspace::written_bytes`] at that time.
@@ -24,14 +26,14 @@ pub struct DataSize {
     uncompressed_bytes: AtomicI64,
     /// Whether a new measurement of the uncompressed size was requested.
     is_uncompressed_wanted: AtomicBool,
-    /// Steps since the uncompressed size was measured.
+    /// Calls of `measure_wanted_uncompressed` since the uncompressed size was measured.
     steps_since_uncompressed: AtomicU32,
     /// Written bytes that are not durable. The lock is held for a whole measurement, so that the latest one wins.
     unflushed: Mutex<DurabilityLag>,
 }
 
 impl DataSize {
-    /// The physical size: files, and the data that the next flush will add.
+    /// The physical size: the database's files, plus the data that the next flush will add to them.
     pub fn bytes(&self, keyspace: &Keyspace) -> u64 {
         with_written(&self.bytes, keyspace)
     }
@@ -41,15 +43,16 @@ impl DataSize {
         with_written(&self.in_use_bytes, keyspace)
     }
 
-    /// The most that all keys and values can take uncompressed. It only grows between measurements;
-    /// a caller that finds it too large asks for a new one.
+    /// An upper bound for the uncompressed size of all keys and values. It is larger than any real size before the
+    /// first measurement, and only grows between measurements. A caller that finds it too large calls
+    /// [`DataSize::want_uncompressed`].
     pub fn uncompressed_bytes(&self, keyspace: &Keyspace) -> u64 {
         with_written(&self.uncompressed_bytes, keyspace)
     }
 
-    /// Requests a new measurement of [`DataSize::uncompressed_bytes`].
+    /// Asks the background thread to measure [`DataSize::uncompressed_bytes`] again. Does not wait for it.
     pub fn want_uncompressed(&self) {
-        // This is called often and is rarely the first request.
+        // Most calls find the flag set, so they avoid the store.
         if !self.is_uncompressed_wanted.load(Ordering::Relaxed) {
             self.is_uncompressed_wanted.store(true, Ordering::Relaxed);
         }
@@ -61,13 +64,14 @@ impl DataSize {
         sample(&mut self.unflushed.lock(), keyspace);
     }
 
-    /// Measures for the first time. The uncompressed size stays unknown, because reading it takes
-    /// long if there are many files.
+    /// Takes the first measurement, at the start of the member. The uncompressed size stays unknown, because reading it
+    /// takes long if there are many files.
     pub fn begin(&self, keyspace: &Keyspace) -> Result<()> {
         self.begin_anew(keyspace, || Ok(()))
     }
 
-    /// Runs `replace`, which installs another state in the keyspace, and then measures the new state.
+    /// Runs `replace`, which replaces the contents of the keyspace with a snapshot, and then measures the new contents.
+    /// Returns the result of `replace`.
     pub fn begin_anew<T>(&self, keyspace: &Keyspace, replace: impl FnOnce() -> Result<T>) -> Result<T> {
         // The lock is held until the state is replaced, so that no measurement of the old state is stored afterwards.
         let unflushed = self.unflushed.lock();
@@ -94,8 +98,9 @@ impl DataSize {
         Ok(())
     }
 
-    /// Measures the uncompressed size if that was requested, but not often: RocksDB reads the
-    /// properties of every file, and delays writers and new readers meanwhile.
+    /// Called regularly by the background thread. Measures the uncompressed size if [`DataSize::want_uncompressed`] has
+    /// asked for it, but at most about once a minute: RocksDB reads the properties of every file, and delays writers
+    /// and new readers meanwhile.
     pub fn measure_wanted_uncompressed(&self, keyspace: &Keyspace) -> Result<()> {
         let steps = self.steps_since_uncompressed.fetch_add(1, Ordering::Relaxed) + 1;
         if steps < UNCOMPRESSED_INTERVAL || !self.is_uncompressed_wanted.swap(false, Ordering::Relaxed) {

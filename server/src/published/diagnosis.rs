@@ -1,4 +1,6 @@
-//! What a member knows about its own start and about other clusters. Metrics show it to `daymark status`.
+//! Facts that help an operator find out why a cluster does not form: whether this member serves clients yet, and signs
+//! that members were configured for different clusters. The member exports them as metrics, which `daymark status`
+//! reads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,16 +8,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Questions belong to one series if they are no further apart. A member of another cluster asks every 5 s.
+/// Requests for the member list belong to one series if they are at most this far apart. A member of another cluster
+/// asks every 5 s.
 const QUESTION_GAP_MAX: Duration = Duration::from_secs(12);
 
-/// Facts for operators. Nothing depends on them.
+/// The facts for `daymark status`. The member's behaviour does not depend on them.
 #[derive(Default)]
 pub struct Diagnosis {
     is_serving: AtomicBool,
     /// Cause and remedy, by the member whose peer URL leads to another cluster.
     other_clusters: Mutex<BTreeMap<u64, (String, String)>>,
-    /// The first and the last of a series of questions for the members of this cluster.
+    /// The times of the first and the last request in the latest series of requests for the member list.
     questions: Mutex<Option<(Instant, Instant)>>,
 }
 
@@ -25,28 +28,32 @@ impl Diagnosis {
         self.is_serving.store(true, Ordering::Relaxed);
     }
 
+    /// Whether the member has finished its start and serves clients.
     pub fn is_serving(&self) -> bool {
         self.is_serving.load(Ordering::Relaxed)
     }
 
+    /// Records that the peer URL of `member_id` leads to a member of another cluster. `cause` and `remedy` are texts
+    /// for the operator.
     pub fn note_other_cluster(&self, member_id: u64, cause: &str, remedy: &str) {
         self.other_clusters.lock().insert(member_id, (cause.to_owned(), remedy.to_owned()));
     }
 
-    /// Cause and remedy, from the last time that this member answered for another cluster.
+    /// The cause and the remedy that were last recorded for `member_id` by [`Diagnosis::note_other_cluster`].
     pub fn other_cluster(&self, member_id: u64) -> Option<(String, String)> {
         self.other_clusters.lock().get(&member_id).cloned()
     }
 
-    /// Records that a process which is no member has asked for the members.
+    /// Records that a process outside the cluster has asked this member for the member list.
     pub fn note_question(&self, now: Instant) {
         let mut questions = self.questions.lock();
         let series = questions.filter(|(_, last)| now.duration_since(*last) <= QUESTION_GAP_MAX);
         *questions = Some((series.map_or(now, |(first, _)| first), now));
     }
 
-    /// How long such questions have kept coming. A new member asks only while it starts. A member of another cluster
-    /// keeps asking, as long as it takes this member for one of its own.
+    /// For how long processes outside the cluster have kept asking for the member list; zero if they have stopped. A
+    /// new member asks only while it starts. A long time therefore points to a member of another cluster, which keeps
+    /// asking as long as it mistakes this member for one of its own.
     pub fn asked_for(&self, now: Instant) -> Duration {
         let series = self.questions.lock().filter(|(_, last)| now.duration_since(*last) <= QUESTION_GAP_MAX);
         series.map_or(Duration::ZERO, |(first, last)| last - first)

@@ -1,12 +1,14 @@
-//! Estimates how many bytes were written to the backend and are not durable yet. It uses samples of the applied index
-//! and the written bytes. This module knows neither the log nor the backend.
+//! Estimates how many bytes were written to the database but are not flushed to its files yet. The database reports
+//! only the last log entry that is durable, so [`DurabilityLag`] keeps samples that translate log indexes to bytes. The
+//! estimate goes into the size of the data, and tells the background thread when a flush is due.
 
 use std::collections::VecDeque;
 
 use daymark_storage::LogId;
 
-/// Pairs of an applied index and the bytes written until then. What became durable between two samples counts as not
-/// durable until the later sample is covered. So the result is never too low, and more samples make it more exact.
+/// Samples of the applied log index, each with the total bytes written up to that index. If the durable index lies
+/// between two samples, all bytes after the earlier sample count as not durable. So the estimate is never too low, and
+/// more samples make it more exact.
 ///
 /// Invariant: both numbers grow from front to back.
 #[derive(Default)]
@@ -15,18 +17,19 @@ pub struct DurabilityLag {
 }
 
 impl DurabilityLag {
-    /// Records that `bytes` were written up to the entry `index`, or a few bytes more.
+    /// Records that at least `bytes` had been written in total when the entry `index` was applied. Does nothing if
+    /// `index` has not grown since the last sample.
     pub fn sample(&mut self, index: u64, bytes: u64) {
         if self.samples.back().is_none_or(|(last, _)| *last < index) {
             self.samples.push_back((index, bytes));
         }
     }
 
-    /// How many of the `bytes` written so far came after `durable`, the last durable entry. Drops the samples that are
-    /// no longer needed.
+    /// Returns how many of `bytes`, the total written so far, came after `durable`, the last durable entry. Drops the
+    /// samples that are no longer needed.
     pub fn bytes_behind(&mut self, durable: Option<LogId>, bytes: u64) -> u64 {
         let durable = durable.map_or(0, |id| id.index);
-        // The newest sample that is covered stays as the base.
+        // The newest sample that is durable stays as the base.
         while self.samples.get(1).is_some_and(|(index, _)| *index <= durable) {
             self.samples.pop_front();
         }

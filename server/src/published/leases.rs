@@ -1,5 +1,6 @@
-//! Changes of leases on their way from apply to the lessor. This module knows neither the clock nor
-//! the keys that are attached to a lease.
+//! The queue that carries changes of leases from the apply thread to the lessor. The apply thread maintains the
+//! replicated table of leases, which has no deadlines. The lessor (`background/lessor.rs`) follows the changes, keeps
+//! the deadlines, and finds the leases that have expired.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,17 +13,19 @@ pub(super) const CHANGES_MAX: usize = 65_536;
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct LeaseRecord {
     pub id: i64,
+    /// The time to live that the lease was granted with.
     pub ttl_secs: i64,
-    /// The number of the grant, which distinguishes leases that had the same id. 0 for leases from
-    /// before grants had numbers.
+    /// A number that distinguishes this lease from earlier and later leases with the same id. It is 0 if the lease was
+    /// stored by a version without such numbers.
     pub grant: u64,
-    /// The remaining time at the last checkpoint; 0 means the whole TTL. Below 0 the lease
-    /// [`is_expired`](Self::is_expired).
+    /// The time that was left at the last checkpoint, when the leader wrote it to the log. 0 means the whole TTL. A
+    /// negative value marks a lease that [`is_expired`](Self::is_expired).
     pub remaining_secs: i64,
 }
 
 impl LeaseRecord {
-    /// Whether the lease has expired and lost some of its keys. It exists only until the others are deleted.
+    /// Whether the lease has expired and its keys are being deleted in several steps. The record exists only until the
+    /// last key is deleted.
     pub fn is_expired(&self) -> bool {
         self.remaining_secs < 0
     }
@@ -31,13 +34,16 @@ impl LeaseRecord {
 /// A change of a lease.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
+    /// The lease was created.
     Granted(LeaseRecord),
+    /// The lease with this id was revoked or has expired.
     Revoked(i64),
+    /// The lease's [`remaining_secs`](LeaseRecord::remaining_secs) has changed.
     Checkpointed(LeaseRecord),
 }
 
-/// The queue from apply to the lessor. It is bounded, and apply never waits: if it is full, changes
-/// are dropped and the lessor reads the table instead.
+/// The queue from the apply thread to the lessor. It is bounded, and the apply thread never waits: if the queue is
+/// full, changes are dropped and the lessor reads the whole table of leases instead.
 pub struct LeaseFeed {
     /// Grows with its content, so that a member without leases needs no memory for it.
     changes: SegQueue<LeaseChange>,
@@ -50,12 +56,14 @@ impl LeaseFeed {
         Self { changes: SegQueue::new(), capacity, overflowed: AtomicBool::new(false) }
     }
 
-    /// Called by apply before the first change, so that the lessor reads the whole table.
+    /// Makes the lessor read the whole table, as after an overflow. Called by the apply thread at the start and after
+    /// it has installed a snapshot.
     pub fn begin(&self) {
         self.overflowed.store(true, Ordering::SeqCst);
     }
 
-    /// Called by apply after the change is published.
+    /// Queues a change, or drops it if the queue is full. Called by the apply thread once the change is visible in the
+    /// table.
     pub fn push(&self, change: LeaseChange) {
         if self.changes.len() < self.capacity {
             self.changes.push(change);
@@ -64,7 +72,7 @@ impl LeaseFeed {
         }
     }
 
-    /// Called by the lessor: the next change.
+    /// Takes the oldest change. Called by the lessor.
     pub fn pop(&self) -> Option<LeaseChange> {
         self.changes.pop()
     }

@@ -1,4 +1,5 @@
-//! The published list of members. It is built by apply; this file knows neither the log nor raft.
+//! The list of the cluster's members. The apply thread builds it from Raft's membership and from the names and URLs
+//! that members have announced. Other threads read it as an immutable value from `Published::members`.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +9,12 @@ use daymark_storage::LogId;
 /// The members of the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MemberList {
-    /// Ordered by id. A member that was added as a voter is no learner, even if it has no vote yet.
+    /// The current members, ordered by id. A member that was added as a voter is not marked as a learner, even while it
+    /// is still catching up and has no vote.
     pub members: Vec<pb::Member>,
     /// Ids of removed members, which are never used again.
     pub removed: BTreeSet<u64>,
-    /// The log entry with the membership that this list was made from.
+    /// The log id of the Raft membership that this list was built from; `None` before the first one is applied.
     pub based_on: Option<LogId>,
 }
 

@@ -1,5 +1,9 @@
-//! What apply publishes for other threads: the keyspace at its published revisions, the applied index, alarms, members,
-//! users and leases. Other threads add the free disk space, the size of the data and some metrics.
+//! [`Published`], the state of a member that all its threads can read.
+//!
+//! The apply thread executes committed log entries. It then publishes the results here, that is, makes them visible to
+//! other threads: the keyspace, the applied index, alarms, members, users and changes of leases. The net threads, which
+//! serve the connections of clients, answer requests from this state. Background threads add the free disk space and
+//! the size of the data. Counters for metrics are kept here, too.
 
 #[allow(clippy::disallowed_methods, reason = "it times the pauses of periodic work")]
 pub mod activity;
@@ -40,7 +44,7 @@ pub enum DiskSpace {
     Ok = 0,
     /// Writes that add data are refused; deletes are served.
     Low = 1,
-    /// Deletes are refused, too, and leases do not end, because both add to history. Reads,
+    /// Deletes are refused, too, and leases do not expire, because both add to the history on disk. Reads, lease
     /// renewals and compactions are served.
     Exhausted = 2,
 }
@@ -55,14 +59,15 @@ impl DiskSpace {
     }
 }
 
-/// The published state of one member, shared by all threads.
+/// The state of one member that all its threads share. The apply thread writes most of it.
 pub struct Published {
-    /// For reads at published revisions.
+    /// The keys and their history, for reading.
     pub keyspace: Arc<Keyspace>,
-    /// Ids of this cluster and this member. They never change.
+    /// The id of this cluster.
     pub cluster_id: u64,
+    /// The id of this member.
     pub member_id: u64,
-    /// The mailboxes of the net threads, by thread number; fixed.
+    /// One [`Mailbox`] for each net thread, by thread number. The apply thread puts replies and watch events there.
     pub mailboxes: Vec<Arc<Mailbox>>,
     /// The log index up to which `keyspace`, `leases`, `alarms`, `members` and `auth` are current.
     /// It is stored after them.
@@ -76,35 +81,36 @@ pub struct Published {
     free_bytes: AtomicU64,
     /// Size of that volume; `u64::MAX` while it is not known.
     volume_bytes: AtomicU64,
-    /// The size of the data.
+    /// The size of the data, for the quota and for metrics.
     pub size: DataSize,
-    /// Whether the member has work.
+    /// Whether the member is busy or idle. Periodic work slows down while it is idle.
     pub activity: Activity,
-    /// What `daymark status` needs to know, for metrics.
+    /// Facts about problems at the start, which `daymark status` reads through metrics.
     pub diagnosis: Diagnosis,
-    /// What apply has done, for metrics.
+    /// Counts of the applied commands, for metrics.
     pub counters: AppliedCounters,
-    /// Failures before apply, for metrics.
+    /// Counts of commands that timed out and of failed or slow read indexes, for metrics.
     pub failures: FailureCounters,
-    /// How long maintenance took, for metrics.
+    /// How long hashes, defragmentations and snapshots took, for metrics.
     pub durations: MemberDurations,
     /// Results of requests to promote learners, for metrics.
     pub promotions: PromotionCounters,
-    /// Changes of leases, for the lessor.
+    /// Changes of leases, for the lessor, which tracks when leases expire.
     pub leases: LeaseFeed,
-    /// Changes whenever a bookmark may have been lost or deleted.
+    /// Notified whenever a bookmark (a named position from which a watch resumes) may have been deleted, or lost
+    /// because it lagged too far. The streams that read from bookmarks then check theirs.
     pub bookmark_ended: watch::Sender<()>,
     /// Active alarms, ordered by member and type.
     pub alarms: ArcSwap<Vec<pb::AlarmMember>>,
     /// The members, and the ids of removed ones.
     pub members: ArcSwap<MemberList>,
-    /// Addresses of members that the list does not contain yet: founders before the first log
-    /// entry, and the cluster that this member joins.
+    /// The members that were known at the start and may not be in `members` yet: the initial members of a new cluster,
+    /// or the members of the cluster that this member joins.
     initial_members: ArcSwap<Vec<pb::Member>>,
     /// Whether this member is a learner.
     is_learner: AtomicBool,
-    /// Users, roles, and whether authentication is enabled. It is stored before the revisions that were made under it,
-    /// so that nobody reads data that is newer than the rights it is checked against.
+    /// Users, roles, and whether authentication is enabled. A changed table is stored before later revisions become
+    /// visible, so that no read is checked against permissions that are older than its data.
     pub auth: ArcSwap<AuthTable>,
     /// False only while `auth` says that authentication is disabled.
     may_be_auth_enabled: AtomicBool,
@@ -113,13 +119,14 @@ pub struct Published {
 }
 
 impl Published {
-    /// The state of a keyspace that is open and not replayed yet.
+    /// Creates the state for a keyspace that was just opened, with default settings for tokens. The applied index is 0
+    /// and the tables are empty until the apply thread publishes them.
     pub fn new(keyspace: Arc<Keyspace>, cluster_id: u64, member_id: u64, mailboxes: Vec<Arc<Mailbox>>) -> Arc<Self> {
         let tokens = Tokens::new(TokenSpec::default(), Duration::ZERO);
         Self::with_tokens(keyspace, cluster_id, member_id, mailboxes, tokens)
     }
 
-    /// As [`Published::new`], with another kind or lifetime of tokens.
+    /// Like [`Published::new`], but with the given store of authentication tokens.
     pub fn with_tokens(
         keyspace: Arc<Keyspace>,
         cluster_id: u64,
@@ -157,19 +164,20 @@ impl Published {
         })
     }
 
-    /// The log index up to which the published state is current.
+    /// The index of the last log entry whose effects are visible here.
     pub fn applied_index(&self) -> u64 {
         self.applied_index.load(Ordering::SeqCst)
     }
 
-    /// Called by apply after the member list has changed.
+    /// Replaces the member list. Called by the apply thread after the list has changed.
     pub fn publish_members(&self, members: Arc<MemberList>) {
         let is_learner = members.get(self.member_id).is_some_and(|member| member.is_learner);
         self.members.store(members);
         self.is_learner.store(is_learner, Ordering::Release);
     }
 
-    /// At the start: sets the addresses of members until the list contains them.
+    /// Sets the members that are known at the start. They supply names and URLs until the replicated member list
+    /// contains them.
     pub fn set_initial_members(&self, members: Vec<pb::Member>) {
         self.initial_members.store(Arc::new(members));
     }
@@ -179,7 +187,8 @@ impl Published {
         self.is_learner.load(Ordering::Acquire)
     }
 
-    /// Called by apply after users, roles or authentication have changed.
+    /// Replaces the table of users and roles. Called by the apply thread after a user or a role has changed, or
+    /// authentication was enabled or disabled.
     pub fn publish_auth(&self, table: Arc<AuthTable>) {
         let is_enabled = table.is_enabled();
         // The flag becomes true before the table is enabled, and false after it is disabled. So a
@@ -199,12 +208,13 @@ impl Published {
         self.members.load().removed.contains(&self.member_id)
     }
 
-    /// The peer URLs of all known members, by id.
+    /// The id and the peer URLs of each of the [`known_members`](Self::known_members).
     pub fn peer_urls(&self) -> Vec<(u64, Vec<String>)> {
         self.known_members().into_iter().map(|member| (member.id, member.peer_ur_ls)).collect()
     }
 
-    /// The members in the list, and those that it does not contain yet.
+    /// The members in the replicated list, followed by the [initial members](Self::set_initial_members) that are
+    /// neither in that list nor removed.
     pub fn known_members(&self) -> Vec<pb::Member> {
         let (list, before) = (self.members.load(), self.initial_members.load());
         let is_new = |member: &&pb::Member| list.get(member.id).is_none() && !list.removed.contains(&member.id);
@@ -218,28 +228,28 @@ impl Published {
         found.map(|member| member.name.clone())
     }
 
-    /// The term of the entry at [`Published::applied_index`]. The effects of all entries before that entry are
-    /// published.
+    /// The term of the entry at [`Published::applied_index`]. The effects of all entries before that entry are visible.
     pub fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::Acquire)
     }
 
-    /// How much disk space is left.
+    /// Which writes the free disk space still allows.
     pub fn disk_space(&self) -> DiskSpace {
         DiskSpace::from_u8(self.disk_space.load(Ordering::Relaxed))
     }
 
-    /// Sets how much disk space is left, and returns the previous value.
+    /// Sets the result of [`Published::disk_space`], and returns the previous value.
     pub fn set_disk_space(&self, disk_space: DiskSpace) -> DiskSpace {
         DiskSpace::from_u8(self.disk_space.swap(disk_space as u8, Ordering::Relaxed))
     }
 
-    /// Free space on the volume of the data at the last look; `u64::MAX` if it is not known.
+    /// Free space on the volume of the data when it was last measured; `u64::MAX` if it is not known.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// The part of the free space that deletes and merges may use.
+    /// The free space above the reserve that must always stay free. Deletes and RocksDB's compactions may use this
+    /// much.
     pub fn spare_bytes(&self) -> u64 {
         self.free_bytes().saturating_sub(limits::disk_reserves(self.volume_bytes()).1)
     }
@@ -259,7 +269,8 @@ impl Published {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Whether there is enough space for a merge, which writes new files before it removes the old ones.
+    /// Whether there is enough disk space for a merge (a compaction of RocksDB's files), which writes new files before
+    /// it removes the old ones.
     pub fn has_space_to_merge(&self) -> bool {
         let merge_bytes = self.size.bytes(&self.keyspace).min(limits::MERGE_BYTES_MAX);
         self.spare_bytes() >= merge_bytes
@@ -270,12 +281,13 @@ impl Published {
         self.applied_bytes.load(Ordering::Relaxed)
     }
 
-    /// Called by apply: adds applied bytes.
+    /// Adds to [`Published::applied_bytes`]. Called by the apply thread.
     pub fn add_applied_bytes(&self, bytes: u64) {
         self.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Called by apply: everything up to `id` is published.
+    /// Sets the applied index and term. Called by the apply thread once the effects of all entries up to `id` are
+    /// visible.
     pub fn set_applied(&self, id: LogId) {
         self.applied_term.store(id.term, Ordering::Release);
         self.applied_index.store(id.index, Ordering::SeqCst);

@@ -1,5 +1,7 @@
-//! What the console shows beyond the API: the state of all members, the last hour, and space by prefix. None of this
-//! exists without `--listen-console-urls`. `net/http/console` serves it, and decides who may ask.
+//! Supplies the web console with the data that etcd's API does not offer: the status of all members, this member's
+//! figures of the last hour, and the space used by each key prefix. [`Console`] exists only with
+//! `--listen-console-urls`. The HTTP side, in `net/http/console`, checks permissions and calls it through
+//! [`ConsoleSource`].
 
 mod samples;
 mod space;
@@ -31,7 +33,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Console {
     reporter: Reporter,
     samples: Samples,
-    /// Bounds the scans that run at the same time.
+    /// Runs the scans of keys on other threads, and limits how many run at the same time.
     pool: Pool,
     is_ready: AtomicBool,
 }
@@ -41,19 +43,21 @@ impl Console {
         Arc::new(Self { reporter, samples: Samples::default(), pool: Pool::default(), is_ready: false.into() })
     }
 
-    /// The settings for the listener.
+    /// Returns the settings for the console's HTTP routes, with this value as their source of data.
     pub fn options(self: &Arc<Self>, config: &Config) -> ConsoleOptions {
         let advertised = config.advertise_client.iter().filter_map(|url| Some(url.host_and_port()?.0.to_owned()));
         let hosts = advertised.chain(config.host_whitelist.iter().cloned()).collect();
         ConsoleOptions { allows_writes: config.console_allows_writes, hosts, source: self.clone() }
     }
 
-    /// Opens keys and other members to the console, once this member serves clients.
+    /// Called once this member serves clients. Before that, the console neither reads keys nor asks other members for
+    /// their status.
     pub fn set_ready(&self) {
         self.is_ready.store(true, Ordering::Release);
     }
 
-    /// Takes samples. Never returns. One net thread runs this.
+    /// Records this member's figures every few seconds, for the charts of the last hour. Never returns. Runs on one of
+    /// the threads that serve clients.
     pub async fn keep_samples(self: Arc<Self>, metrics: Arc<Metrics>, wal: Wal) {
         loop {
             self.samples.push(samples::take(&self.reporter, &metrics, &wal));

@@ -1,4 +1,6 @@
-//! The figures of this member in the last hour. Counters are kept as they are; the page turns them into rates.
+//! This member's main figures over the last hour, for the charts of the web console. The console calls [`take`] at each
+//! [`INTERVAL`] and stores the result in [`Samples`]. Counters are stored as running totals; the web page turns them
+//! into rates.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -14,7 +16,7 @@ use crate::metrics::{Metrics, NetCounters};
 
 /// Time between two samples.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
-/// An hour of intervals has one more sample. They take 75 KB.
+/// Enough samples for an hour, including both ends. They take 75 KB.
 const SAMPLES_MAX: usize = 3600 / INTERVAL.as_secs() as usize + 1;
 
 /// The names of the figures in a sample, in the order of [`take`].
@@ -34,7 +36,7 @@ const COLUMNS: [&str; 13] = [
     "connections",
 ];
 
-/// A figure that is not known is NaN, which is `null` in JSON.
+/// One value for each of the [`COLUMNS`]. A value that is not known is NaN, which becomes `null` in JSON.
 type Sample = [f64; COLUMNS.len()];
 
 /// The latest samples, the oldest first.
@@ -42,6 +44,7 @@ type Sample = [f64; COLUMNS.len()];
 pub(super) struct Samples(Mutex<VecDeque<Sample>>);
 
 impl Samples {
+    /// Adds a sample, and drops the oldest one if it is more than an hour old.
     pub fn push(&self, sample: Sample) {
         let mut ring = self.0.lock();
         if ring.len() == SAMPLES_MAX {
@@ -50,12 +53,13 @@ impl Samples {
         ring.push_back(sample);
     }
 
+    /// All samples as a table: `columns` has the names of the figures, and `rows` has one array for each sample.
     pub fn to_json(&self) -> Value {
         json!({ "columns": COLUMNS, "rows": *self.0.lock() })
     }
 }
 
-/// The figures now.
+/// Reads the current value of every figure.
 pub(super) fn take(reporter: &Reporter, metrics: &Metrics, wal: &Wal) -> Sample {
     let (published, log, process) = (&reporter.shared.published, wal.stats(), Process::read());
     let counters = &published.counters;

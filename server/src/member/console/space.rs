@@ -1,5 +1,6 @@
-//! Adds up the sizes of keys and values below a prefix, by the next part of their names. One call reads a bounded part
-//! of the keys and says where the next call begins, so the page shows progress and can stop at any time.
+//! Computes the web console's view of the space that keys take. It treats keys as paths, and adds up the sizes of keys
+//! and values for each folder directly below a prefix, like `du`. One call reads a bounded number of keys and says
+//! where the next call begins, so the page can show progress and stop at any time.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +10,8 @@ use bytes::Bytes;
 use daymark_storage::mvcc::{KeyRange, ReadResult, ReadTxn};
 use serde_json::{Value, json};
 
-/// A call ends after this many keys, or bytes of keys and values, or bytes of its answer.
+/// A call ends when it reaches one of these three limits: keys read, bytes of keys and values read, and bytes of the
+/// answer.
 const KEYS_MAX: u64 = 50_000;
 const READ_BYTES_MAX: u64 = 64 << 20;
 const ANSWER_BYTES_MAX: usize = 256 << 10;
@@ -26,7 +28,13 @@ struct Folder {
     bytes: u64,
 }
 
-/// Measures the keys with `prefix` that are not below `from`. A folder ends with the first slash after the prefix.
+/// Measures the keys that start with `prefix`, beginning at the key `from`. Returns a JSON object, in which key names
+/// are in base64:
+///
+/// - `keys`, `bytes`: the number of keys that this call has read, and their size including values.
+/// - `folders`: the same totals for each folder. A folder's name ends with the first slash after `prefix`.
+/// - `largest`: the largest keys, with their sizes.
+/// - `next`: the `from` for the next call, or null if all keys were read.
 pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Value> {
     // The caller has the right to read the prefix, and nothing before it.
     let range = KeyRange { start: prefix.max(from).clone(), ..KeyRange::prefix(prefix) };
