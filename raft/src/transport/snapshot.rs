@@ -6,7 +6,7 @@
 //!  leader                                      receiver
 //!    Offer: vote, manifest               ->      looks for an earlier, incomplete transfer of this snapshot
 //!                                        <-    Have: file, offset      where to continue
-//!                                              or Done: vote           it is past this snapshot, or follows another leader
+//!                                              or Done: vote           it is past the snapshot, or has a newer vote
 //!                                              or Busy                 a snapshot is being checked or installed
 //!    Data: file, offset, bytes           ->      writes them
 //!    End                                 ->      syncs, checks and installs the snapshot
