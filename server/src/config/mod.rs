@@ -137,6 +137,8 @@ pub struct Config {
     pub memory_budget_bytes: u64,
     /// The number of threads that serve client connections. 0: one for each core.
     pub net_threads: usize,
+    /// Whether the threads that a request passes are pinned to one CPU core while the load is light.
+    pub shares_core: bool,
 }
 
 /// Options of listening sockets.
@@ -306,6 +308,7 @@ impl Config {
             metrics_extensive: given.text("metrics") == "extensive",
             memory_budget_bytes: number(given, "daymark-memory-budget-bytes")?,
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
+            shares_core: truth(given, "daymark-share-core"),
             name,
         };
         Ok((config, warnings))

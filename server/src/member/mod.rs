@@ -7,6 +7,7 @@
 //!        -> raft, log and apply -> flush the backend
 //! ```
 
+mod affinity;
 mod certificates;
 mod console;
 mod listeners;
@@ -56,6 +57,7 @@ use crate::peers::tls::PeerTls;
 use crate::published::Published;
 use crate::published::mailbox::Mailbox;
 use crate::services::corruption;
+use affinity::Affinity;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
@@ -71,7 +73,7 @@ const PEERS: &str = "the addresses and the answers of the other members";
 /// One running member.
 pub struct Member {
     net: crate::net::NetThreads,
-    timers: [timer::Running; 3],
+    timers: Vec<timer::Running>,
     raft: Handle,
     wal_thread: JoinHandle<()>,
     apply_thread: JoinHandle<()>,
@@ -235,6 +237,16 @@ impl Member {
             start_log.wait_for("the hashes of the other members, for the initial corruption check");
             compare_at_start(held, &raft, config.election)?;
         }
+        let mut timers = vec![key_counts, upkeep, disk_space];
+        // A member in memory shares its process with a test, and perhaps with other members.
+        if let Some(mut affinity) = (config.shares_core && medium != Medium::Memory).then(Affinity::new).flatten() {
+            let published = published.clone();
+            let step = move || {
+                affinity.step(published.activity.is_idle());
+                Ok(())
+            };
+            timers.push(repeat("affinity", affinity::INTERVAL, Box::new(step))?);
+        }
         drop(start_log);
         tracing::info!("ready to serve client requests");
         published.diagnosis.note_serving();
@@ -252,7 +264,7 @@ impl Member {
         );
         Ok(Self {
             net,
-            timers: [key_counts, upkeep, disk_space],
+            timers,
             raft,
             wal_thread,
             apply_thread,

@@ -75,7 +75,8 @@ impl Activity {
         self.threads.lock().retain(|thread| thread.id() != own.id());
     }
 
-    fn is_idle(&self) -> bool {
+    /// Whether the member has had no work for two seconds.
+    pub fn is_idle(&self) -> bool {
         self.begun.elapsed() >= Duration::from_millis(self.last_ms.load(Ordering::SeqCst)) + IDLE_AFTER
     }
 

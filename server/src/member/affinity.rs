@@ -1,0 +1,210 @@
+//! Keeps the threads that a request passes on one CPU core while the load is light.
+//!
+//! A write passes a net thread and the threads `raft`, `wal` and `apply`, one after the other. Linux wakes each of them
+//! on an idle core. That takes an interrupt, the core must leave its sleep state, and its caches are cold. Under a
+//! light load these wake-ups cost as much as the work itself. On one core, a handover is only a context switch.
+//!
+//! [`Affinity::step`] reads from the scheduler how long these threads have run, and how long they have waited for a
+//! core. It pins them to one core while both times are short, and otherwise lets them use all cores. See
+//! `docs/decisions/0020-share-one-core-under-a-light-load.md`.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_getcpu, sched_setaffinity};
+
+/// The time between two steps. A sudden heavy load has only one core for this long.
+pub(super) const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The load is light if the threads together run for at most this share of the time...
+const RUN_SHARE_MAX: f64 = 0.75;
+/// ...and wait for a core at most this many times as long as they run. They wait longer if they delay each other, or if
+/// another process competes for their core.
+const WAIT_PER_RUN_MAX: f64 = 1.25;
+/// After a heavy load, the threads are pinned again only after this many steps with a light one. So a load that is
+/// heavy only on one core spends little time there.
+const LIGHT_STEPS_MIN: u32 = 10;
+
+/// Sets the CPU affinity of the threads on the request path. It must run on a thread that is not one of them: the
+/// affinity of that thread shows which cores the process may use.
+pub(super) struct Affinity {
+    /// The threads on the request path.
+    threads: Vec<Pid>,
+    /// When the last step ran, and the times of the threads then.
+    last: (Instant, CpuTimes),
+    policy: Policy,
+    /// The core that the threads are pinned to, or were pinned to last.
+    core: Option<usize>,
+    is_pinned: bool,
+}
+
+impl Affinity {
+    /// Finds the threads on the request path, which must be running. Returns `None` if the kernel does not report how
+    /// long threads run and wait.
+    pub(super) fn new() -> Option<Self> {
+        let is_on_path = |thread: &Pid| {
+            let name = read_thread_file(*thread, "comm").unwrap_or_default();
+            matches!(name.trim_end(), "raft" | "wal" | "apply") || name.starts_with("net-")
+        };
+        let threads: Vec<Pid> = all_threads().filter(is_on_path).collect();
+        let times = CpuTimes::of(&threads).filter(|times| !times.ran.is_zero())?;
+        Some(Self { threads, last: (Instant::now(), times), policy: Policy::default(), core: None, is_pinned: false })
+    }
+
+    /// Pins or unpins the threads, by their load since the last step. An idle member is never pinned, because its steps
+    /// are a second apart, and a flood of reads must not wait that long for more cores.
+    pub(super) fn step(&mut self, is_idle: bool) {
+        let now = (Instant::now(), CpuTimes::of(&self.threads).unwrap_or(self.last.1));
+        let (then, times_then) = std::mem::replace(&mut self.last, now);
+        let is_light = self.policy.may_pin(now.1.since(times_then), now.0 - then);
+        self.set_pinned(is_light && !is_idle);
+    }
+
+    /// Compares the affinity of every thread with what it should be, because a container's cores may change at any
+    /// time. A refused system call changes nothing: the member is then only slower.
+    fn set_pinned(&mut self, wants_pinned: bool) {
+        let Ok(allowed) = sched_getaffinity(None) else { return };
+        let keeps_core = self.is_pinned && self.core.is_some_and(|core| allowed.is_set(core));
+        if wants_pinned && !keeps_core {
+            // Threads that have inherited the old core get all cores back first.
+            self.set_pinned(false);
+            // The scheduler has just woken this thread, on an idle core if there is one.
+            self.core = Some(sched_getcpu());
+        }
+        self.is_pinned = wants_pinned;
+        let Some(core) = self.core else { return };
+        let mut one_core = CpuSet::new();
+        one_core.set(core);
+        for thread in all_threads() {
+            let Ok(present) = sched_getaffinity(Some(thread)) else { continue };
+            let wanted = match self.threads.contains(&thread) {
+                true if wants_pinned => one_core,
+                true => allowed,
+                // A thread that a pinned one has started, for example for a long read, inherits its affinity.
+                false if present == one_core => allowed,
+                false => present,
+            };
+            if wanted != present {
+                let _ = sched_setaffinity(Some(thread), &wanted);
+            }
+        }
+    }
+}
+
+impl Drop for Affinity {
+    fn drop(&mut self) {
+        self.set_pinned(false);
+    }
+}
+
+/// Decides whether the load allows one core.
+#[derive(Default)]
+struct Policy {
+    /// How many more steps must have a light load.
+    light_steps_missing: u32,
+}
+
+impl Policy {
+    /// `used` are the times of the threads in the last step, which has lasted `elapsed`.
+    fn may_pin(&mut self, used: CpuTimes, elapsed: Duration) -> bool {
+        let is_light = used.ran <= elapsed.mul_f64(RUN_SHARE_MAX) && used.waited <= used.ran.mul_f64(WAIT_PER_RUN_MAX);
+        self.light_steps_missing = if is_light { self.light_steps_missing.saturating_sub(1) } else { LIGHT_STEPS_MIN };
+        self.light_steps_missing == 0
+    }
+}
+
+/// The scheduler's statistics, summed over some threads.
+#[derive(Copy, Clone, Debug, Default)]
+struct CpuTimes {
+    /// Time on a core.
+    ran: Duration,
+    /// Time in a run queue: ready to run, but without a core.
+    waited: Duration,
+}
+
+impl CpuTimes {
+    /// Reads `schedstat`, whose first two numbers are these times in nanoseconds.
+    fn of(threads: &[Pid]) -> Option<Self> {
+        let mut sum = Self::default();
+        for thread in threads {
+            let text = read_thread_file(*thread, "schedstat")?;
+            let mut times = text.split(' ').map(|nanos| nanos.parse().ok().map(Duration::from_nanos));
+            sum.ran += times.next()??;
+            sum.waited += times.next()??;
+        }
+        Some(sum)
+    }
+
+    fn since(self, earlier: Self) -> Self {
+        Self { ran: self.ran.saturating_sub(earlier.ran), waited: self.waited.saturating_sub(earlier.waited) }
+    }
+}
+
+/// The threads of this process. There are none if `/proc` belongs to another PID namespace, because its numbers would
+/// name other threads in a system call.
+fn all_threads() -> impl Iterator<Item = Pid> {
+    let is_own = fs::read_link("/proc/self").is_ok_and(|pid| pid.as_os_str() == &*std::process::id().to_string());
+    let entries = fs::read_dir("/proc/self/task").ok().filter(|_| is_own).into_iter().flatten();
+    entries.filter_map(|entry| Pid::from_raw(entry.ok()?.file_name().to_str()?.parse().ok()?))
+}
+
+fn read_thread_file(thread: Pid, name: &str) -> Option<String> {
+    fs::read_to_string(format!("/proc/self/task/{}/{name}", thread.as_raw_nonzero())).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+
+    use rustix::thread::gettid;
+
+    use super::*;
+
+    fn may_pin(policy: &mut Policy, ran_ms: u64, waited_ms: u64) -> bool {
+        let used = CpuTimes { ran: Duration::from_millis(ran_ms), waited: Duration::from_millis(waited_ms) };
+        policy.may_pin(used, INTERVAL)
+    }
+
+    #[test]
+    fn a_busy_or_contended_core_is_left_at_once() {
+        for (ran_ms, waited_ms, is_light) in [(0, 0, true), (35, 30, true), (80, 0, false), (5, 20, false)] {
+            assert_eq!(may_pin(&mut Policy::default(), ran_ms, waited_ms), is_light, "{ran_ms} {waited_ms}");
+        }
+    }
+
+    #[test]
+    fn threads_are_pinned_again_only_after_a_quiet_second() {
+        let mut policy = Policy::default();
+        assert!(!may_pin(&mut policy, 90, 0) && !may_pin(&mut policy, 10, 0) && !may_pin(&mut policy, 90, 0));
+        assert_eq!((1..).find(|_| may_pin(&mut policy, 10, 0)), Some(LIGHT_STEPS_MIN));
+    }
+
+    /// Starts a thread that lives until the returned sender is dropped. It has the affinity of the caller.
+    fn start_thread() -> (Pid, mpsc::Sender<()>) {
+        let ((tell_id, id), (keep_alive, dropped)) = (mpsc::channel(), mpsc::channel());
+        thread::spawn(move || (tell_id.send(gettid()), dropped.recv()));
+        (id.recv().unwrap(), keep_alive)
+    }
+
+    #[test]
+    fn only_the_request_path_stays_pinned_until_the_end() {
+        let allowed = sched_getaffinity(None).unwrap();
+        let cores = |thread| sched_getaffinity(Some(thread)).unwrap();
+        let (on_path, _alive) = start_thread();
+        let last = (Instant::now(), CpuTimes::default());
+        let mut affinity =
+            Affinity { threads: vec![on_path], last, policy: Policy::default(), core: None, is_pinned: false };
+        affinity.set_pinned(true);
+        let pinned = cores(on_path);
+        assert_eq!((pinned.count(), sched_getaffinity(None).unwrap()), (1, allowed));
+
+        let (heir, _alive) = start_thread();
+        sched_setaffinity(Some(heir), &pinned).unwrap();
+        affinity.set_pinned(true);
+        assert_eq!((cores(on_path), cores(heir)), (pinned, allowed));
+
+        drop(affinity);
+        assert_eq!(cores(on_path), allowed);
+    }
+}
