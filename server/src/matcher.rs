@@ -1,15 +1,20 @@
-//! Finds the key ranges that may contain a key, for watchers and bookmarks. This module knows no events, and does not
-//! keep the ranges: their owners compare them with the key.
+//! An index of key ranges that answers the question "which ranges may contain this key?". For each changed key, the
+//! watch engine uses it to find the affected watchers, and the apply thread to find the affected bookmarks (stored
+//! positions in the events of a range).
+//!
+//! The index stores only ids and hashes, not the ranges. So it can return false positives, and the caller must check
+//! each candidate against the real range.
 
 use std::hash::BuildHasher;
 
 use daymark_storage::mvcc::{KeyRange, RangeEnd};
 use hashbrown::{DefaultHashBuilder, HashTable};
 
-/// The ids of key ranges, by the hash of a prefix.
+/// An index from keys to the ids of the ranges that may contain them. The caller chooses the ids.
 ///
-/// A range of one key is found under that key. Any other range is found under the longest prefix that all of its keys
-/// have in common. So a search costs one look-up for each distinct prefix length up to the length of the key.
+/// A range of one key is indexed under the hash of that key. Any other range is indexed under the hash of a prefix that
+/// all of its keys have in common. So a search costs one look-up for each distinct prefix length up to the length of
+/// the key.
 pub struct Matcher<Id> {
     entries: HashTable<(Tag, Id)>,
     /// The lengths of the tags, ascending, each with its number of entries.
@@ -41,7 +46,7 @@ impl<Id> Default for Matcher<Id> {
 }
 
 impl<Id: Copy + Eq> Matcher<Id> {
-    /// Adds a range. Its id must be new.
+    /// Adds a range under `id`, which must not be in the index yet.
     pub fn insert(&mut self, range: &KeyRange, id: Id) {
         let tag = self.tag_of(range);
         self.entries.insert_unique(tag.table_hash(), (tag, id), |(tag, _)| tag.table_hash());
@@ -62,7 +67,8 @@ impl<Id: Copy + Eq> Matcher<Id> {
         });
     }
 
-    /// Calls `candidate` once for each range that contains `key`, and for a few others, in no particular order.
+    /// Calls `candidate` once with the id of each range that contains `key`, in no particular order. It may also be
+    /// called for ranges that do not contain `key`.
     pub fn find(&self, key: &[u8], mut candidate: impl FnMut(Id)) {
         for &(length, _) in &self.lengths {
             if let Some(prefix) = if length == WHOLE_KEY { Some(key) } else { key.get(..length as usize) } {
@@ -71,7 +77,7 @@ impl<Id: Copy + Eq> Matcher<Id> {
         }
     }
 
-    /// The ids of the ranges that equal `range`, and of a few others.
+    /// Returns the ids of all ranges that equal `range`, and possibly of others that are indexed under the same hash.
     pub fn similar(&self, range: &KeyRange) -> impl Iterator<Item = Id> {
         self.tagged(self.tag_of(range))
     }

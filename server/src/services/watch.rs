@@ -1,5 +1,8 @@
-//! The Watch service: connects a call to a stream of the engine. It reads requests no faster than
-//! the client reads responses.
+//! etcd's Watch service. The front end calls [`serve_permitted`] for each call of the Watch RPC. That function checks
+//! the caller's permission for each new watcher, passes the requests to the thread's watch [`Engine`], and runs the
+//! timer for progress notifications. The engine pushes responses and events into the call's send queue, the [`Sink`].
+//!
+//! No requests are read while that queue is full, so a client that does not read cannot make it grow without limit.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -18,11 +21,12 @@ use crate::error::Error;
 use crate::request::{Context, Sink};
 use crate::watch::{Engine, StreamId};
 
-/// Checks whether the caller may read the range of a create request. It may have to wait for the token.
+/// A function that checks whether the caller may read the key range of a create request. It is asynchronous, because
+/// verifying the caller's auth token may have to wait.
 pub type Permission =
     dyn for<'a> Fn(&'a Context, &'a pb::WatchCreateRequest) -> LocalBoxFuture<'a, Result<(), Refusal>>;
 
-/// Serves a call that needs no rights.
+/// Like [`serve_permitted`], but without a permission check: the caller may watch every key.
 pub async fn serve(
     engine: Rc<RefCell<Engine>>,
     context: Context,
@@ -32,8 +36,10 @@ pub async fn serve(
     serve_permitted(engine, context, requests, sink, Rc::new(|_, _| Box::pin(ready(Ok(()))))).await;
 }
 
-/// Serves a call. It ends when the connection is closed, a request cannot be decoded, or the engine
-/// ends the stream, but not when the client has sent its last request.
+/// Serves one call of the Watch RPC, and creates only the watchers that `permission` allows.
+///
+/// Returns when the connection is closed, a request cannot be decoded, the caller cannot be identified, or the engine
+/// ends the stream. As in etcd, the call continues after the client has sent its last request.
 pub async fn serve_permitted(
     engine: Rc<RefCell<Engine>>,
     context: Context,

@@ -1,7 +1,11 @@
-//! Delivery to watchers that are behind: they need revisions that live watchers have already received. They are served
-//! from the ring while it reaches back far enough. Otherwise the pool reads history, once for all watchers that need
-//! the same part of it. Such a read is a scan; [`Chunk::read`] chooses how to do it. Live delivery is in
-//! [`super::deliver`].
+//! Delivers events to watchers that are behind, because they started at an old revision or their client read too
+//! slowly. The event loop of the thread runs this code in *turns*, each of which does a bounded amount of work.
+//! Watchers that are up to date (*live*) are served by [`super::deliver`].
+//!
+//! Recent events come from the [ring](super::ring), a buffer in memory. For older ones, a thread pool reads history
+//! from disk, once for all watchers that need the same part of it. Such a read is called a *scan* here, and its result
+//! is a [`Chunk`]. A watcher is served only while its stream has *credit*, which is room in its send queue. Otherwise
+//! it is *parked* until the client has read more.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -26,8 +30,8 @@ use crate::request::Backlog;
 
 /// Bounds for one turn, so that live watchers and requests get their next turn soon.
 mod bounds {
-    /// One turn serves at most this many watchers from the ring and as many from history, and
-    /// gathers as many for a scan.
+    /// One turn serves at most this many watchers from the ring and this many from history. It also adds at most this
+    /// many to the next scan.
     pub const WATCHERS_MAX: usize = 512;
     /// Most parked watchers that one turn resumes. This is less than a turn serves. Otherwise a stream that repeatedly
     /// has credit for a few of its many watchers would starve the watchers further on.
@@ -46,7 +50,7 @@ mod bounds {
     pub const RESPONSE_BYTES: usize = 256 << 10;
 }
 
-/// Runs work that may wait for a disk outside the net thread.
+/// A thread pool for work that may wait for a disk, and so must not run on the thread that serves connections.
 pub trait BlockingPool {
     /// Runs `job` on another thread, at some later time.
     fn run(&self, job: Box<dyn FnOnce() + Send>);
@@ -65,9 +69,9 @@ impl BlockingPool for tokio::runtime::Handle {
 ///   queue -> gathered -> scan on the pool -> served -> live, or queue again
 /// ```
 ///
-/// One scan serves all watchers whose next revision lies in the part of history that it will
-/// probably cover. It may take several turns to gather them and to deliver what was read. The
-/// result is kept for a while for watchers whose clients must read first.
+/// One scan serves all watchers whose next revision lies in the part of history that the scan will probably cover. It
+/// may take several turns to gather these watchers and to deliver what was read. The result is kept for a while, for
+/// watchers that are parked in the meantime.
 pub struct CatchUp {
     pool: Rc<dyn BlockingPool>,
     /// Watchers that wait for their turn, ordered by next revision.
@@ -79,7 +83,7 @@ pub struct CatchUp {
     results: Arc<SegQueue<Scan>>,
     /// The result of the last scan.
     chunk: Chunk,
-    /// Watchers that get events of `chunk`: first those it was read for, then those that came back.
+    /// Watchers that wait for events of `chunk`: first those for which it was read, then those that were queued later.
     served: VecDeque<Key>,
     /// How many watchers that the chunk was read for have not been served yet. The next scan waits for
     /// them, because some need more than the chunk and should join it.
@@ -88,10 +92,11 @@ pub struct CatchUp {
     is_used: bool,
     /// How many revisions the next scan will probably cover.
     reach: i64,
-    /// Where the last scan of the round ended, see [`CatchUp::choose_scan`].
+    /// The revision at which the round-robin scans have arrived, see [`CatchUp::choose_scan`].
     scanned_to: i64,
-    /// Whether the next scan continues the round.
+    /// Whether the next scan is a round-robin scan.
     continues_round: bool,
+    /// Encoded events that other watchers of the same group will probably need soon.
     packed: Packed,
 }
 
@@ -141,7 +146,8 @@ impl CatchUp {
         }
     }
 
-    /// Queues a watcher that needs everything from `next_revision` on, and returns its state.
+    /// Queues a watcher that needs all events from `next_revision` on. Returns its new state: `Scanned` if the result
+    /// of the last scan has its next events, otherwise `Queued`.
     pub(super) fn enqueue(&mut self, next_revision: i64, group: Key, watcher: Key) -> WatcherState {
         if self.chunk.has_next_events(group, next_revision) {
             self.served.push_back(watcher);
@@ -151,6 +157,7 @@ impl CatchUp {
         WatcherState::Queued
     }
 
+    /// Removes a watcher in the state `Queued`. `next_revision` must be the revision with which it was queued.
     pub(super) fn dequeue(&mut self, next_revision: i64, watcher: Key) {
         let found = self.queue.remove(&(next_revision, watcher));
         assert!(found, "a queued watcher is in the queue under its next revision");
@@ -161,7 +168,8 @@ impl CatchUp {
         self.queue.is_empty() && self.served.is_empty()
     }
 
-    /// Drops the result of the last scan if no watcher has used it since the last tick.
+    /// Called periodically. Drops the result of the last scan and the cached responses if no watcher has used them
+    /// since the previous call.
     pub(super) fn on_tick(&mut self) {
         self.packed.on_tick();
         if !mem::take(&mut self.is_used) && self.served.is_empty() {
@@ -191,10 +199,11 @@ impl CatchUp {
         taken.into_iter().map(|(_, key)| key).collect()
     }
 
-    /// Chooses where the next scan begins. Every other scan starts at the watcher that is furthest behind, so that
-    /// watchers that began at different times come together. The scans between them go round: each starts at the first
-    /// watcher after the end of the previous one, so a watcher that is far behind does not block the others. `ring` is
-    /// the span of the ring, which needs no scan.
+    /// Returns the revision at which the next scan begins, or `None` if no watcher needs a scan. Two strategies
+    /// alternate. One starts at the watcher that is furthest behind, so that it catches up with others and can share
+    /// their scans. The other is round-robin: it starts at the first watcher after the end of the previous scan, so
+    /// that a watcher that is far behind does not block the rest. `ring` holds the first and last revision of the ring,
+    /// which need no scan.
     fn choose_scan(&self, ring: Option<(i64, i64)>) -> Option<i64> {
         let (first, last) = ring.unwrap_or((i64::MAX, i64::MAX - 1));
         let outside_ring = |from: i64| self.first(from, first).or_else(|| self.first(from.max(last + 1), i64::MAX));
@@ -234,7 +243,7 @@ impl CatchUp {
 }
 
 impl Engine {
-    /// Serves watchers that are behind for one turn.
+    /// Serves watchers that are behind for one turn. If work remains, wakes the event loop for another turn.
     pub(super) fn catch_up(&mut self) {
         // This comes first: watchers that are done with the chunk may continue in the ring.
         self.serve_from_chunk();
@@ -372,8 +381,9 @@ impl Engine {
         }
     }
 
-    /// Takes the results of finished scans. If the history was compacted, the result is empty, and
-    /// its watchers are cancelled or queued again.
+    /// Takes the results of finished scans from the thread pool and schedules their delivery. If the history was
+    /// compacted, the result is empty, and its watchers are cancelled or queued again. Any other failure ends their
+    /// streams and stops the member.
     pub(super) fn handle_scans(&mut self) {
         while let Some(Scan { from, mut watchers, result, .. }) = self.catch_up.results.pop() {
             self.catch_up.is_scanning = false;
@@ -553,8 +563,8 @@ impl Responses<'_> {
     }
 }
 
-/// Returns the result of a scan in any case. If the job is dropped before it has run, the result
-/// says that the pool has stopped.
+/// A scan that was handed to the pool. Dropping the job passes its result to the engine, so there always is one. If the
+/// job is dropped before it has run, the result says that the pool has stopped.
 struct ScanJob {
     scan: Option<Scan>,
     results: Arc<SegQueue<Scan>>,

@@ -1,5 +1,7 @@
-//! A part of history in memory, and which groups want which of its events. This module knows no
-//! watchers and no responses.
+//! Reads past events from disk for watchers that are behind. `catch_up` collects what these watchers want in
+//! [`Interests`] and calls [`Chunk::read`] on a thread pool. The resulting [`Chunk`] holds the events, and tells which
+//! group wants which of them. A *group* is the set of all watchers with the same key range and options, and is
+//! identified by a [`Key`].
 
 use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, ReadError};
 use hashbrown::{HashMap, HashSet};
@@ -8,11 +10,11 @@ use super::Key;
 use super::watcher::{Flags, Interest};
 use crate::matcher::Matcher;
 
-/// Pairs of a group and the index of an event that it wants, sorted.
+/// A sorted list of pairs, each of a group and the index of an event that the group wants.
 pub type Matches = Vec<(Key, u32)>;
 
-/// A chunk ends after the revision that reaches this many matches, because any number of groups may
-/// want the same events.
+/// A chunk ends once it has about this many [`Matches`]. A limit on its events would not be enough, because any number
+/// of groups may want the same event.
 pub const MATCHES_MAX: usize = 1 << 16;
 
 /// History is read by key only for more revisions than this. A scan of fewer takes a few milliseconds.
@@ -22,7 +24,7 @@ const LOOK_UP_COST: usize = 4;
 /// Most bytes of the events of one range that are read by key. They are read at once, because they come in no order.
 const BY_KEY_BYTES_MAX: usize = 16 << 20;
 
-/// The key ranges and filters of some groups.
+/// The key ranges and filters of the groups that are served together.
 #[derive(Default)]
 pub struct Interests {
     groups: HashMap<Key, Interest>,
@@ -41,8 +43,8 @@ impl Interests {
         });
     }
 
-    /// Finds which groups want which of `events`. Also returns how many events were matched. It
-    /// matches whole revisions, and stops after the one that reaches `matches_max` matches.
+    /// Finds which groups want which of `events`, which must be in revision order. Stops after the revision that brings
+    /// the number of matches to `matches_max`. Returns the matches, and how many of `events` were examined.
     pub fn match_events(&self, events: &[&Event], matches_max: usize) -> (Matches, usize) {
         let mut matches = Matches::new();
         let mut index = 0_u32;
@@ -70,15 +72,17 @@ impl Interests {
     }
 }
 
-/// The events that some groups want from a part of history.
+/// The result of one read of history: the events that a set of groups wants from a range of revisions.
 ///
-/// Invariant: for a group among the matches, the chunk has every event that it wants from revision
-/// `from` to before `next_revision`.
+/// Invariant: if a group occurs in `matches`, the chunk has every event in `from..next_revision` that the group wants.
 #[derive(Default)]
 pub struct Chunk {
+    /// The first revision that the chunk covers.
     pub from: i64,
+    /// The first revision that the chunk no longer covers.
     pub next_revision: i64,
     pub events: Vec<Event>,
+    /// Which group wants which element of `events`.
     pub matches: Matches,
     pub source: Source,
 }
@@ -86,18 +90,21 @@ pub struct Chunk {
 /// How a chunk was read.
 #[derive(Default)]
 pub enum Source {
-    /// By a scan of all changes, for all groups.
+    /// By scanning all changes in revision order. The chunk covers all requested groups.
     #[default]
     Scan,
-    /// By a scan, because reading by key has taken too long.
+    /// Like `Scan`, but after an attempt to read by key was abandoned as too expensive.
     ScanInstead,
-    /// By key, for these groups only.
+    /// By looking up the history of each watched key. The chunk covers only these groups.
     Keys(HashSet<Key>),
 }
 
 impl Chunk {
-    /// Reads the events of the groups from revision `from` on: by key if that is allowed and cheaper, else by a scan.
-    /// A chunk has about `bytes_max` bytes. So it may lack groups if it was read by key, and otherwise end before `to`.
+    /// Reads the events that `interests` want in the revisions `from..=to`. Looks up the history of each watched key if
+    /// `may_read_by_key` is set and that is cheaper; otherwise scans all changes.
+    ///
+    /// Reading stops at about `bytes_max` bytes of events. So a chunk that was read by key may omit groups (see
+    /// [`Source::Keys`]), and a scanned chunk may end before `to`.
     pub fn read(
         keyspace: &Keyspace,
         (from, to): (i64, i64),

@@ -1,5 +1,9 @@
-//! Live delivery: hands an applied batch to the watchers that are up to date. Watchers that are
-//! behind are in [`super::catch_up`].
+//! Delivers new events to live watchers, which are the watchers that are up to date. The [`Engine`] calls this code for
+//! each [`AppliedBatch`], the events of one write batch. Each event is matched and encoded once, and then pushed to
+//! every stream that wants it. If a stream's send queue is full, its watcher falls behind, and [`super::catch_up`]
+//! serves it later.
+//!
+//! The engine's *cursor* is the last revision that it has processed.
 
 use std::mem;
 
@@ -75,8 +79,8 @@ impl Engine {
         }
     }
 
-    /// Moves the cursor past revisions whose events did not arrive. Live watchers, and watchers
-    /// that waited for one of these revisions, fall behind.
+    /// Moves the cursor to `revision`, past revisions whose events have not arrived from the apply thread. Live
+    /// watchers, and watchers that start at one of these revisions, fall behind and get the events from history.
     pub(super) fn skip_to(&mut self, revision: i64) {
         let first_missing = self.cursor + 1;
         self.cursor = revision;
@@ -93,11 +97,13 @@ impl Engine {
         self.start_future_watchers();
     }
 
-    /// Detects applied batches that are missing from the mailbox, even if no later batch shows the gap. Does nothing
-    /// while the mailbox holds batches, because the missing one may be among them.
+    /// Detects applied batches that are missing from the mailbox (the queue from the apply thread), even if no later
+    /// batch reveals the gap, and skips the cursor past them. Does nothing while the mailbox holds batches, because the
+    /// missing one may be among them.
     ///
-    /// Apply reports the batches that it leaves out. Apart from that, the published revision may be ahead of the
-    /// mailbox for a moment. If it stays ahead for several ticks, the events are read from history.
+    /// The apply thread reports the batches that it has not queued, for example because the mailbox was full. Apart
+    /// from that, the current revision of the keyspace may be ahead of the mailbox for a moment. If it stays ahead for
+    /// several ticks of the thread's timer, the events are read from history.
     pub(super) fn detect_gap(&mut self) {
         let published = self.keyspace.current_revision();
         if self.watchers.is_empty() || published <= self.cursor || self.mailbox.has_applied() {

@@ -1,5 +1,8 @@
-//! Watch responses as bytes. An event is encoded once, with and without its previous value, and
-//! shared by all responses; each response adds a short prefix. This module knows no watchers.
+//! Encodes the `WatchResponse` messages that the watch engine sends, so that many watchers share the same bytes.
+//!
+//! Concatenated protobuf fields form a valid message. So a response is a short prefix with the header and the watch id
+//! ([`Prefixes`]), followed by the encoded events ([`Payload`]). An event is encoded at most once with its previous
+//! value and once without ([`EventBytes`]), however many watchers receive it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,12 +28,14 @@ pub struct EventBytes<'a> {
 }
 
 impl<'a> EventBytes<'a> {
-    /// An event that is not encoded yet. Its encoded bytes will count in `backlog`.
+    /// Wraps an event without encoding it yet. The encoded bytes will count in `backlog`, which limits the memory of
+    /// unsent responses.
     pub fn new(event: &'a Event, backlog: &'a Arc<Backlog>) -> Self {
         Self { event, backlog, plain: None, with_prev: None }
     }
 
-    /// The event, as the field `events` of a response.
+    /// Returns the event, encoded as one element of the field `events` of a response. It includes the previous value if
+    /// `with_prev` is set and there is one.
     pub fn get(&mut self, with_prev: bool) -> Bytes {
         let encode = |prev| self.backlog.count(encode_event(self.event, prev));
         match self.event.prev.as_ref().filter(|_| with_prev) {
@@ -50,7 +55,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// Adds an event.
+    /// Appends an event that [`EventBytes::get`] has encoded.
     pub fn push(&mut self, event: Bytes) {
         self.bytes += event.len();
         self.events.push(event);
@@ -62,17 +67,18 @@ impl Payload {
         self.events.is_empty()
     }
 
-    /// Number of its events.
+    /// The number of events.
     pub fn len(&self) -> usize {
         self.events.len()
     }
 
-    /// Bytes of its events.
+    /// The total size of the encoded events.
     pub fn byte_len(&self) -> usize {
         self.bytes
     }
 
-    /// Copies the events into one piece, which all receivers share. It counts in `backlog`.
+    /// Copies the events into one buffer, so that each response refers to that buffer and needs no list of events of
+    /// its own. The copy counts in `backlog`.
     pub fn join(&mut self, backlog: &Arc<Backlog>) {
         if self.joined.is_none() {
             self.joined = Some(match &self.events[..] {
@@ -82,7 +88,8 @@ impl Payload {
         }
     }
 
-    /// The response in one message. [`Payload::join`] saves copies if many watchers get it.
+    /// Returns the response as one message: `prefix`, from [`Prefixes::get`], followed by all events. If many watchers
+    /// get the payload, call [`Payload::join`] first.
     pub fn whole(&self, prefix: Bytes) -> MessageParts {
         let mut parts: MessageParts = smallvec![prefix];
         match &self.joined {
@@ -92,8 +99,9 @@ impl Payload {
         parts
     }
 
-    /// The response in one message, or in several as etcd splits it: each below `bytes_max` if
-    /// possible, with at least one event, and all but the last marked as fragments.
+    /// Calls `send` with the response. If the response has `bytes_max` bytes or more, it is split as in etcd, and
+    /// `send` is called for each fragment. A fragment has at least one event and stays below `bytes_max` if possible.
+    /// All but the last have the field `fragment` set.
     pub fn fragments(&self, prefix: Bytes, bytes_max: usize, mut send: impl FnMut(MessageParts)) {
         if prefix.len() + self.bytes < bytes_max || self.events.len() < 2 {
             return send(self.whole(prefix));
@@ -118,11 +126,12 @@ impl Payload {
     }
 }
 
-/// The response header of this member.
+/// Builds the response headers of this member.
 #[derive(Clone)]
 pub struct Headers {
     pub cluster_id: u64,
     pub member_id: u64,
+    /// Returns the current Raft term.
     pub term: Rc<dyn Fn() -> u64>,
 }
 
@@ -137,12 +146,13 @@ impl Headers {
         }
     }
 
-    /// A progress response.
+    /// Builds a progress notification: a response without events, which tells a watcher that it has received everything
+    /// up to `revision`.
     pub fn progress(&self, revision: i64, watch_id: i64) -> pb::WatchResponse {
         pb::WatchResponse { header: Some(self.at(revision)), watch_id, ..Default::default() }
     }
 
-    /// The bytes that precede the events in responses at `revision`.
+    /// Encodes the header for responses at `revision`, from which the prefix for each watcher is built.
     pub fn prefixes(&self, revision: i64) -> Prefixes {
         let response = pb::WatchResponse { header: Some(self.at(revision)), ..Default::default() };
         Prefixes { header: response.encode_to_vec().into(), by_id: Default::default() }
@@ -156,11 +166,11 @@ pub struct Prefixes {
     by_id: Vec<Option<Bytes>>,
 }
 
-/// Watch ids below this one are low.
+/// The prefixes of watch ids below this value are cached.
 const SHARED_IDS: usize = 256;
 
 impl Prefixes {
-    /// The prefix for one watcher.
+    /// Returns the encoded header and `watch_id`, which precede the events in a response.
     pub fn get(&mut self, watch_id: i64) -> Bytes {
         let id = usize::try_from(watch_id).unwrap_or(usize::MAX);
         if !(1..SHARED_IDS).contains(&id) {
@@ -181,7 +191,7 @@ fn prefix(header: &Bytes, watch_id: i64) -> Bytes {
     [&header[..], &response.encode_to_vec()].concat().into()
 }
 
-/// A response without events.
+/// Encodes a whole response into one buffer. This is for responses without events, which share no bytes.
 pub fn message(response: &pb::WatchResponse) -> MessageParts {
     smallvec![Bytes::from(response.encode_to_vec())]
 }

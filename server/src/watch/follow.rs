@@ -1,5 +1,9 @@
-//! Live events for the stream of a bookmark. The engine delivers them as to any watcher. It never reads history for such
-//! a stream, because history may be compacted: the caller takes missed events from the bookmark's journal.
+//! Delivers new events to the client of a bookmark. A bookmark is a named position in the events of a key range, which
+//! the cluster stores so that a client can resume from it.
+//!
+//! The service that streams a bookmark starts a [`Follower`], and the watch [`Engine`] then sends events to the client
+//! as to any watcher that is up to date. If the client falls behind, the engine does not read history, which may be
+//! compacted. Instead, the service reads the missed events from the bookmark's journal, a stored copy of its events.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,19 +16,21 @@ use super::watcher::{Flags, Interest, WatcherState};
 use super::{Engine, Key, StreamId};
 use crate::request::{Backlog, Sink};
 
-/// A stream with one watcher, which gets the events after [`Follower::after`] until it falls behind. Dropping it removes
-/// the stream from the engine, but does not end the call.
+/// A stream in the [`Engine`] with a single watcher, which receives the events after revision [`Follower::after`] until
+/// it falls behind. Dropping the follower removes the stream from the engine, but does not end the client's call.
 pub struct Follower {
     engine: Rc<RefCell<Engine>>,
     stream: StreamId,
     watcher: Key,
     changed: Rc<Notify>,
-    /// The caller must push the events up to this revision before it awaits anything, or drop the follower.
+    /// The current revision when the follower started. The engine sends only later events. To keep events in order, the
+    /// caller must push those up to this revision into the sink before it awaits anything, or else drop the follower.
     pub after: i64,
 }
 
 impl Follower {
-    /// Begins at the current revision. `sink` must have been prepared with [`share_backlog`].
+    /// Starts to send the events of `range` after the current revision to `sink`, with their previous values if
+    /// `prev_kv` is set. `sink` must have been passed to [`share_backlog`] before.
     pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool) -> Self {
         let mut flags = Flags::default();
         flags.set(Flags::PREV_KV, prev_kv);
@@ -37,8 +43,8 @@ impl Follower {
         Self { engine: engine.clone(), stream, watcher, changed: this.streams[stream.0].changed.clone(), after }
     }
 
-    /// Waits until the watcher has fallen behind, and returns the first revision that it has not got. Returns `None` if
-    /// the stream has ended.
+    /// Waits until the watcher has fallen behind, and returns the first revision that it has not received. Returns
+    /// `None` if the stream has ended.
     pub async fn fall_behind(&self) -> Option<i64> {
         loop {
             let (state, next_revision) = self
@@ -61,7 +67,8 @@ impl Drop for Follower {
     }
 }
 
-/// Makes the unread bytes of an empty sink count with those of all watch streams, and returns that count.
+/// Adds `sink`, which must be empty, to the engine's [`Backlog`], the shared limit on the unsent responses of all its
+/// watch streams. Returns the backlog, so that the caller can count its own buffers in it.
 pub fn share_backlog(engine: &Engine, sink: &Sink) -> Arc<Backlog> {
     sink.share(&engine.backlog);
     engine.backlog.clone()

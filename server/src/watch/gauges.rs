@@ -1,4 +1,6 @@
-//! The numbers of streams and watchers of one net thread, for metrics.
+//! The watch metrics of one net thread (a thread that serves client connections). Only that thread can access its watch
+//! engine, so it periodically copies the engine's [`Stats`] into atomics. The code that reports metrics adds up the
+//! values of all threads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,18 +9,20 @@ use super::Stats;
 /// A copy of the [`Stats`] of a net thread, which that thread updates periodically. Every thread can read it.
 #[derive(Default)]
 pub struct WatchGauges {
+    /// Open watch streams.
     pub streams: AtomicU64,
     pub watchers: AtomicU64,
-    /// Watchers that are behind.
+    /// Watchers that are not up to date.
     pub behind: AtomicU64,
+    /// Events sent since the member started, counted once per watcher.
     pub events_sent: AtomicU64,
-    /// Published revisions that live watchers have not received yet. The net thread measures this, because another
-    /// thread would compare a newer revision with an old cursor.
+    /// The number of revisions that readers can already see, but that the engine has not delivered yet. The net thread
+    /// computes the difference itself, because another thread would compare values from different moments.
     pub pending: AtomicU64,
 }
 
 impl WatchGauges {
-    /// Sets all values.
+    /// Copies the values from `stats`.
     pub fn store(&self, stats: &Stats) {
         self.streams.store(stats.streams as u64, Ordering::Relaxed);
         self.watchers.store(stats.watchers as u64, Ordering::Relaxed);

@@ -1,9 +1,11 @@
-//! The watches of one net thread: its streams, groups and watchers, and one turn of its loop. This
-//! module knows no transport, no raft and no clock.
+//! Delivers events to watchers. Each net thread (a thread that serves client connections) has one [`Engine`], which
+//! owns the watchers of its connections. The Watch service passes the requests of clients to the engine, and the
+//! thread's event loop passes it the events of committed writes through [`WatchTurn`]. The engine pushes encoded
+//! responses into the [`Sink`] of each watch stream, from which the transport sends them.
 //!
-//! Reading order: [`ring`] and [`watcher`] (the data), [`encode`] (from a change to bytes), [`Engine`] (streams and
-//! requests), [`deliver`] (live watchers), [`chunk`] and [`catch_up`] (watchers that are behind), [`progress`],
-//! [`follow`] (watchers of bookmarks).
+//! Reading order: [`ring`] (recent events) and [`watcher`] (the state of a watcher), [`encode`] (from events to bytes),
+//! [`Engine`] (streams and requests), [`deliver`] (watchers that are up to date), [`chunk`] and [`catch_up`] (watchers
+//! that are behind), [`progress`] (progress notifications), [`follow`] (watchers of bookmarks).
 
 pub mod catch_up;
 pub mod chunk;
@@ -46,22 +48,26 @@ use progress::Readers;
 use ring::Ring;
 use watcher::{Flags, Groups, Interest, Watcher, WatcherState};
 
-/// What the loop of a net thread calls. After each wake it calls [`WatchTurn::handle_applied`] for the applied batches
-/// in the mailbox, as many as there is time for, and then [`WatchTurn::turn`] once. At each tick it calls
-/// [`WatchTurn::on_tick`] and then also [`WatchTurn::turn`]. A turn that leaves work behind wakes the mailbox itself,
-/// so the loop must let other tasks run between two turns.
+/// The methods with which the event loop of a net thread drives the [`Engine`].
+///
+/// The apply thread puts the events of each write batch, as an [`AppliedBatch`], into the net thread's queue, the
+/// [`Mailbox`], and wakes the loop. The loop calls [`WatchTurn::handle_applied`] for as many batches as it has time
+/// for, and then [`WatchTurn::turn`] once. When its periodic timer fires, it calls [`WatchTurn::on_tick`] before
+/// `turn`. If `turn` leaves work undone, it wakes the loop again, so the loop must let other tasks run between two
+/// calls.
 pub trait WatchTurn {
-    /// Delivers a batch to live watchers and moves the cursor.
+    /// Delivers a batch to the watchers that are up to date, and advances the engine to the batch's last revision.
     fn handle_applied(&mut self, batch: Arc<AppliedBatch>);
-    /// Serves watchers that are behind, within a budget.
+    /// Does a bounded amount of work for the watchers that are behind. One such call is a "turn".
     fn turn(&mut self);
-    /// [`NET_TICK`](limits::NET_TICK) has passed. Turns do not measure time: there may be thousands in one tick.
+    /// Tells the engine that [`NET_TICK`](limits::NET_TICK) has passed. These ticks are the engine's only measure of
+    /// time, because turns come at no fixed rate.
     fn on_tick(&mut self);
 }
 
 slotmap::new_key_type! {
-    /// Names a stream, a group or a watcher of one engine. The key of a removed entry never finds the entry that reuses
-    /// its slot.
+    /// Identifies a stream, a group or a watcher within one engine. This is a slot map key, not a key of the store. The
+    /// key of a removed entry never finds a later entry that reuses its slot.
     pub struct Key;
 }
 
@@ -72,40 +78,48 @@ impl Key {
     }
 }
 
-/// Names a stream of one engine.
+/// Identifies a watch stream, which is one call of the Watch RPC, within one engine.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StreamId(Key);
 
-/// Bounds and intervals.
+/// The settings of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Most bytes of applied batches that are kept for watchers that fall slightly behind.
+    /// The maximum size of the [`Ring`], which keeps recent events in memory for watchers that fall slightly behind.
     pub ring_bytes_max: usize,
-    /// Responses of this size are split for watchers that ask for fragments: `max_request_bytes` + 512 KiB.
+    /// Responses of at least this size are split if the watcher has asked for fragments. A member sets this to
+    /// `max_request_bytes` + 512 KiB.
     pub fragment_bytes: usize,
-    /// Most unread bytes of all streams together. Above it, only streams whose clients read get more.
+    /// The limit on the responses that wait in all streams together. Above it, a stream gets its next response only
+    /// after the transport has taken the previous ones.
     pub backlog_bytes_max: usize,
-    /// Time between periodic progress responses. Up to a tenth is added.
+    /// The time between periodic progress responses. Each stream adds a random jitter of up to a tenth.
     pub progress_interval: Duration,
 }
 
-/// Numbers for metrics.
+/// The counts of one [`Engine`], for metrics.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub streams: usize,
     pub watchers: usize,
+    /// The number of groups. Watchers with the same key range and options form one group.
     pub groups: usize,
-    /// Watchers that are not up to date. They wait for their turn, for a read of history or for credit.
+    /// Watchers that are not up to date. They wait to be served, for a read of history, or for their client to read.
     pub behind: usize,
-    /// Published revisions that live watchers have not been served yet.
+    /// The number of revisions that readers can already see, but that the engine has not delivered yet.
     pub pending: u64,
     /// Events handed to streams since the start, counted once per watcher.
     pub events_sent: u64,
-    /// Unread bytes of all streams. Bytes that streams share count once.
+    /// The size of the responses that wait in all streams. A buffer that several streams share counts once.
     pub backlog_bytes: usize,
 }
 
-/// The watches of one net thread.
+/// Owns the watch streams and watchers of one net thread, and delivers events to them.
+///
+/// The *cursor* is the last revision that the engine has processed. A watcher is *live* if it has received all of its
+/// events up to the cursor, and gets new events as they arrive. A stream has *credit* while its [`Sink`] has room for
+/// more responses. A watcher whose stream has no credit is *parked* and falls *behind*. It catches up later from the
+/// [`Ring`] of recent events, or from history on disk, which a thread pool reads.
 ///
 /// ```text
 ///   mailbox -> handle_applied -> ring
@@ -116,9 +130,9 @@ pub struct Stats {
 ///                  sink  <-  served from the ring  <-  scans of history on the pool
 /// ```
 ///
-/// One thread owns the cursor and the watchers. A watcher goes live in the call that has handed its
-/// stream everything up to the cursor, and falls behind in the call in which its stream refuses a
-/// revision. No event can come between these steps, so none is lost or repeated.
+/// One thread owns the cursor and the watchers. A watcher becomes live in the same call that hands its stream the last
+/// events up to the cursor. It falls behind in the same call that finds its stream without credit. No event can arrive
+/// in the middle of such a call, so none is lost or repeated.
 ///
 /// Invariants:
 /// - `cursor <= published revision`, and it only grows while there are watchers;
@@ -205,7 +219,8 @@ impl Signals {
 }
 
 impl Engine {
-    /// An engine without streams. Headers carry the result of `term`; `pool` runs work that may wait for a disk.
+    /// Creates an engine without streams. `term` returns the current Raft term for response headers. `pool` runs the
+    /// reads of history, which may wait for a disk.
     pub fn new(
         keyspace: Arc<Keyspace>,
         mailbox: Arc<Mailbox>,
@@ -267,15 +282,16 @@ impl Engine {
         StreamId(stream)
     }
 
-    /// Records the client's address for [`Engine::on_read`], and its need for a leader for [`Engine::cut_leaderless`].
-    /// The stream must not have watchers yet.
+    /// Records the client's address, for [`Engine::on_read`], and whether the client requires a leader, for
+    /// [`Engine::cut_leaderless`]. The stream must not have watchers yet.
     pub fn set_caller(&mut self, stream: StreamId, context: &Context) {
         if let Some(state) = self.streams.get_mut(stream.0) {
             (state.requires_leader, state.peer) = (context.requires_leader, context.peer);
         }
     }
 
-    /// Notified when the stream's credit returns and when it ends. `None` if it has ended.
+    /// Returns a `Notify` that fires when the stream has credit again and when it ends. Returns `None` if the stream
+    /// has already ended.
     pub fn changed(&self, stream: StreamId) -> Option<Rc<Notify>> {
         Some(self.streams.get(stream.0)?.changed.clone())
     }
@@ -291,7 +307,8 @@ impl Engine {
         self.streams.remove(stream.0);
     }
 
-    /// Ends the streams that require a leader. Called after three election timeouts without one.
+    /// Ends the streams whose clients require a leader, with [`Error::NoLeader`]. Called when the member has had no
+    /// leader for three election timeouts.
     pub fn cut_leaderless(&mut self) {
         let streams: Vec<Key> = self.streams.keys().filter(|key| self.streams[*key].requires_leader).collect();
         for stream in streams {
@@ -299,7 +316,7 @@ impl Engine {
         }
     }
 
-    /// Numbers for metrics.
+    /// Returns the current counts, for metrics.
     pub fn stats(&self) -> Stats {
         let ahead = self.keyspace.current_revision() - self.cursor;
         Stats {
@@ -314,8 +331,8 @@ impl Engine {
         }
     }
 
-    /// Handles one request of a stream. It is answered at once even without credit, because the
-    /// caller does not read requests while there is none.
+    /// Handles a create, cancel or progress request. The response is queued even if the stream has no credit. The queue
+    /// stays bounded, because the caller reads no further requests until there is credit again.
     pub fn handle_request(&mut self, stream: StreamId, request: pb::WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.handle_create(stream, &create),
@@ -325,7 +342,8 @@ impl Engine {
         }
     }
 
-    /// Refuses a create request with a text for the client.
+    /// Refuses a create request as etcd does: with a response that has both `created` and `canceled` set, and `reason`
+    /// as its `cancel_reason`. The stream stays open.
     pub fn refuse(&mut self, stream: StreamId, reason: impl Into<String>) {
         let header = self.headers.at(self.keyspace.current_revision());
         self.respond(
@@ -381,14 +399,15 @@ impl Engine {
         }
     }
 
-    /// Adds a watcher that is in no list yet.
+    /// Adds a watcher and returns its key. The watcher is not in the list of any state yet, so the caller must call
+    /// `update_state` or cancel it.
     fn add_watcher(&mut self, stream: Key, watch_id: i64, interest: Interest, next_revision: i64, flags: Flags) -> Key {
         let (state, bytes) = (&mut self.streams[stream], interest.bytes());
         state.watchers_bytes += bytes;
         self.watchers_bytes += bytes;
         let reader = self.readers.of_watcher(state.peer, flags, &interest);
         let group = self.groups.join(interest);
-        // A parked watcher is in no list that it would have to leave.
+        // `Parked` is a placeholder: it is a state that the watcher can leave without being removed from a list.
         let key = self.watchers.insert(Watcher {
             stream,
             group,
@@ -524,9 +543,9 @@ impl Engine {
         }
     }
 
-    /// Starts to receive applied batches, before the first watcher is added. A batch that is published after the flag is
-    /// set comes through the mailbox; the revision loaded here covers those published before. A batch that both cover is
-    /// at or below the cursor and is skipped.
+    /// Asks the apply thread for applied batches, before the first watcher is added. A batch that is published after
+    /// that arrives through the mailbox; the revision loaded here covers those published before. A batch that both
+    /// cover is at or below the cursor and is skipped.
     fn subscribe(&mut self) {
         if !self.watchers.is_empty() {
             return;

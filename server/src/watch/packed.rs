@@ -1,5 +1,8 @@
-//! The responses that were last built for watchers that are behind. The watchers of a stream take turns at its credit,
-//! so they need the same events one after the other. This module knows no watchers.
+//! A short-lived cache of encoded events, for watchers that are behind.
+//!
+//! Watchers with the same key range and options (a *group*) need the same events. They often cannot get them at the
+//! same moment, because the send queue of their stream has room for only a few responses. So `catch_up` stores here
+//! what it has encoded for the first watchers, and sends it to the others later without reading or encoding it again.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -7,25 +10,28 @@ use std::mem;
 use super::Key;
 use super::encode::Payload;
 
-/// Most bytes of the kept events. They count twice in the backlog, as a list and in one piece.
+/// The cache is emptied when its events have reached this size. They may count twice in the backlog: as separate
+/// buffers, and joined into one.
 const BYTES_MAX: usize = 4 << 20;
-/// Payloads are kept only while the backlog has this much room, so that they take no credit from streams.
+/// The caller adds a payload only while the backlog, the engine's memory for unsent responses, has this many bytes
+/// free. Otherwise the cache would take memory that the streams need.
 pub const ROOM_BYTES_MIN: usize = 4 * BYTES_MAX;
 
-/// Payloads by group and first revision.
+/// The cached payloads, by group and first revision. A [`Payload`] holds the encoded events of one response.
 ///
 /// Invariant: a payload has all events of its group from its first revision to before its next revision.
 #[derive(Default)]
 pub struct Packed {
     payloads: BTreeMap<(Key, i64), (Payload, i64)>,
     bytes: usize,
-    /// The compact revision when they were built. It decides which events have a previous pair.
+    /// The compact revision when the payloads were built. It decides which events include their previous value.
     compact_revision: i64,
     is_used: bool,
 }
 
 impl Packed {
-    /// Keeps the events of a group from `revision` to before `next_revision`.
+    /// Stores `payload`, which holds the events of `group` in `revision..next_revision`. First empties the cache if it
+    /// is full, or if the compact revision has changed.
     pub fn insert(
         &mut self,
         (group, revision): (Key, i64),
@@ -41,20 +47,22 @@ impl Packed {
         self.is_used = true;
     }
 
-    /// The payload that begins at `revision`, and the revision after it.
+    /// Returns the payload of `group` that begins at `revision`, and the revision that its receiver needs next. Returns
+    /// `None` if there is no such payload, or if the compact revision has changed since it was built.
     pub fn get(&mut self, group: Key, revision: i64, compact_revision: i64) -> Option<(&Payload, i64)> {
         let found = self.payloads.get(&(group, revision)).filter(|_| self.compact_revision == compact_revision);
         self.is_used |= found.is_some();
         found.map(|(payload, next_revision)| (payload, *next_revision))
     }
 
-    /// Where the first payload after `revision` begins. A new one ends there, so that its watchers go on with that one.
+    /// Returns the first revision of the group's next cached payload after `revision`, or `i64::MAX` if there is none.
+    /// The caller ends a new payload before that revision, so that its watchers can continue with the cached one.
     pub fn start_after(&self, group: Key, revision: i64) -> i64 {
         let mut later = self.payloads.range((group, revision + 1)..=(group, i64::MAX));
         later.next().map_or(i64::MAX, |((_, start), _)| *start)
     }
 
-    /// Drops all payloads if none was used since the last tick.
+    /// Called periodically. Empties the cache if it has not been used since the previous call.
     pub fn on_tick(&mut self) {
         if !mem::take(&mut self.is_used) {
             *self = Self::default();

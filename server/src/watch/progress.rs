@@ -1,5 +1,8 @@
-//! Progress responses: they tell a client up to which revision it has received everything. They carry the cursor of the
-//! thread, never the published revision, and are sent only after all events up to the cursor.
+//! Progress responses (etcd's progress notifications), which tell a client up to which revision it has received all
+//! events. The [`Engine`] sends them on request, periodically, and after a linearizable read of a watched range.
+//!
+//! A progress response carries the engine's *cursor*, the last revision whose events it has delivered. It never carries
+//! the store's current revision, which may be newer. Only watchers that are up to date get one.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -10,29 +13,35 @@ use hashbrown::DefaultHashBuilder;
 use super::watcher::{Flags, Interest};
 use super::{Engine, Key, NO_ID, StreamId};
 
-/// The watchers of key ranges that want progress, by their reader: a hash of their connection and their first key.
+/// An index with which [`Engine::on_read`] finds the watchers that a read concerns. It holds the watchers that have set
+/// `progress_notify` and watch a range rather than a single key. They are indexed by their *reader hash*, a hash of the
+/// client's address and the start of the range.
 #[derive(Default)]
 pub(super) struct Readers {
+    /// Pairs of a reader hash and a watcher.
     pub watchers: BTreeSet<(u64, Key)>,
     hasher: DefaultHashBuilder,
 }
 
 impl Readers {
-    /// The reader of a watcher; `None` if no read concerns it.
+    /// Returns the reader hash of a watcher whose client has the address `peer`. Returns `None` if the watcher does not
+    /// belong in the index, or if the address is unknown.
     pub fn of_watcher(&self, peer: Option<SocketAddr>, flags: Flags, interest: &Interest) -> Option<u64> {
         Some(self.of(peer.filter(|_| flags.has(Flags::PROGRESS))?, interest.start_of_range()?))
     }
 
-    /// Kubernetes watches `/registry/pods/`, and reads `/registry/pods` to learn the current revision.
+    /// Computes a reader hash. A trailing slash is ignored, because Kubernetes watches `/registry/pods/` but reads
+    /// `/registry/pods` to learn the current revision.
     fn of(&self, peer: SocketAddr, key: &[u8]) -> u64 {
         self.hasher.hash_one((peer, key.strip_suffix(b"/").unwrap_or(key)))
     }
 }
 
 impl Engine {
-    /// Called after a linearizable read that begins at `key`. Sends progress to the watchers of the same connection that
-    /// want it and whose range begins there, too. Their client probably waits until its cache has reached the revision
-    /// of the read, and would otherwise have to ask for progress.
+    /// Called after the client at address `peer` has made a linearizable read of a range that begins at `key`. Sends a
+    /// progress response to that connection's watchers that have set `progress_notify` and whose range begins at the
+    /// same key. The client is probably waiting for its cache to reach the revision of the read, and would otherwise
+    /// have to request progress.
     pub fn on_read(&mut self, peer: SocketAddr, key: &[u8]) {
         if self.readers.watchers.is_empty() {
             return;
@@ -63,9 +72,9 @@ impl Engine {
         }
     }
 
-    /// Called when the progress interval of the stream is over: sends progress to watchers that want it and have
-    /// received nothing since the last time. A stream without credit gets none, because its client still has responses
-    /// to read.
+    /// Called at the end of each progress interval of a stream. Sends a progress response to each of its watchers that
+    /// has set `progress_notify`, is up to date, and has received no event during the interval. Sends none while the
+    /// stream's send queue is full, because the client still has responses to read.
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
         let Some(state) = self.streams.get(stream.0) else { return };
         let wants = |(_, key): &(&i64, &Key)| self.watchers[**key].flags.has(Flags::PROGRESS);

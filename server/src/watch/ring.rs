@@ -1,12 +1,14 @@
-//! The newest applied batches, kept in memory for the watchers of one net thread. Older history is
-//! read from disk. This module knows no watchers.
+//! A buffer of the most recent events. The watch engine of each thread adds every [`AppliedBatch`] (the events of one
+//! write batch) to its [`Ring`]. Watchers that have fallen slightly behind catch up from the ring; those that need
+//! older events have to read history from disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::published::mailbox::AppliedBatch;
 
-/// The newest applied batches with consecutive revisions, at most `bytes_max` bytes. The newest batch always stays.
+/// The newest applied batches, with consecutive revisions. The oldest batches are dropped when the total size exceeds
+/// `bytes_max`, but the newest one is always kept.
 pub struct Ring {
     batches: VecDeque<Arc<AppliedBatch>>,
     bytes: usize,
@@ -39,18 +41,20 @@ impl Ring {
         self.bytes = 0;
     }
 
-    /// First revision that the ring holds.
+    /// The oldest revision in the ring, or `None` if the ring is empty.
     pub fn first_revision(&self) -> Option<i64> {
         self.batches.front().map(|batch| batch.first_revision)
     }
 
-    /// The first and the last revision that the ring can serve while the thread is at `cursor`.
+    /// Returns the first and the last revision that watchers can get from the ring, or `None` if the ring is empty. The
+    /// last one is at most `cursor`, the revision up to which the engine has delivered events.
     pub fn span(&self, cursor: i64) -> Option<(i64, i64)> {
         let last = self.batches.back()?.last_revision;
         Some((self.first_revision()?, last.min(cursor)))
     }
 
-    /// The batches with `revision` and later ones, oldest first. `None` if some of them have left the ring.
+    /// Returns the batch that contains `revision` and all later batches, oldest first. Returns `None` if the ring is
+    /// empty or begins after `revision`.
     pub fn from(&self, revision: i64) -> Option<impl Iterator<Item = &Arc<AppliedBatch>>> {
         if self.first_revision()? > revision {
             return None;

@@ -1,5 +1,9 @@
-//! Watchers and their groups: what a client watches, and how far it has received events. This module knows no
-//! responses.
+//! The data that the watch engine keeps about its watchers. An [`Interest`] is what a client watches: a key range and
+//! options. Watchers with the same interest form a [`Group`], so that an event is matched and encoded once for all of
+//! them. A [`Watcher`] records how far one of them has received its events.
+//!
+//! The engine's *cursor* is the last revision that it has processed. A watcher is *live* if it has received all of its
+//! events up to the cursor, and *behind* if it still needs some of them.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::WatchCreateRequest;
@@ -12,29 +16,33 @@ use super::{Key, Options};
 use crate::limits;
 use crate::matcher::Matcher;
 
-/// Properties of a watcher or a group, one bit each.
+/// A set of options and state bits. Those marked "Group" are stored in [`Interest::flags`], and those marked "Watcher"
+/// in [`Watcher::flags`].
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flags(u16);
 
 impl Flags {
-    /// Group: puts are left out.
+    /// Group: put events are filtered out.
     pub const NO_PUT: Self = Self(1);
-    /// Group: deletes are left out.
+    /// Group: delete events are filtered out.
     pub const NO_DELETE: Self = Self(2);
     /// Group: events carry the previous value.
     pub const PREV_KV: Self = Self(4);
-    /// Group: responses may be split.
+    /// Group: large responses may be split into fragments.
     pub const FRAGMENT: Self = Self(8);
-    /// Watcher: wants periodic progress.
+    /// Watcher: the client has set `progress_notify`.
     pub const PROGRESS: Self = Self(16);
-    /// Watcher: it has received nothing since the last progress interval, so progress is due at the next one.
+    /// Watcher: it has received no event in the current progress interval, so a progress response is due at the end of
+    /// the interval.
     pub const QUIET: Self = Self(32);
     /// Watcher: it begins at a revision that did not exist when it was created, and has neither
     /// been behind nor received an event yet.
     pub const FUTURE: Self = Self(64);
-    /// Watcher: it is behind, and reading its history by key has taken too long.
+    /// Watcher: it is behind, and looking up the history of its keys one by one has proved too expensive. Until it is
+    /// live again, its events are found by scanning all changes.
     pub const SCANS: Self = Self(128);
-    /// Watcher: it gets only live events. Those that it misses come from the journal of a bookmark.
+    /// Watcher: it serves a bookmark (a stored position from which a client resumes) and gets events only while it is
+    /// live. The bookmark service sends the missed events from its own stored copy.
     pub const BOOKMARK: Self = Self(256);
 
     /// Whether all bits of `other` are set.
@@ -61,31 +69,37 @@ impl Flags {
 pub enum WatcherState {
     /// It is up to date and receives every applied batch. `index` is its index in [`Group::live`].
     Live { index: u32 },
-    /// It is up to date and waits for a later revision than the next one.
+    /// Its start revision is later than the revision after the cursor, so there is nothing to deliver yet.
     Future,
-    /// It is behind the cursor and waits in the queue of `CatchUp`.
+    /// It is behind, and waits in the queue of `CatchUp` to be served from recent events in memory or from disk.
     Queued,
-    /// It is behind the cursor and belongs to a scan of history, which is being prepared, running or being delivered.
+    /// It is behind and belongs to a read of history, which is being prepared, running or being delivered.
     Scanned,
-    /// It is behind the cursor and its stream has no credit.
+    /// It is behind, and waits for its client to read, because the send queue of its stream is full.
     Parked,
     /// A compaction cancelled it. Only its id is still in use.
     Compacted,
-    /// It has [`Flags::BOOKMARK`] and has fallen behind. It gets nothing more.
+    /// It has [`Flags::BOOKMARK`] and has fallen behind. The engine sends it nothing more, and the bookmark service
+    /// takes over.
     Returned,
 }
 
-/// One watcher of a stream. It takes tens of bytes: its events stay in the ring or in history.
+/// One watcher of a watch stream. It takes only tens of bytes, because it has no queue of events: it records which
+/// revision it needs next.
 ///
 /// Invariants: `next_revision` only grows; every matching event below it was handed to the stream; a live watcher has
 /// received everything up to the cursor of the thread, and needs the revision after it.
 #[derive(Debug)]
 pub struct Watcher {
     // These fields never change.
+    /// The stream that receives its responses.
     pub stream: Key,
+    /// Its group in [`Groups::rows`].
     pub group: Key,
+    /// The id by which the client knows it.
     pub watch_id: i64,
     // These fields change.
+    /// The first revision that it may still need. For a live watcher, this advances only when it gets an event.
     pub next_revision: i64,
     pub state: WatcherState,
     pub flags: Flags,
@@ -102,8 +116,8 @@ impl Watcher {
     }
 }
 
-/// What the watchers of a group have in common: key range and options. It is a third of the size of a [`KeyRange`],
-/// because most groups have only one watcher.
+/// What the watchers of a group have in common: a key range and options. The range is stored in a third of the size of
+/// a [`KeyRange`], which matters because most groups have only one watcher.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Interest {
     /// The start of the range, followed by its end if that is [`End::Before`].
@@ -128,7 +142,8 @@ enum End {
 pub struct EmptyRange;
 
 impl Interest {
-    /// Copies the keys, because they are slices of a message: the watcher lives long, and the message may be large.
+    /// Creates an interest in `range` with the group options in `flags`. The keys are copied, because they are slices
+    /// of a request, which may be large and would otherwise stay in memory as long as the watcher.
     pub fn new(range: &KeyRange, flags: Flags) -> Self {
         let (end, end_key) = match &range.end {
             RangeEnd::Point => (End::Point, &[][..]),
@@ -139,7 +154,8 @@ impl Interest {
         Self { keys: [&range.start[..], end_key].concat().into(), start_len: range.start.len() as u32, end, flags }
     }
 
-    /// Reads a create request. An empty key means the first possible one; unknown filters are ignored.
+    /// Takes the range and options from a create request. An empty key means the first possible key, and unknown
+    /// filters are ignored.
     pub fn from_request(create: &WatchCreateRequest) -> Result<Self, EmptyRange> {
         let key = if create.key.is_empty() { &Bytes::from_static(&[0]) } else { &create.key };
         let range = KeyRange::from_wire(key, &create.range_end);
@@ -166,7 +182,7 @@ impl Interest {
         KeyRange { start, end }
     }
 
-    /// The first key of the range; `None` if that is its only key.
+    /// The start of the range, or `None` if the client watches a single key.
     pub fn start_of_range(&self) -> Option<&[u8]> {
         (self.end != End::Point).then(|| &self.keys[..self.start_len as usize])
     }
@@ -187,7 +203,7 @@ impl Interest {
         self.flags.lets_through(event.kind) && self.contains(&event.kv.key)
     }
 
-    /// The most memory that a watcher takes. Watchers of a group share some of it.
+    /// An upper bound on the memory of one watcher with this interest, which counts against the limits on watchers.
     pub fn bytes(&self) -> usize {
         limits::WATCHER_BYTES + self.keys.len()
     }
@@ -200,14 +216,17 @@ pub struct Group {
     pub live: SmallVec<[Key; 2]>,
     /// The number of all its watchers. The group is removed with the last one.
     pub watchers: u32,
-    /// While a revision is delivered: the place of the group among those that get events of it.
+    /// Scratch space for the delivery of one revision: the index of this group's encoded events in the list that is
+    /// being built. `None` at all other times.
     pub payload: Option<u32>,
 }
 
-/// All groups of a thread, by interest and by key.
+/// All groups of one engine.
 #[derive(Default)]
 pub struct Groups {
+    /// The groups, by the [`Key`] with which watchers refer to them.
     pub rows: SlotMap<Key, Group>,
+    /// Finds the groups whose range may contain the key of an event.
     pub matcher: Matcher<Key>,
     /// The number of live watchers in all groups.
     pub live: usize,
@@ -226,7 +245,7 @@ impl Groups {
         key
     }
 
-    /// Responses to a group are split if they have at least this many bytes.
+    /// Returns the size from which responses to `group` are split, or `usize::MAX` if it has not asked for fragments.
     pub fn fragment_bytes(&self, group: Key, options: &Options) -> usize {
         let splits = self.rows[group].interest.flags.has(Flags::FRAGMENT);
         if splits { options.fragment_bytes } else { usize::MAX }
