@@ -1,5 +1,7 @@
-//! One call of a method, on any transport. This module counts and times the call, enforces its deadline, and passes it
-//! to the handler. It knows no headers and no framing of streams.
+//! The life cycle of one RPC, shared by the gRPC server and the JSON gateway. After parsing the request headers, they
+//! open a [`Call`] and run it with [`Call::unary`] or [`Call::stream`]. The call decodes the protobuf request, passes
+//! it to the [`Handler`], which implements the services, and returns encoded responses for the transport to send. It
+//! also enforces the deadline, updates the metrics, and logs slow requests.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -31,21 +33,23 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// The size of the queue of a stream with small responses, such as lease renewals. One response may exceed it.
 const SMALL_ANSWERS_QUEUE_BYTES_MAX: usize = 4 * 1024;
 
-/// The encoded messages of a caller, without framing. If there is an error, it is the last item.
+/// The request messages of a streaming call, as protobuf bytes without gRPC's length prefix. If there is an error, it
+/// is the last item.
 pub(crate) type MessageStream = LocalBoxStream<'static, Result<Bytes, Error>>;
 
-/// A call in progress. Metrics count it as started when it is opened, and as handled when it ends. If it is dropped
-/// before, its caller has cancelled it.
+/// A call in progress. Metrics count it as started when it is opened, and as handled when it ends. A call that is
+/// dropped before its end counts as cancelled by the client.
 pub(crate) struct Call<D: Handler> {
     thread: Rc<NetThread<D>>,
     rpc: Rpc,
     context: Rc<Context>,
     started: Instant,
     deadline: Option<Instant>,
+    /// The metrics have already counted the end of the call.
     is_counted: bool,
     /// The call is a transaction that only reads.
     is_read_only_txn: bool,
-    /// The call may wait for other clients, for any time.
+    /// The call may wait indefinitely for other clients, as a request for a lock does.
     waits_for_others: bool,
 }
 
@@ -62,6 +66,8 @@ impl<D: Handler> Drop for Call<D> {
 }
 
 impl<D: Handler> Call<D> {
+    /// Creates a call of the method `rpc` and counts it as started. `context` describes the client. `timeout` is the
+    /// client's timeout, which counts from `started`.
     pub fn open(
         thread: &Rc<NetThread<D>>,
         rpc: Rpc,
@@ -84,7 +90,7 @@ impl<D: Handler> Call<D> {
         }
     }
 
-    /// The budget for the memory of replies.
+    /// The member's limit on the memory of replies that are being built or wait to be sent.
     pub fn answers(&self) -> &Arc<Budget> {
         &self.thread.options.answers
     }
@@ -109,7 +115,8 @@ impl<D: Handler> Call<D> {
         self.deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Whether the call is a Range, or a transaction that only reads.
+    /// Whether the call is a Range, or a transaction that only reads. For a transaction, this is false until
+    /// [`Self::unary`] has decoded the request.
     pub fn only_reads(&self) -> bool {
         self.rpc == Rpc::Range || self.is_read_only_txn
     }
@@ -121,7 +128,8 @@ impl<D: Handler> Call<D> {
         status
     }
 
-    /// Serves a unary call. The answer is one message with its prefix.
+    /// Serves a unary call: waits for the request `message` and has the handler answer it. Returns the encoded response
+    /// with gRPC's length prefix, or the error status.
     #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
     pub fn unary(
         &mut self,
@@ -220,7 +228,8 @@ impl<D: Handler> Call<D> {
         Ok(request)
     }
 
-    /// Begins a streaming call. If only the server streams, `messages` has one message.
+    /// Begins a streaming call with the client's `messages`; a server-streaming call has exactly one. Returns an error
+    /// status if the deadline has passed, the thread has too many streams, or the method is not served.
     pub fn stream(self, messages: MessageStream) -> Result<StreamingCall<D>, Status> {
         if self.is_late() {
             return Err(self.refuse(Error::DeadlineExceeded));
@@ -274,7 +283,8 @@ const NOT_BEGUN: &[Code] = &[
 /// The codes of writes that could not be proposed, for example without a leader.
 const NOT_PROPOSED: &[Code] = &[Code::Canceled, Code::DeadlineExceeded];
 
-/// A streaming call in progress. Its transport polls it, sends its messages, and ends or drops it.
+/// A streaming call in progress. The transport runs the service with [`Self::poll_service`], sends the responses that
+/// it gets from [`Self::take`], and finally calls [`Self::end`]. Dropping the call cancels it.
 pub(crate) struct StreamingCall<D: Handler> {
     call: Call<D>,
     sink: Sink,
@@ -291,23 +301,27 @@ impl<D: Handler> Drop for StreamingCall<D> {
 }
 
 impl<D: Handler> StreamingCall<D> {
-    /// Polls the service. The call also ends at its deadline, and when the member stops.
+    /// Lets the service run, so that it reads requests and queues responses. This also ends the call when its deadline
+    /// passes or the member stops.
     pub fn poll_service(&mut self, cx: &mut task::Context<'_>) {
         if self.service.as_mut().is_some_and(|service| service.poll_unpin(cx).is_ready()) {
             self.service = None;
         }
     }
 
-    /// Whether the client has stopped reading, so that the call has to end without the queued messages.
+    /// Whether the service has given up on a client that does not read. The transport must then end the call without
+    /// sending the queued messages.
     pub fn is_given_up(&self) -> bool {
         self.sink.is_given_up()
     }
 
+    /// Whether a response is queued.
     pub fn has_message(&self) -> bool {
         self.sink.has_message()
     }
 
-    /// The next message or the end of the call.
+    /// Takes the next queued response, or the result of the call once all responses are taken. If there is neither,
+    /// returns `Pending` and wakes the task later.
     pub fn take(&mut self, cx: &mut task::Context<'_>) -> NextMessage {
         let taken = self.sink.take(cx.waker());
         if let NextMessage::Message(parts) = &taken {
@@ -324,7 +338,7 @@ impl<D: Handler> StreamingCall<D> {
     }
 }
 
-/// Waits for a call that waits for other clients, unless the member stops.
+/// Awaits a call that may block indefinitely, such as a request for a lock. Fails early if the member stops.
 async fn until_stopped<D>(
     thread: &NetThread<D>,
     call: impl Future<Output = Result<Reply, Error>>,

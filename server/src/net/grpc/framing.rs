@@ -1,5 +1,8 @@
-//! The framing of gRPC. Each message has a prefix of five bytes: a compression flag and a length. This module knows no
-//! methods.
+//! gRPC's message framing. In the body of a request or response, each protobuf message follows a prefix of five bytes:
+//! a compression flag, and the length of the message as a big-endian `u32`.
+//!
+//! The gRPC server uses a [`MessageReader`] to split an HTTP/2 request body into messages. The free functions decode
+//! messages, and encode responses with their prefix.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,10 +19,11 @@ use crate::error::Error;
 use crate::net::http2::{RecvStream, STREAM_WINDOW_BYTES};
 use crate::net::partial_requests::{PARTIAL_REQUEST_OVERHEAD_BYTES, PartialRequest, PartialRequests, Received};
 
-/// The length of the prefix.
+/// The length of the prefix before each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// Reads the messages of a request body.
+/// Splits a request body into messages and decompresses them. A call with a single request uses [`Self::only_message`];
+/// other calls use the reader as a `Stream`.
 pub(crate) struct MessageReader {
     body: RecvStream,
     /// Received bytes that are not taken yet. A client cannot make the buffer large by announcing a long message: that
@@ -60,7 +64,8 @@ impl Inflating {
 }
 
 impl MessageReader {
-    /// A reader that refuses messages larger than `message_bytes_max`.
+    /// Creates a reader that refuses messages larger than `message_bytes_max`. Without an `inflater`, it also refuses
+    /// compressed messages. `all` limits the memory of all incompletely received requests of the thread.
     pub fn new(
         body: RecvStream,
         message_bytes_max: usize,
@@ -84,7 +89,7 @@ impl MessageReader {
         self.message_bytes_max = self.message_bytes_max.min(message_bytes);
     }
 
-    /// The next message, or `None` at the end of the body.
+    /// Returns the next message, decompressed and without its prefix, or `None` at the end of the body.
     pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Error>>> {
         let mut inflating = match self.inflating.take() {
             Some(inflating) => inflating,
@@ -139,7 +144,8 @@ impl MessageReader {
         Ok(())
     }
 
-    /// Waits for the client. Returns an error if others need the memory.
+    /// Called while the reader waits for more data. Returns an error if the request is refused because other requests
+    /// need its memory, and is pending otherwise.
     fn poll_wait(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
         // A streaming call may wait for days between two messages. Meanwhile it counts no memory.
         let of_call =
@@ -151,8 +157,11 @@ impl MessageReader {
         self.request.poll_wait(self.buffer.len() + of_call, cx)
     }
 
-    /// Returns the only message of a call after the end of the body, which official clients send with the message. The
-    /// future is boxed, so that calls whose message arrives at once take less memory.
+    /// Reads the request of a unary or server-streaming call. Fails unless the body has exactly one message. So it
+    /// waits for the end of the body, which official clients send together with the message.
+    ///
+    /// The future is boxed, so that it does not enlarge the usual calls, whose message arrives at once and needs no
+    /// reader.
     pub fn only_message(mut self) -> LocalBoxFuture<'static, Result<Received, Error>> {
         let none = "cardinality violation: received no request message from non-client-streaming RPC";
         let several = "cardinality violation: received multiple request messages for non-client-streaming RPC";
@@ -241,12 +250,13 @@ pub(crate) fn is_whole_message(body: &[u8], message_bytes_max: usize) -> bool {
     length == message.len() && length <= message_bytes_max
 }
 
-/// Decodes a message. Its `bytes` fields share the memory of `bytes`, or are copies if that is a `&[u8]`.
+/// Decodes a protobuf message without a prefix. If the input is a `Bytes`, the byte fields of the message share its
+/// memory; from a `&[u8]` they are copied.
 pub(crate) fn decode<M: Message + Default>(bytes: impl Buf) -> Result<M, Error> {
     M::decode(bytes).map_err(|error| malformed(&error))
 }
 
-/// The error for a message that cannot be decoded.
+/// Converts a protobuf decoding error into the error for the client.
 pub(crate) fn malformed(error: &DecodeError) -> Error {
     let text = error.to_string();
     // Only transactions nest. The decoder's text is not used, because it names every level.
@@ -258,7 +268,7 @@ pub(crate) fn encode(message: &impl Message) -> Bytes {
     encode_with(message.encoded_len(), |bytes| message.encode_raw(bytes))
 }
 
-/// Encodes a message of this length with its prefix. `encode` appends the message.
+/// Returns a prefix followed by the message that `encode` appends, which must have exactly `length` bytes.
 pub(crate) fn encode_with(length: usize, encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     // A `BytesMut` would be slower, because it takes a call for each byte of a number.
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
@@ -273,7 +283,8 @@ pub(crate) fn put_prefix(bytes: &mut impl BufMut, length: usize) {
     bytes.put_u32(length as u32);
 }
 
-/// Compresses a message that has a prefix. Empty and large messages stay as they are.
+/// Takes an uncompressed message with its prefix, and returns it compressed with gzip and with a new prefix. Empty and
+/// very large messages are returned unchanged.
 pub(crate) fn compressed(framed: &Bytes) -> Bytes {
     let Some(message) = compression::deflate(&framed[PREFIX_BYTES..]) else { return framed.clone() };
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + message.len());

@@ -1,5 +1,9 @@
-//! Drives one HTTP/2 connection: reads frames, passes requests to the service and writes answers. Unary calls are
-//! polled here, so that one system call writes all answers that are ready. Other streams have their own tasks.
+//! The I/O loop of one HTTP/2 connection. [`serve`] reads frames from the socket, passes each request to a [`Service`],
+//! and writes the responses. It polls the futures of unary calls itself, so that one system call writes all responses
+//! that are ready. Other requests, such as streaming calls, run as tasks of their own.
+//!
+//! Many connections share one single-threaded runtime, the *net thread*. So each poll of a connection, called a *turn*,
+//! does a bounded amount of work and then yields to the others.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -36,22 +40,22 @@ const READ_BYTES_MIN: usize = 8 * 1024;
 const READS_PER_TURN: usize = 2;
 /// Events between two checks of the time. Most events take a microsecond, some a millisecond.
 const EVENTS_PER_CHECK: u32 = 16;
-/// When a net thread holds more than [`limits::UNREAD_BYTES_MAX`], a connection with more unread bytes than this loses
-/// the streams that hold most. It is more than arrives in one turn.
+/// When a net thread has more than [`limits::UNREAD_BYTES_MAX`] of received data that no service has read, each
+/// connection with more unread bytes than this resets the streams that have most. One turn receives less than this.
 const UNREAD_BYTES_OF_CONNECTION: usize = 256 << 10;
 /// Checks for silence in one keepalive interval. A PING is late by at most the time between two checks.
 const KEEPALIVE_CHECKS: u32 = 4;
 
-/// What the HTTP/2 connections of one net thread share.
+/// The settings, memory limits and buffers that all HTTP/2 connections of one net thread share.
 pub(crate) struct ThreadContext {
     transport: TransportOptions,
     /// Bounds the memory of answers that wait to be sent.
     answers: Arc<Budget>,
     /// Turns true when the member stops.
     stopping: watch::Receiver<bool>,
-    /// How often answers that wait to be read are checked.
+    /// The time between two checks for responses that their clients do not read.
     pub(super) answer_check_interval: Duration,
-    /// Received bytes that no service has taken.
+    /// The request bytes that the thread's connections have received and no service has read yet.
     pub(super) unread_bytes: Cell<usize>,
     started: Instant,
     /// Buffers for the connection whose turn it is. An idle connection has none.
@@ -60,6 +64,8 @@ pub(crate) struct ThreadContext {
 }
 
 impl ThreadContext {
+    /// Creates the context of one thread. `answers` limits the memory of responses that wait to be sent. When
+    /// `stopping` turns true, the connections shut down gracefully.
     pub fn new(transport: TransportOptions, answers: Arc<Budget>, stopping: watch::Receiver<bool>) -> Self {
         Self {
             transport,
@@ -84,13 +90,15 @@ impl ThreadContext {
 
 /// Why a connection ends.
 pub(super) enum End {
-    /// The client has closed it, or does not answer.
+    /// The client has closed the connection or does not answer a PING, or the socket has failed.
     Lost,
-    /// The server closes it. Its last frames may wait to be written.
+    /// The server closes the connection, after a graceful shutdown or an error of the client. The last frames may still
+    /// have to be written.
     Closed,
 }
 
-/// Serves a connection. `received` was already read from it, and has at least the preface.
+/// Serves a connection until it ends. `received` holds the bytes that the caller has already read from `socket`, which
+/// include at least the HTTP/2 preface. `pings` limits how often the client may ping; `None` means no limit.
 pub(crate) async fn serve<S: Service>(
     service: S,
     thread: Rc<ThreadContext>,
@@ -113,7 +121,7 @@ pub(crate) async fn serve<S: Service>(
     }
 }
 
-/// One connection.
+/// The state of one connection: its socket, its streams, its unary calls and its buffers.
 pub(super) struct Connection<S> {
     service: S,
     thread: Rc<ThreadContext>,
@@ -123,12 +131,12 @@ pub(super) struct Connection<S> {
     pings: Option<PingPolicy>,
     /// Unary calls with their streams. The client may cancel them.
     calls: FuturesUnordered<Abortable<LocalBoxFuture<'static, (u32, Answer)>>>,
-    /// Read and not handled: less than a frame, unless `has_unhandled`.
+    /// Bytes that were read but not handled yet. Unless `has_unhandled` is set, they are less than a whole frame.
     received: Vec<u8>,
     has_unhandled: bool,
     /// New streams whose requests are not complete yet. Empty once everything that was read is handled.
     started_calls: Vec<u32>,
-    /// Bytes on their way into the socket, of which `written` have arrived there.
+    /// The buffer that is being written to the socket. Its first `written` bytes are already written.
     writing: Vec<u8>,
     written: usize,
     /// TLS may hold written bytes back until a flush.
@@ -161,6 +169,7 @@ impl Turn {
 }
 
 impl<S: Service> Connection<S> {
+    /// Creates a connection that has not handled any bytes yet. The arguments are those of [`serve`].
     pub(super) fn new(
         service: S,
         thread: Rc<ThreadContext>,
@@ -189,7 +198,7 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Polls calls, reads and writes.
+    /// Runs one turn: polls the unary calls, reads requests and writes responses. Is ready when the connection ends.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         self.handle.task.borrow_mut().clone_from(cx.waker());
         self.turn = Turn::start();
@@ -266,7 +275,7 @@ impl<S: Service> Connection<S> {
         self.unread_bytes = bytes;
     }
 
-    /// Bytes that the socket has not taken.
+    /// The number of buffered bytes that have not been written to the socket yet.
     pub(super) fn unwritten(&self) -> usize {
         self.writing.len() - self.written + self.handle.streams.borrow().out.len()
     }
@@ -505,7 +514,7 @@ impl<S: Service> Connection<S> {
         unsent
     }
 
-    /// Ends everything that serves the connection.
+    /// Closes all streams, and cancels the calls and tasks that serve them.
     pub(super) fn cancel_all(&mut self) {
         let closed = self.handle.streams.borrow_mut().close_all();
         closed.into_iter().for_each(ServedBy::cancel);
@@ -514,8 +523,9 @@ impl<S: Service> Connection<S> {
     }
 }
 
-/// Runs beside a connection. Begins its graceful shutdown when the member stops, and aborts responses that the client
-/// does not read. Returns when a silent client does not answer a PING.
+/// Runs concurrently with the I/O loop of a connection. Begins the graceful shutdown when the member stops, aborts
+/// responses that the client does not read, and sends keepalive PINGs. Returns only if the client does not answer such
+/// a PING.
 pub(super) async fn supervise<S: Service>(handle: &ConnectionHandle, thread: &ThreadContext) -> End {
     let mut stopping = thread.stopping.clone();
     let drain = async {

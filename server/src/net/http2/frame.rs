@@ -1,4 +1,6 @@
-//! Reads the headers of HTTP/2 frames and writes whole frames (RFC 9113, 4 and 6). Knows no connection.
+//! The wire format of HTTP/2 frames (RFC 9113, 4 and 6): constants, error codes, and functions without state. The code
+//! that receives frames parses them with [`FrameHeader::read`]. The code that sends frames appends them to a
+//! connection's write buffer with the `put` functions.
 
 /// The length of a frame header.
 pub(super) const FRAME_HEADER_BYTES: usize = 9;
@@ -13,6 +15,7 @@ pub(super) const WINDOW_DEFAULT: i64 = 65_535;
 /// The default size of HPACK's dynamic table. This server does not change it.
 pub(super) const TABLE_BYTES_DEFAULT: usize = 4096;
 
+// Frame types.
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const PRIORITY: u8 = 2;
@@ -24,19 +27,21 @@ pub(super) const GOAWAY: u8 = 7;
 pub(super) const WINDOW_UPDATE: u8 = 8;
 pub(super) const CONTINUATION: u8 = 9;
 
+// Frame flags. The meaning of a bit depends on the frame type.
 pub(super) const ACK: u8 = 0x1;
 pub(super) const END_STREAM: u8 = 0x1;
 pub(super) const END_HEADERS: u8 = 0x4;
 pub(super) const PADDED: u8 = 0x8;
 pub(super) const HAS_PRIORITY: u8 = 0x20;
 
+// The identifiers of the parameters in a SETTINGS frame.
 pub(super) const SETTINGS_ENABLE_PUSH: u16 = 2;
 pub(super) const SETTINGS_MAX_CONCURRENT_STREAMS: u16 = 3;
 pub(super) const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
 pub(super) const SETTINGS_MAX_FRAME_SIZE: u16 = 5;
 pub(super) const SETTINGS_MAX_HEADER_LIST_SIZE: u16 = 6;
 
-/// Why a stream or a connection ends (RFC 9113, 7).
+/// An HTTP/2 error code, which RST_STREAM and GOAWAY frames carry (RFC 9113, 7).
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reason(pub u32);
 
@@ -56,6 +61,7 @@ impl Reason {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionError {
     pub reason: Reason,
+    /// The debug data of the GOAWAY frame, which is also logged.
     pub message: &'static str,
 }
 
@@ -64,19 +70,23 @@ impl ConnectionError {
         Self { reason, message }
     }
 
+    /// An error with the code `PROTOCOL_ERROR`.
     pub(super) const fn protocol(message: &'static str) -> Self {
         Self::new(Reason::PROTOCOL_ERROR, message)
     }
 
+    /// An error with the code `FRAME_SIZE_ERROR`.
     pub(super) const fn size(message: &'static str) -> Self {
         Self::new(Reason::FRAME_SIZE_ERROR, message)
     }
 
+    /// An error with the code `ENHANCE_YOUR_CALM`, for a client that causes excessive load.
     pub(super) const fn calm(message: &'static str) -> Self {
         Self::new(Reason::ENHANCE_YOUR_CALM, message)
     }
 }
 
+/// The error for a client that raises a flow-control window above [`WINDOW_MAX`].
 pub(super) const WINDOW_TOO_LARGE: ConnectionError =
     ConnectionError::new(Reason::FLOW_CONTROL_ERROR, "a window larger than allowed");
 
@@ -85,8 +95,10 @@ pub(super) const WINDOW_TOO_LARGE: ConnectionError =
 pub(super) struct FrameHeader {
     /// The length of the payload in bytes.
     pub length: usize,
+    /// The frame type, such as [`DATA`].
     pub kind: u8,
     pub flags: u8,
+    /// The stream id, or 0 for a frame that concerns the whole connection.
     pub stream: u32,
 }
 
@@ -98,6 +110,7 @@ impl FrameHeader {
         Some(Self { length, kind, flags, stream: u32::from_be_bytes([d & 0x7f, e, f, g]) })
     }
 
+    /// Whether `flag`, such as [`END_STREAM`], is set.
     pub fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
@@ -117,7 +130,7 @@ pub(super) fn put(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: 
     out.extend_from_slice(payload);
 }
 
-/// Writes a frame whose payload is one number.
+/// Writes a frame whose payload is one 32-bit number: RST_STREAM or WINDOW_UPDATE.
 pub(super) fn put_number(out: &mut Vec<u8>, kind: u8, stream: u32, number: u32) {
     put(out, kind, 0, stream, &number.to_be_bytes());
 }
@@ -139,7 +152,8 @@ pub(super) fn put_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
     }
 }
 
-/// Writes a header block as one HEADERS frame, followed by CONTINUATION frames if it exceeds the client's frame size.
+/// Writes an HPACK-encoded header block as a HEADERS frame. If the block exceeds `payload_max`, the client's maximum
+/// frame size, the rest follows in CONTINUATION frames.
 pub(super) fn put_block(out: &mut Vec<u8>, stream: u32, block: &[u8], ends_stream: bool, payload_max: usize) {
     let end = if ends_stream { END_STREAM } else { 0 };
     if block.len() <= payload_max {

@@ -1,5 +1,7 @@
-//! The head of a request: its header fields, checked by the rules of HTTP/2 (RFC 9113, 8.2 and 8.3). Of all fields, it
-//! interprets only the pseudo-fields and `content-length`.
+//! The header fields of an HTTP/2 request. The code that receives frames adds each decoded field to a [`Head`], which
+//! validates it by the rules of HTTP/2 (RFC 9113, 8.2 and 8.3). The service that answers the request then reads the
+//! method, the path and the other fields from it. Only the pseudo-header fields and `content-length` are interpreted
+//! here.
 
 use std::ops::Range;
 
@@ -12,7 +14,8 @@ const FIELD_OVERHEAD: usize = 32;
 const CONNECTION_FIELDS: [&[u8]; 5] =
     [b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"];
 
-/// A request without its body. Once it is checked, all names are lower-case tokens.
+/// The header fields of a request, or its trailers. After [`Head::check_request`] has succeeded, all names are valid
+/// and in lower case.
 #[derive(Debug, Default)]
 pub(crate) struct Head {
     /// All names and values.
@@ -37,7 +40,8 @@ impl Head {
         Self { text: Vec::with_capacity(256), fields: Vec::with_capacity(8), ..Self::default() }
     }
 
-    /// Adds the next field. Fields beyond the limit are counted but not stored.
+    /// Adds the next field. If it is invalid, [`Self::check_request`] and [`Self::check_trailers`] report that later.
+    /// Fields beyond [`HEADER_LIST_BYTES_MAX`] are counted but not stored.
     pub(super) fn add(&mut self, name: &[u8], value: &[u8]) {
         self.size = self.size.saturating_add(name.len() + value.len() + FIELD_OVERHEAD);
         if self.is_too_large() {
@@ -94,12 +98,13 @@ impl Head {
         start..self.text.len() as u32
     }
 
-    /// Whether the fields exceed the limit.
+    /// Whether the fields exceed [`HEADER_LIST_BYTES_MAX`].
     pub(super) fn is_too_large(&self) -> bool {
         self.size > HEADER_LIST_BYTES_MAX
     }
 
-    /// Checks that the fields form a request.
+    /// Checks that all fields are valid and that the required pseudo-header fields are present. The error describes the
+    /// first violation.
     pub(super) fn check_request(&self) -> Result<(), &'static str> {
         if let Some(error) = self.error {
             return Err(error);
@@ -114,7 +119,7 @@ impl Head {
         if is_complete { Ok(()) } else { Err("a request without method, scheme or path") }
     }
 
-    /// Checks that the fields may follow a body.
+    /// Checks that the fields are valid as trailers, which must not have pseudo-header fields.
     pub(super) fn check_trailers(&self) -> Result<(), &'static str> {
         match self.error {
             Some(error) => Err(error),
@@ -149,6 +154,7 @@ impl Head {
         self.pseudo(PATH)
     }
 
+    /// The value of `:authority`, or an empty slice if the client has sent none.
     pub fn authority(&self) -> &[u8] {
         self.pseudo(AUTHORITY)
     }

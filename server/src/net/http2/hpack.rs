@@ -1,5 +1,6 @@
-//! HPACK, the encoding of header blocks (RFC 7541). The decoder has a dynamic table, the encoder uses none. Neither
-//! knows what fields mean.
+//! HPACK, the compression of HTTP/2 headers (RFC 7541). Each connection has a [`Decoder`], which turns the header
+//! blocks of requests into names and values. The code that builds responses encodes their headers with [`put_field`].
+//! The encoder uses only the static table, so its output can be computed once and sent on any connection.
 
 use std::collections::VecDeque;
 
@@ -16,7 +17,8 @@ const DECODED_BYTES_MAX: usize = 4 * HEADER_LIST_BYTES_MAX;
 /// the client may allow no table.
 pub(super) const TABLE_SIZE_ZERO: u8 = 0x20;
 
-/// A malformed header block. After it, the content of the dynamic table is unknown.
+/// The error for a malformed header block, with a description of the fault. The connection must be closed, because the
+/// content of the dynamic table is now unknown.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct BadBlock(pub &'static str);
 
@@ -38,8 +40,9 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Calls `field` with the name and value of each field of a block. Returns false if the block is far too large;
-    /// then the rest of it was not decoded.
+    /// Calls `field` with the name and value of each field in `block`. Returns true if the whole block was decoded.
+    /// Returns false if decoding stopped early because the fields exceed `DECODED_BYTES_MAX`; the connection must then
+    /// be closed.
     pub fn decode(&mut self, block: &[u8], mut field: impl FnMut(&[u8], &[u8])) -> Result<bool, BadBlock> {
         let (mut rest, mut has_fields, mut size) = (block, false, 0);
         while let Some(first) = rest.first().copied() {
@@ -198,7 +201,7 @@ fn put_integer(out: &mut Vec<u8>, first: u8, prefix_bits: u32, value: usize) {
     out.push(left as u8);
 }
 
-/// Appends a field. The client does not add it to its dynamic table.
+/// Appends one encoded header field to the header block `out`. The encoding does not use or change the dynamic table.
 pub(crate) fn put_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     if let Some(place) = STATIC.iter().position(|entry| entry.0 == name && entry.1.as_bytes() == value) {
         return put_integer(out, 0x80, 7, place + 1);

@@ -1,5 +1,6 @@
-//! Decodes the Huffman code of HPACK (RFC 7541, appendix B), four bits a step. The server does not encode with it,
-//! because the headers of responses are short.
+//! Decodes the Huffman code with which clients compress header names and values (RFC 7541, appendix B). The HPACK
+//! decoder calls [`decode`] for each such string. Decoding looks up four bits at a time in a table that is built at
+//! compile time. There is no encoder, because the headers of responses are short.
 
 /// The length of the code of each symbol, in bits. The code is canonical: codes of the same length increase with their
 /// symbols, and the first code of each length follows the last shorter one.

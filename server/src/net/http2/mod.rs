@@ -1,8 +1,10 @@
-//! The server side of HTTP/2 (RFC 9113) with header compression (RFC 7541). It knows no gRPC.
+//! The server side of HTTP/2 (RFC 9113) with header compression (RFC 7541). For each client connection that speaks
+//! HTTP/2, the network layer calls [`serve`] with the socket and a [`Service`]. The service gets each request and
+//! produces its response; gRPC and the HTTP endpoints are implemented there, not in this module.
 //!
 //! Daymark does not use the library `h2`, because HTTP/2 takes most of the CPU time of a small call: with `h2`, a put
-//! takes half as much CPU time again. This server has no server push and no priorities. It encodes headers without a
-//! dynamic table and without Huffman codes.
+//! takes 50 % more CPU time. This server has no server push and no priorities. It encodes headers without a dynamic
+//! table and without Huffman codes.
 //!
 //! Reading order: [`service`] is the boundary to the code that serves the streams. [`connection`] reads and writes a
 //! socket. [`streams`] holds the open streams and their windows, [`receive`] handles received frames, and [`send`]

@@ -1,8 +1,9 @@
-//! Limits how often a client may ping, by the rules of grpc-go.
+//! Limits how often a client may send HTTP/2 PING frames, by the rules of grpc-go's keepalive enforcement. The
+//! connection reports each PING to its [`PingPolicy`], and closes with a GOAWAY if there are too many.
 
 use std::time::{Duration, Instant};
 
-/// The message of the GOAWAY after too many pings. Clients look for it and ping less often.
+/// The debug data of the GOAWAY after too many pings. gRPC clients recognize it and then ping less often.
 pub(super) const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
 /// The least interval of pings, if none is configured.
@@ -12,7 +13,7 @@ const INTERVAL_IDLE: Duration = Duration::from_secs(2 * 3600);
 /// Early pings that are tolerated.
 const STRIKES_MAX: u32 = 2;
 
-/// Judges the pings of one connection.
+/// Counts the pings of one connection that arrive too soon after the previous one.
 pub(crate) struct PingPolicy {
     interval: Duration,
     last: Option<Instant>,
@@ -20,13 +21,14 @@ pub(crate) struct PingPolicy {
 }
 
 impl PingPolicy {
-    /// Allows pings at this interval while a call is open; zero means the default.
+    /// Allows one ping per `interval` while a call is open. Zero means the default of five minutes.
     pub fn new(interval: Duration) -> Self {
         Self { interval: if interval.is_zero() { INTERVAL_DEFAULT } else { interval }, last: None, strikes: 0 }
     }
 
-    /// Counts a ping. Returns whether there have been too many. `has_answered` means that the server has sent headers
-    /// or data since the last ping. Such a ping is always allowed.
+    /// Records a ping, and returns true if the client has now pinged too often. `has_calls` says whether the connection
+    /// has open streams. `has_answered` says whether the server has sent headers or data since the previous ping; if
+    /// so, the ping is always allowed and the count starts again.
     pub(super) fn is_excessive(&mut self, now: Instant, has_calls: bool, has_answered: bool) -> bool {
         let last = self.last.replace(now);
         if has_answered {

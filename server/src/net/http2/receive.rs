@@ -1,5 +1,7 @@
-//! The receiving half of the HTTP/2 protocol (RFC 9113). It reads frames and returns events. It knows no socket and no
-//! clock.
+//! The receiving half of the HTTP/2 protocol (RFC 9113). The connection passes the bytes that it has read to
+//! [`Receiver::next`]. The receiver parses and validates the frames, updates the connection's [`Streams`], and returns
+//! an [`Event`] for whatever the connection must act on, such as a new request. It also detects clients that flood the
+//! server with frames. It does no I/O and reads no clock.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -13,10 +15,10 @@ use super::streams::{Event, Owner, Streams};
 /// The bytes that every HTTP/2 connection begins with.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-// The bounds below end a connection. Each is far above what official clients do.
+// A client that exceeds one of the limits below loses its connection. Each is far above what official clients do.
 
-/// The streams that a client may cancel in a second, in addition to those that were open when the second began.
-/// Thousands of calls may reach their deadline together.
+/// How many streams a client may cancel in a second, in addition to the number that were open when the second began.
+/// The limit is high because thousands of calls may reach their deadline together.
 pub(super) const CANCELLED_STREAMS_MAX: usize = 10_000;
 /// After a pause of the server, the cancellations of several seconds arrive at once. So the limit grows with the length
 /// of the pause, up to this many seconds.
@@ -32,9 +34,9 @@ pub(super) const SETTINGS_FRAMES_MAX: usize = 1000;
 /// updates all open streams and takes some 20 ns for each. So a client may have many streams, or change the window
 /// often, but not both.
 pub(super) const WINDOW_UPDATES_MAX: usize = 2_000_000;
-/// The largest header block before it is decoded, and the most frames that it may have. Official clients send one
-/// frame.
+/// The maximum size of a header block before it is decoded.
 const HEADER_BLOCK_BYTES_MAX: usize = 256 * 1024;
+/// The most frames that one header block may have. Official clients send one frame.
 pub(super) const HEADER_BLOCK_FRAMES_MAX: usize = 64;
 
 /// The outcome of a frame: an event, nothing, or the end of the connection.
@@ -83,7 +85,7 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    /// Creates the receiver of a connection that begins in this second.
+    /// Creates the receiver of a new connection. `second` is the current time, as for [`Self::next`].
     pub fn new(second: u64) -> Self {
         Self {
             preface_left: PREFACE.len(),
@@ -101,7 +103,11 @@ impl Receiver {
         }
     }
 
-    /// Returns the next event in `read`, or `None` if it needs more bytes. `second` is the current time in seconds.
+    /// Consumes frames from `read` until one results in an event, and returns that event. Returns `None` if more bytes
+    /// are needed, and an error if the connection must be closed. Replies that the protocol requires, such as
+    /// acknowledgements, are written to `streams.out`.
+    ///
+    /// `second` is the current time in whole seconds on a monotonic clock. It is used for the rate limits.
     pub fn next<T: Owner>(&mut self, streams: &mut Streams<T>, read: &mut BytesMut, second: u64) -> Outcome<T> {
         self.rates.on_second(second, streams.open.len());
         if self.preface_left > 0 && !self.take_preface(read)? {

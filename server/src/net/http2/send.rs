@@ -1,6 +1,9 @@
-//! The sending half of the HTTP/2 protocol of one connection: responses, resets and GOAWAY. Data is sent at once if the
-//! windows and the buffer allow it. Otherwise it waits in the queue of its stream. Streams with a queue take turns and
-//! send one frame each. Knows no socket.
+//! The sending half of the HTTP/2 protocol: the methods of [`Streams`] that turn responses into frames. The connection
+//! and the tasks that serve its streams call them. The frames go into a write buffer, the [`FrameWriter`], which the
+//! connection writes to the socket.
+//!
+//! Data enters the buffer at once if the flow-control windows and the size of the buffer allow it. Otherwise it waits
+//! in the [`Queue`] of its stream. Streams with a queue are served round-robin, one frame each.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -16,7 +19,8 @@ use crate::limits;
 
 /// No more data is added to the write buffer of a connection once it has this size.
 pub(super) const WRITE_BUFFER_BYTES: usize = 64 * 1024;
-/// Closed streams stay in the send order until it is longer than twice the number of open streams plus this.
+/// Closed streams are purged from the round-robin list, `Streams::send_order`, when its length exceeds twice the number
+/// of open streams plus this value.
 pub(super) const SEND_ORDER_SLACK: usize = 64;
 
 /// Header fields, encoded by [`hpack::put_field`].
@@ -27,7 +31,7 @@ pub(crate) type Fields = Cow<'static, [u8]>;
 pub(super) struct Queue {
     pieces: VecDeque<Bytes>,
     end: Option<End>,
-    /// The share of the reply budget for the memory of the pieces.
+    /// The reservation for `pieces` in the member's memory budget for replies.
     share: Option<Share>,
     /// The queue already existed at the last call of [`Streams::unread_answers`].
     is_old: bool,
@@ -41,7 +45,7 @@ pub(super) enum End {
     Trailers(Fields),
 }
 
-/// Writes frames into a buffer, from which the connection takes them.
+/// The write buffer of a connection: encoded frames that wait to be written to the socket.
 pub(crate) struct FrameWriter {
     pub(super) bytes: Vec<u8>,
     /// No header block has been written yet.
@@ -57,11 +61,12 @@ impl Default for FrameWriter {
 }
 
 impl FrameWriter {
+    /// The number of buffered bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Takes the buffer in exchange for an empty one.
+    /// Exchanges the buffer with `empty`, which then holds the buffered frames.
     pub fn swap(&mut self, empty: &mut Vec<u8>) {
         std::mem::swap(&mut self.bytes, empty);
     }
@@ -71,7 +76,7 @@ impl FrameWriter {
         std::mem::take(&mut self.has_answered)
     }
 
-    /// Writes a PING, to learn whether the client is still there.
+    /// Writes a keepalive PING.
     pub fn put_ping(&mut self) {
         frame::put(&mut self.bytes, frame::PING, 0, 0, b"daymark?");
     }
@@ -92,7 +97,8 @@ impl FrameWriter {
 }
 
 impl<T: Owner> Streams<T> {
-    /// Sends a whole response. `share` reserves the memory of `data` in the reply budget while `data` is queued.
+    /// Sends a whole response: the encoded headers `head`, the body `data`, and `trailers`. `share` is the reservation
+    /// for `data` in the member's memory budget for replies, and is kept for as long as `data` is queued.
     pub fn send_response(&mut self, stream: u32, head: &[u8], data: Bytes, trailers: Fields, share: Option<Share>) {
         if !self.is_open(stream) {
             return;
@@ -109,7 +115,8 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Whether data can be sent now, in one frame: windows and buffer allow it, and nothing waits before it.
+    /// Whether `bytes` of data can be sent on `stream` now, in one frame. The flow-control windows and the write buffer
+    /// must have room, and the stream must have no queued data.
     pub fn goes_at_once(&self, stream: u32, bytes: usize) -> bool {
         let Some(state) = self.open.get(&stream) else { return false };
         // Some clients accept frames of 16 MiB. Such a frame would exceed the buffer, and all other streams would wait
@@ -119,7 +126,7 @@ impl<T: Owner> Streams<T> {
         state.queue.is_none() && self.out.len() < WRITE_BUFFER_BYTES && bytes <= frame_max && bytes as i64 <= window
     }
 
-    /// Sends the head of a response. If `ends` is set, the head also ends the response.
+    /// Sends the encoded headers of a response. If `ends` is set, they also end the response.
     pub fn send_head(&mut self, stream: u32, fields: &[u8], ends: bool) {
         if !self.is_open(stream) {
             return;
@@ -148,8 +155,9 @@ impl<T: Owner> Streams<T> {
         self.enqueue(stream, Bytes::new(), Some(End::Trailers(fields)), None);
     }
 
-    /// Ends a response with trailers and drops its queue. Trailers need no window. A reset would be wrong: it does not
-    /// tell whether the request was carried out, and some clients would repeat the request.
+    /// Discards the queued data of a response and ends it with the trailers `fields`, which are not subject to flow
+    /// control. RST_STREAM would be wrong here: it does not tell whether the request was carried out, and some clients
+    /// would repeat the request.
     pub fn abort(&mut self, stream: u32, fields: Fields) {
         if let Some(state) = self.open.get_mut(&stream) {
             state.queue = None;
@@ -169,10 +177,12 @@ impl<T: Owner> Streams<T> {
         Some(window.min(self.send_window).max(1) as usize)
     }
 
-    /// Returns the streams whose responses must be aborted, each with the error for its client. Such a response has
-    /// been queued since the last call, other requests need its memory, and the whole connection has sent hardly any
-    /// queued data since that call. Progress is measured for the connection, because on a slow line many responses
-    /// share a small rate.
+    /// Finds the responses that must be aborted because the client does not read them. Returns their stream ids, each
+    /// with the error for the client. The connection calls this periodically.
+    ///
+    /// A response is chosen if it was already queued at the previous call, the memory budget for replies is running
+    /// low, and the whole connection has sent hardly any queued data since that call. Progress is measured for the
+    /// connection, because on a slow network many responses share a small rate.
     pub fn unread_answers(&mut self) -> Vec<(u32, Error)> {
         let is_reading = std::mem::take(&mut self.queued_bytes_sent) >= limits::ANSWER_PROGRESS_BYTES;
         let mut unread = Vec::new();
@@ -187,12 +197,14 @@ impl<T: Owner> Streams<T> {
         unread
     }
 
-    /// Whether any queued response has a share of the reply budget.
+    /// Whether any queued response has reserved memory in the budget for replies, so that [`Self::unread_answers`] has
+    /// something to check.
     pub fn has_waiting_answers(&self) -> bool {
         self.open.values().any(|stream| stream.queue.as_ref().is_some_and(|queue| queue.share.is_some()))
     }
 
-    /// Applies a larger initial window to all streams, and continues those that waited for a window.
+    /// Called after the client has raised `SETTINGS_INITIAL_WINDOW_SIZE`. Resumes the streams whose send window was
+    /// exhausted and is open now. Fails if a window exceeds the protocol's maximum.
     pub(super) fn on_initial_window(&mut self) -> Result<(), ConnectionError> {
         let window = self.peer.initial_window;
         let before = std::mem::replace(&mut self.peer.least_window, window);
@@ -212,7 +224,8 @@ impl<T: Owner> Streams<T> {
         Ok(())
     }
 
-    /// Continues a stream after its window has changed, if the window is open now.
+    /// Called after the send window of a stream has grown. If the window is open now, schedules the stream's queued
+    /// data, or tells its service that it may send more.
     pub(super) fn on_window(&mut self, stream: u32) {
         let Some(state) = self.open.get_mut(&stream) else { return };
         if state.send_credit + self.peer.initial_window <= 0 {

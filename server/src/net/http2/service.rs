@@ -1,4 +1,6 @@
-//! The boundary between HTTP/2 and the code that serves its streams.
+//! The interface between the HTTP/2 server and the code that answers requests (gRPC and the HTTP endpoints). For each
+//! request, the connection calls [`Service::begin`] with the headers and the [`Body`]. The service either returns a
+//! future of the complete [`Answer`], as for a unary gRPC call, or streams the response from a task of its own.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -12,8 +14,11 @@ use crate::error::Error;
 
 /// Serves the streams of one connection.
 pub(crate) trait Service {
-    /// Begins to serve a request. The connection polls the returned call until it has the answer, and drops the call if
-    /// the client cancels it. Returns `None` if a task serves the request, or if the request was refused.
+    /// Begins to serve a request with the headers `head`, which arrived at `received_at`.
+    ///
+    /// Returns the future of the response. The connection polls it, and drops it if the client cancels the request.
+    /// Returns `None` if the service has refused the request ([`Body::refuse`]) or answers it from a task
+    /// ([`Body::open`]).
     fn begin(
         &self,
         head: &Head,
@@ -21,17 +26,20 @@ pub(crate) trait Service {
         received_at: Instant,
     ) -> Option<impl Future<Output = Answer> + 'static>;
 
-    /// The head of a response that consists of this error.
+    /// Returns the encoded headers of a response that reports `error` and has no body. The connection sends them in
+    /// place of an answer for which there is no memory.
     fn error_head(error: Error) -> Vec<u8>;
 
-    /// The trailers of a response that ends with this error.
+    /// Returns encoded trailers that report `error`. The connection ends a response with them if the client does not
+    /// read it.
     fn error_trailers(error: Error) -> Vec<u8>;
 }
 
-/// The answer to a call. Header fields are encoded by `put_field`.
+/// The complete response to a unary call. Headers and trailers are already HPACK-encoded, by `put_field`.
 pub(crate) enum Answer {
-    /// A head without data.
+    /// A response that consists only of headers, such as a gRPC error.
     Head(Vec<u8>),
+    /// A response with headers (`head`), a body (`data`) and trailers.
     Message {
         head: &'static [u8],
         data: Bytes,
@@ -41,11 +49,14 @@ pub(crate) enum Answer {
     },
 }
 
-/// The body of a request as far as it has been received.
+/// The body of a new request, as far as it has been received. The service consumes it with [`Self::take`],
+/// [`Self::refuse`], [`Self::receive`] or [`Self::open`].
 pub(crate) struct Body<'a> {
     pub(super) connection: &'a Rc<ConnectionHandle>,
+    /// The id of the request's stream.
     pub(super) stream: u32,
     pub(super) received: Bytes,
+    /// Whether `received` is the whole body.
     pub(super) is_complete: bool,
 }
 
@@ -55,7 +66,7 @@ impl Body<'_> {
         self.is_complete.then_some(&*self.received)
     }
 
-    /// Takes the body after all of it has been received.
+    /// Takes the body and returns its size to the flow-control windows. Call this only if [`Self::whole`] is `Some`.
     pub fn take(self) -> Bytes {
         self.connection.streams.borrow_mut().release(self.stream, self.received.len());
         self.received
@@ -66,13 +77,14 @@ impl Body<'_> {
         self.connection.streams.borrow_mut().send_head(self.stream, fields, true);
     }
 
-    /// Returns the body as a stream.
+    /// Returns the body as a stream, for a unary call whose body may still be arriving.
     pub fn receive(self) -> RecvStream {
         RecvStream::new(self.pipe())
     }
 
-    /// Returns the body and the response as streams, for a task. With `receives_after_response`, the request stays open
-    /// after the response, because some clients read no response before they have sent their whole request.
+    /// Returns the body and the response as streams, for a task that serves the request. With
+    /// `receives_after_response`, the client may go on sending after the response has ended, and the stream is not
+    /// reset. This is for clients that read no response before they have sent their whole request.
     pub fn open(self, receives_after_response: bool) -> (RecvStream, SendStream) {
         let pipe = self.pipe();
         if receives_after_response {

@@ -1,5 +1,9 @@
-//! One HTTP/2 stream as its service sees it: [`RecvStream`] is the body of the request, [`SendStream`] the response.
-//! The service and the connection run on one thread.
+//! One HTTP/2 stream as seen by the service, the code that answers a request. The service reads the request body from a
+//! [`RecvStream`] and writes the response to a [`SendStream`]. Both are handles of a [`Pipe`], into which the
+//! connection pushes received data. The service and the connection run on the same thread, so they share state without
+//! locks.
+//!
+//! To *release* received bytes means to return them to the flow-control windows, so that the client may send more.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -22,17 +26,20 @@ use crate::net::listen::socket::REFUSED_BODY_BYTES_MAX;
 /// After a request has been answered, its stream is reset if the client sends nothing for this long.
 const REFUSED_BODY_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Who serves a stream.
+/// The code that serves a stream. The connection stores this with each open stream, to pass on received data and to
+/// cancel the work.
 #[derive(Default)]
 pub(crate) enum ServedBy {
     /// No code needs the rest of the request.
     #[default]
     Nobody,
-    /// The service begins the request after all received bytes have been handled, because they may contain the body.
+    /// The request has not been passed to the service yet. The connection first handles all bytes that it has read,
+    /// because they may contain the rest of the body.
     NotBegun { head: Box<Head>, body: Bytes },
-    /// A unary call. `body` is set if the body did not arrive together with the head.
+    /// A unary call, whose future the connection polls and `call` can abort. `body` is set if the service reads the
+    /// body as a stream, for example because it did not arrive together with the headers.
     Call { call: AbortHandle, body: Option<Rc<Pipe>> },
-    /// A task.
+    /// A separate task, such as that of a streaming call.
     Task(Rc<Pipe>),
 }
 
@@ -45,7 +52,7 @@ impl Owner for ServedBy {
 }
 
 impl ServedBy {
-    /// Takes a request that the service has not begun.
+    /// If this is `NotBegun`, returns the headers and the body so far, and leaves `Nobody`. Otherwise changes nothing.
     pub(super) fn take_not_begun(&mut self) -> Option<(Box<Head>, Bytes)> {
         match std::mem::take(self) {
             Self::NotBegun { head, body } => Some((head, body)),
@@ -75,13 +82,13 @@ impl ServedBy {
 /// What a connection shares with the code that serves its streams.
 pub(crate) struct ConnectionHandle {
     pub streams: RefCell<Streams<ServedBy>>,
-    /// Wakes the connection, which sends what is queued.
+    /// The waker of the connection's task. A service wakes it after queueing something to send.
     pub task: RefCell<Waker>,
-    /// Bytes received so far.
+    /// The total number of bytes read from the socket. The keepalive check uses it to detect a silent client.
     pub received_bytes: Cell<u64>,
     /// Notified when the client has answered a PING.
     pub pong: Notify,
-    /// Notified when a response waits for its client to read.
+    /// Notified when a unary response cannot be sent at once. This starts the checks for clients that do not read.
     pub answer_waits: Notify,
 }
 
@@ -97,7 +104,8 @@ impl ConnectionHandle {
     }
 }
 
-/// What the connection and the service of one stream share.
+/// The state that the connection shares with the service of one stream: the received data that the service has not read
+/// yet, and the wakers of the service.
 pub(crate) struct Pipe {
     connection: Rc<ConnectionHandle>,
     stream: u32,
@@ -190,8 +198,8 @@ impl RecvStream {
         Self(pipe)
     }
 
-    /// Returns the next piece. Releases the previous one, so that it no longer counts against the flow-control windows.
-    /// The only error is that the client has cancelled the request.
+    /// Returns the next piece of the body, or `None` at its end. Releases the previous piece, so that it no longer
+    /// counts against the flow-control windows. Fails only if the stream was reset or the connection lost.
     pub fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Error>>> {
         self.0.release();
         let mut state = self.0.state.borrow_mut();
@@ -217,7 +225,8 @@ impl RecvStream {
         self.0.send(|streams| streams.send_head(self.0.stream, &fields, false));
     }
 
-    /// From now on, only [`Self::open_window`] lets the client send more.
+    /// Stops the automatic window updates of this stream. From now on, only [`Self::open_window`] lets the client send
+    /// more.
     pub fn fix_window(&self) {
         self.0.connection.streams.borrow_mut().fix_window(self.0.stream);
     }
@@ -244,8 +253,8 @@ impl Drop for RecvStream {
     }
 }
 
-/// The response to a request. Header fields are encoded by `put_field`. The stream is reset if this is dropped before
-/// its end.
+/// Sends the response to a request. Headers and trailers must be HPACK-encoded by `put_field`. Dropping the
+/// `SendStream` before the response has ended resets the stream.
 pub(crate) struct SendStream {
     pipe: Rc<Pipe>,
     has_ended: bool,
@@ -256,14 +265,15 @@ impl SendStream {
         Self { pipe, has_ended: false }
     }
 
-    /// Whether the stream is closed. If it is open, the task is woken when it closes.
+    /// Returns true if the stream was reset or the connection lost. Otherwise the task is woken when that happens.
     pub fn poll_cancelled(&mut self, cx: &mut Context<'_>) -> bool {
         let mut state = self.pipe.state.borrow_mut();
         keep(&mut state.writer, cx);
         state.is_cancelled
     }
 
-    /// Waits until nothing is queued, and returns how much can be sent at once; `None` when the stream is closed.
+    /// Waits until the stream has no queued data and its send window is open. Returns how many bytes may be sent, at
+    /// least 1, or `None` if the stream is closed.
     pub fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Option<usize>> {
         if self.poll_cancelled(cx) {
             return Poll::Ready(None);
@@ -276,13 +286,14 @@ impl SendStream {
         Poll::Ready(room)
     }
 
-    /// Sends the head. If `ends` is set, the head also ends the response.
+    /// Sends the response headers. If `ends` is set, they also end the response.
     pub fn send_head(&mut self, fields: &[u8], ends: bool) {
         self.pipe.send(|streams| streams.send_head(self.pipe.stream, fields, ends));
         self.has_ended |= ends;
     }
 
-    /// Sends data. If `ends` is set, the data also ends the response.
+    /// Sends data, or queues it without limit if flow control does not allow it yet; [`Self::poll_room`] provides the
+    /// back pressure. If `ends` is set, the data also ends the response.
     pub fn send_data(&mut self, data: Bytes, ends: bool) {
         self.pipe.send(|streams| streams.send_data(self.pipe.stream, data, ends));
         self.has_ended |= ends;
@@ -300,6 +311,7 @@ impl SendStream {
         self.has_ended = true;
     }
 
+    /// Sends RST_STREAM with `reason`, unless the stream is already closed.
     pub fn reset(&mut self, reason: Reason) {
         if self.pipe.connection.streams.borrow().is_open(self.pipe.stream) {
             self.pipe.send(|streams| drop(streams.reset(self.pipe.stream, reason)));

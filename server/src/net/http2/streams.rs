@@ -1,5 +1,9 @@
-//! The open streams of one HTTP/2 connection and their flow-control windows. `send.rs` has the methods that send. This
-//! module knows no socket.
+//! The protocol state of one HTTP/2 connection: its open streams, their flow-control windows, and the progress of a
+//! graceful shutdown. `receive.rs` updates [`Streams`] for each received frame, and `send.rs` adds the methods that
+//! send responses. Nothing here does I/O: outgoing frames go into a buffer, which the connection writes to the socket.
+//!
+//! Received data is *held* until the service, the code that answers the request, has consumed it. It is then
+//! *released*, and a later WINDOW_UPDATE lets the client send that much again.
 
 use std::collections::VecDeque;
 
@@ -17,22 +21,24 @@ pub(super) const READ_WINDOW_BYTES: u32 = 1 << 20;
 /// The receive window of a connection, which all of its streams share.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Streams that the server has reset and remembers, so that it can ignore frames that were on their way.
+/// How many of the streams that it has reset the server remembers, so that it can ignore their frames that were already
+/// in flight.
 pub(super) const RESET_STREAMS_REMEMBERED_MAX: usize = 10_000;
 /// An idle connection keeps memory for at most this many streams, about a hundred bytes each.
 const STREAMS_KEPT_MAX: usize = 256;
 /// The payload of the PING that follows the first GOAWAY of a graceful shutdown.
 const SHUTDOWN_PING: [u8; 8] = *b"lastcall";
 
-/// What the user of the protocol stores with each stream.
+/// A value that the connection stores with each stream, to reach the code that serves the stream.
 pub(crate) trait Owner: Default {
-    /// Called when everything queued on the stream has been sent.
+    /// Called when a service that waits to send should check its stream again: the queued data has been sent, the send
+    /// window has opened, or the response has ended.
     fn on_writable(&self) {}
 }
 
 impl Owner for () {}
 
-/// What the client has done.
+/// Something that the client has done and the connection must act on. `T` is the [`Owner`] of a stream.
 #[derive(Debug)]
 pub(crate) enum Event<T> {
     /// The client has opened a stream. If `ends` is set, the request has no body.
@@ -40,7 +46,8 @@ pub(crate) enum Event<T> {
     /// A part of a body; with `ends` the last one, which may be empty. It counts against the windows until it is
     /// released or its stream is closed.
     Data { stream: u32, data: Bytes, ends: bool },
-    /// A stream was closed: the client has reset it or made an error, or has ended its request after the response.
+    /// A stream was closed: the client has reset it or made an error, or has ended its request after the response. The
+    /// value is the stream's owner, whose work must be cancelled.
     Reset(T),
     /// The client has sent a PING. The server has already answered it.
     Ping,
@@ -48,14 +55,15 @@ pub(crate) enum Event<T> {
     Pong,
 }
 
-/// One stream. Windows are signed, because new settings may make one negative.
+/// The state of one open stream. Windows count bytes. They are signed, because new settings may make one negative.
 pub(super) struct Stream<T> {
     pub owner: T,
-    /// The send window minus the client's initial window, which new settings change for all streams at once.
+    /// The send window minus the client's initial window size. Storing the difference lets a new initial size apply to
+    /// all streams at once.
     pub send_credit: i64,
-    /// What the client may still send.
+    /// How many bytes the client may still send.
     pub receive_window: i64,
-    /// The size that the receive window is kept at; 0 if it opens only by [`Streams::open_window`].
+    /// The size to which releases refill the receive window, or 0 if only [`Streams::open_window`] opens it.
     pub window_bytes: i64,
     /// Half of the first window has been read.
     has_read_half_window: bool,
@@ -70,16 +78,20 @@ pub(super) struct Stream<T> {
     pub receives_after_response: bool,
     /// The server has ended the response.
     pub is_answered: bool,
-    /// The rest of the announced `content-length`.
+    /// How many bytes of the announced `content-length` have not arrived yet. `None` if no length was announced.
     pub content_left: Option<u64>,
+    /// Response data that waits for a flow-control window or for room in the write buffer.
     pub queue: Option<Box<Queue>>,
 }
 
 /// The client's settings.
 pub(super) struct PeerSettings {
+    /// `SETTINGS_INITIAL_WINDOW_SIZE`: the send window with which each stream begins.
     pub initial_window: i64,
-    /// The smallest initial window since a larger one was last applied to the streams.
+    /// The smallest value of `initial_window` since the streams were last checked after an increase. If
+    /// `initial_window` is larger, some streams may be able to send again.
     pub least_window: i64,
+    /// `SETTINGS_MAX_FRAME_SIZE`: the largest frame payload that the client accepts.
     pub payload_max: usize,
 }
 
@@ -110,14 +122,14 @@ impl PeerSettings {
     }
 }
 
-/// The graceful shutdown of a connection.
+/// How far the shutdown of a connection has progressed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Shutdown {
     #[default]
     None,
-    /// The client was asked to open no more streams. Those that are on their way are served.
+    /// The first GOAWAY has asked the client to open no more streams. Streams that were already in flight are served.
     Draining,
-    /// New streams are ignored.
+    /// The final GOAWAY has been sent. New streams are ignored.
     Closing,
 }
 
@@ -168,22 +180,27 @@ impl ResetStreams {
 /// - `receive_window + released + sum of held == CONNECTION_WINDOW_BYTES`
 /// - `last_stream` only grows
 pub(crate) struct Streams<T> {
+    /// The maximum number of concurrent streams.
     pub(super) streams_max: usize,
+    /// The open streams, by id.
     pub(super) open: HashMap<u32, Stream<T>>,
-    /// The highest stream that the client has opened.
+    /// The highest stream id that the client has opened.
     pub(super) last_stream: u32,
     /// Streams with a higher id are ignored. GOAWAY has told the client this id.
     pub(super) accepts_up_to: u32,
     pub(super) reset_streams: ResetStreams,
+    /// How many bytes the client may still send on the whole connection.
     pub(super) receive_window: i64,
+    /// Bytes of all streams that were released and not yet announced by a WINDOW_UPDATE for the connection.
     pub(super) released: i64,
     pub(super) peer: PeerSettings,
+    /// How many bytes of data the server may still send on the whole connection.
     pub(super) send_window: i64,
-    /// Streams that have something to send and a window for it.
+    /// The round-robin list of streams that have queued data and a send window for it.
     pub(super) send_order: VecDeque<u32>,
     /// Queued bytes that were sent since the last call of [`Streams::unread_answers`].
     pub(super) queued_bytes_sent: usize,
-    /// Frames that the socket has not taken.
+    /// Frames that wait to be written to the socket.
     pub out: FrameWriter,
     shutdown: Shutdown,
 }
@@ -221,12 +238,12 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// What is stored with an open stream.
+    /// Returns the owner of a stream, or `None` if the stream is not open.
     pub fn owner_mut(&mut self, stream: u32) -> Option<&mut T> {
         self.open.get_mut(&stream).map(|stream| &mut stream.owner)
     }
 
-    /// Receives a request to its end even if the response ends first.
+    /// Keeps the stream open until the client has ended its request, even if the response ends first.
     pub fn receive_to_end(&mut self, stream: u32) {
         if let Some(stream) = self.open.get_mut(&stream) {
             stream.receives_after_response = true;
@@ -244,12 +261,13 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Closes all streams of a lost connection and returns what was stored with them.
+    /// Closes all streams of a connection that has ended, and returns their owners.
     pub fn close_all(&mut self) -> Vec<T> {
         self.send_order.clear();
         self.open.drain().map(|(_, stream)| stream.owner).collect()
     }
 
+    /// Adds a new stream. `ends` says that the request has no body, and `content_left` is its `content-length`.
     pub(super) fn open_stream(&mut self, id: u32, ends: bool, content_left: Option<u64>) {
         let stream = Stream {
             owner: T::default(),
@@ -268,7 +286,8 @@ impl<T: Owner> Streams<T> {
         self.open.insert(id, stream);
     }
 
-    /// Ends a request with its last data. If the response has ended before, this closes the stream.
+    /// Returns the event for the last `data` of a request. If the response has already ended, closes the stream and
+    /// returns [`Event::Reset`] instead.
     pub(super) fn end_request(&mut self, stream: u32, data: Bytes) -> Event<T> {
         if self.open.get(&stream).is_some_and(|state| state.is_answered)
             && let Some(state) = self.remove(stream)
@@ -283,18 +302,20 @@ impl<T: Owner> Streams<T> {
         stream.is_multiple_of(2) || (stream > self.last_stream && stream <= self.accepts_up_to)
     }
 
-    /// Resets a stream and returns what was stored with it.
+    /// Sends RST_STREAM and closes the stream. Returns its owner, or `None` if the stream was not open.
     pub fn reset(&mut self, stream: u32, reason: Reason) -> Option<T> {
         self.put_reset(stream, reason);
         self.remove(stream).map(|stream| stream.owner)
     }
 
+    /// Writes RST_STREAM and remembers the stream as reset, but does not remove it from `open`.
     pub(super) fn put_reset(&mut self, stream: u32, reason: Reason) {
         frame::put_number(&mut self.out.bytes, frame::RST_STREAM, stream, reason.0);
         self.reset_streams.insert(stream);
     }
 
-    /// Releases received bytes, so that the client may send as much again. A closed stream has released everything.
+    /// Releases received bytes of a stream, so that the client may send as much again. Does nothing for a closed
+    /// stream, whose bytes were released when it closed.
     pub fn release(&mut self, stream: u32, bytes: usize) {
         let Some(state) = self.open.get_mut(&stream) else { return };
         let bytes = state.held.min(bytes as i64);
@@ -327,7 +348,7 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Lets the client send more on a stream.
+    /// Sends a WINDOW_UPDATE that lets the client send `bytes` more on a stream, unless the request has ended.
     pub fn open_window(&mut self, stream: u32, bytes: usize) {
         if let Some(state) = self.open.get_mut(&stream).filter(|state| state.receives) {
             state.receive_window += bytes as i64;
@@ -363,6 +384,7 @@ impl<T: Owner> Streams<T> {
         streams.into_iter().skip(stay).map(|(_, id)| id).collect()
     }
 
+    /// Releases `bytes` for the connection's window only. Sends a WINDOW_UPDATE once half of the window is released.
     pub(super) fn release_connection(&mut self, bytes: i64) {
         self.released += bytes;
         if self.released >= i64::from(CONNECTION_WINDOW_BYTES / 2) {
@@ -382,6 +404,7 @@ impl<T: Owner> Streams<T> {
         }
     }
 
+    /// Handles the acknowledgement of a PING. If it answers the PING of [`Self::drain`], sends the final GOAWAY.
     pub(super) fn on_pong(&mut self, payload: &[u8]) {
         if payload == SHUTDOWN_PING && self.shutdown == Shutdown::Draining {
             self.close(Reason::NO_ERROR, b"");
