@@ -1,5 +1,6 @@
-//! openraft's configuration, with the reason for each value that is not the default. The server has checked the
-//! durations.
+//! Derives openraft's configuration and Daymark's own Raft timeouts from two settings: the heartbeat interval and the
+//! election timeout. The server has validated both. `driver` calls [`openraft_config`] once at the start. The comments
+//! there give the reason for each value that differs from openraft's default.
 
 use std::time::Duration;
 
@@ -15,18 +16,20 @@ const APPLY_COMMANDS_MAX: u64 = 1 << 18;
 /// etcd's base of the timeout of a proposal. Twice the election timeout is added, so that one change of leader fits.
 const PROPOSE_TIMEOUT_BASE: Duration = Duration::from_secs(5);
 
-/// How long a batch may wait for its apply before it fails with [`TimedOut`](crate::ProposeError::TimedOut).
+/// How long a proposed batch may wait for its commit before it fails with [`TimedOut`](crate::ProposeError::TimedOut).
+/// `election` is the election timeout.
 pub(crate) fn propose_timeout(election: Duration) -> Duration {
     PROPOSE_TIMEOUT_BASE + 2 * election
 }
 
-/// How long a leader relies on the last answers of a quorum.
+/// The leader lease: how long after the last answer of a quorum a leader may assume that no other member leads.
+/// `election` is the election timeout.
 pub(crate) fn leader_lease(election: Duration) -> Duration {
     election * 13 / 20
 }
 
-/// Builds openraft's configuration. `heartbeat` and `election` have the meaning of etcd's flags: followers replace a
-/// silent leader after about one `election`.
+/// Builds openraft's configuration. `heartbeat` and `election` have the meaning of etcd's `--heartbeat-interval` and
+/// `--election-timeout`: followers replace a silent leader after about one `election`.
 pub(crate) fn openraft_config(heartbeat: Duration, election: Duration) -> Result<Config, ConfigError> {
     let heartbeat_ms = millis(heartbeat);
     let election_ms = millis(election);
@@ -51,7 +54,7 @@ pub(crate) fn openraft_config(heartbeat: Duration, election: Duration) -> Result
         max_append_entries: Some(1024),
         // openraft counts entries, whereas `log_retention` counts bytes and time.
         snapshot_policy: SnapshotPolicy::Never,
-        // `log_retention` says exactly what may go, without another margin.
+        // `log_retention` decides exactly which entries may be purged, so openraft needs no margin of its own.
         max_in_snapshot_log_to_keep: 0,
         // Each command to the state machine ends with a notification. Only openraft's core receives them, and it sends
         // some itself. With a smaller channel, commands that end while the core waits for the sync of a vote could

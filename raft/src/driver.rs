@@ -1,5 +1,9 @@
-//! The thread "raft": a current-thread runtime that owns openraft and the loops around it, from the start to the end.
-//! The thread never syncs a file and never calls the backend.
+//! Starts and runs the Raft node of one member. The server calls [`start`] with the write-ahead log and its state
+//! machine, and gets a [`Handle`] through which it proposes writes and asks for read barriers.
+//!
+//! The node runs on its own thread, named "raft", in a single-threaded tokio runtime. That thread runs openraft, the
+//! connections to other members, and tasks that forward proposals, purge the log and track the leader. It never syncs a
+//! file or calls the database, so a slow disk does not delay heartbeats.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
@@ -41,36 +45,36 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often abandoned snapshots are removed.
 const SNAPSHOT_TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Options of a member's raft.
+/// Everything that [`start`] needs to run the Raft node of a member.
 pub struct RaftOptions {
-    /// Cluster and member id, as in the log's superblock.
+    /// The cluster id and member id. They must be those that the log was opened with.
     pub identity: Identity,
-    /// The log. Its worker must be running, because the first membership waits for a sync.
+    /// The write-ahead log. Its worker thread must already run, because the start may wait for a write to the log.
     pub wal: Wal,
     /// Interval of a leader's heartbeats.
     pub heartbeat: Duration,
     /// The election timeout: followers replace a silent leader after about this time.
     pub election: Duration,
-    /// How the member starts.
+    /// How the member becomes part of a cluster at this start.
     pub bootstrap: Bootstrap,
-    /// The apply thread advances this after each applied batch.
+    /// The applied index. The server's apply thread, which executes committed entries, must keep it up to date.
     pub applied: AppliedProgress,
-    /// How the member reaches others, and what it answers them.
+    /// How this member connects to other members, and the server's callbacks that answer their requests.
     pub peers: PeerOptions,
-    /// Makes and receives snapshots of the state. Without it no member that needs a snapshot can join.
+    /// Creates and receives snapshots of the state. If it is `None`, a member that needs a snapshot cannot catch up.
     pub snapshots: Option<Arc<SnapshotStore>>,
 }
 
-/// Why a member's raft has ended by itself.
+/// The reason why the Raft node has ended without a request to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
-    /// Another member reports that this one was removed. Nothing has failed.
+    /// The member with the id `by` has reported that this member was removed from the cluster. Nothing has failed.
     #[error(
         "member {by:x} says that this member was removed from the cluster: to take part again, add it as a new member and \
          start it with an empty data directory"
     )]
     Removed { by: u64 },
-    /// A fatal error.
+    /// A fatal error has occurred. The string describes it.
     #[error("{0}")]
     Failed(String),
 }
@@ -80,9 +84,10 @@ type OnEnd = Box<dyn FnOnce(End) + Send>;
 /// Receives the member's handle once log and state are open, or the error that prevents the start.
 pub type Opened = mpsc::Receiver<Result<Handle, StartError>>;
 
-/// Starts the thread "raft". `on_end` is called at most once, on that thread, if raft ends without a request to stop;
-/// the server then stops the member. `on_end` must not block, because [`Handle::stop`] and the log's worker wait for
-/// it.
+/// Starts the thread "raft", waits until it has opened the log and the state, and returns the node's handle. `apply`
+/// receives the committed entries. `on_end` is called at most once, on that thread, if raft ends without a request to
+/// stop; the server then stops the member. `on_end` must not block, because [`Handle::stop`] and the log's worker wait
+/// for it.
 ///
 /// If this returns an error, raft is not running, and the caller must stop the log.
 pub fn start(options: RaftOptions, apply: Box<dyn Apply>, on_end: OnEnd) -> Result<Handle, StartError> {
@@ -92,9 +97,9 @@ pub fn start(options: RaftOptions, apply: Box<dyn Apply>, on_end: OnEnd) -> Resu
     opened.recv().map_err(ended)?
 }
 
-/// As [`start`], for a simulation that runs several members on one thread: the returned future does the work of the
-/// thread "raft". It must run in its own `LocalSet`, which has all tasks of the member. Dropping the `LocalSet` is like
-/// killing the process.
+/// Like [`start`], but for a simulation that runs several members on one thread: the returned future does the work of
+/// the thread "raft". It must run in its own `LocalSet`, which holds all tasks of the member. Dropping the `LocalSet`
+/// is like killing the process.
 pub fn simulate(
     options: RaftOptions,
     apply: Box<dyn Apply>,
@@ -122,7 +127,7 @@ struct Member {
     on_end: Option<OnEnd>,
 }
 
-/// Requests of other threads.
+/// The receiving ends of the queues through which other threads send requests to the thread "raft".
 struct Requests {
     tasks: channel::UnboundedReceiver<BoxFuture<()>>,
     proposals: channel::UnboundedReceiver<Proposal>,
@@ -223,7 +228,7 @@ impl Member {
         if let Err(error) = raft.shutdown().await {
             tracing::error!(%error, "openraft did not end cleanly");
         }
-        // Also after a fatal error the server decides when the log stops.
+        // The server decides when the log stops, even after a fatal error.
         let _ = stopping.wait_for(|stopping| *stopping).await;
         let stop = |done| {
             self.wal.stop(done);
@@ -234,7 +239,7 @@ impl Member {
         }
     }
 
-    /// Each loop runs until openraft ends, and returns the reason.
+    /// Starts the long-running tasks of the node. Each task runs until openraft ends, and returns the reason.
     fn spawn_loops(&mut self, raft: &DaymarkRaft) -> JoinSet<String> {
         let Requests { tasks, proposals, reads } = self.requests.take().expect("a member is opened once");
         let (raft, shared, peers) = (|| raft.clone(), || self.shared.clone(), || self.peers.clone());
@@ -278,6 +283,7 @@ impl Member {
     }
 }
 
+/// Bootstraps the cluster if necessary, and then tracks openraft's status until openraft ends.
 async fn follow(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc<Peers>, bootstrap: Bootstrap) -> String {
     if let Err(why) = bootstrap::begin(&raft, bootstrap, shared.member_id).await {
         return why;
@@ -325,6 +331,7 @@ async fn tidy_snapshots(shared: Arc<Shared>) -> String {
     }
 }
 
+/// Periodically fails the batches that have waited too long for their commit.
 async fn expire(shared: Arc<Shared>) -> String {
     loop {
         shared.pending.wait_for_batch().await;

@@ -1,5 +1,8 @@
-//! openraft's log storage over the write-ahead log. An append is only queued; the log's thread reports when it is
-//! durable. Votes and truncations wait for the disk.
+//! Implements openraft's log storage traits on top of Daymark's write-ahead log, [`Wal`]. openraft writes entries and
+//! votes through [`LogStore`], and reads entries for replication and for the state machine through [`LogReader`].
+//!
+//! An append returns as soon as it is queued; the log's own thread tells openraft when the entries are durable. Saving
+//! a new vote and truncating the log wait for the disk. What openraft calls purging, `Wal` calls releasing.
 
 use std::fmt::Debug;
 use std::io;
@@ -21,7 +24,7 @@ use crate::runtime;
 use crate::shared::Shared;
 use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id, raft_log_id, raft_vote, wal_vote};
 
-/// The write side, owned by openraft's core.
+/// Writes entries and votes to the log. openraft's core task owns it.
 ///
 /// It meets the conditions of `RaftLogStorage`:
 /// - votes and entries are written in order, because both go through the log's queue;
@@ -32,11 +35,11 @@ use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id,
 pub struct LogStore {
     wal: Wal,
     shared: Arc<Shared>,
-    /// The last durable vote.
+    /// The term and candidate of the last vote that was saved durably since the start.
     voted_for: Option<LeaderId>,
 }
 
-/// The read side. openraft makes one for apply and one for each peer.
+/// Reads entries from the log. openraft creates one reader for the state machine and one for each peer.
 #[derive(Clone)]
 pub struct LogReader {
     wal: Wal,
@@ -44,7 +47,7 @@ pub struct LogReader {
 }
 
 impl LogStore {
-    /// Makes the log storage over `wal`. `shared` must belong to the same member.
+    /// Creates the log storage on top of `wal`. `shared` must belong to the same member.
     pub fn new(wal: Wal, shared: Arc<Shared>) -> Self {
         Self { wal, shared, voted_for: None }
     }
@@ -109,7 +112,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(());
         }
         // Waits, because a snapshot that replaces these entries could otherwise become durable first, and a start
-        // refuses a log that continues behind its state in an older term.
+        // refuses a log that has entries of an older term after the last applied entry.
         durably(|done| self.wal.truncate_after(last_kept, done)).await.map_err(io_error)
     }
 
@@ -124,7 +127,7 @@ impl LogReader {
         let Some(last) = self.wal.last() else { return Ok(Vec::new()) };
         let from = from.max(self.wal.released().map_or(0, |released| released.index + 1));
         let to = to.min(last.index + 1);
-        // Usually the first index is there; a log may begin later without a release.
+        // Usually `from` is in the log. But a log may begin at a later index although nothing was released.
         let Some(from) = (from..to).find(|index| self.wal.log_id(*index).is_some()) else { return Ok(Vec::new()) };
         let entries = self.wal.entries(from, to, READ_CHUNK_BYTES).map_err(io_error)?;
         if let (true, Some(last)) = (self.shared.read_gate.is_open(), entries.last()) {
@@ -208,7 +211,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-/// Queues an operation of the log and waits until it is durable.
+/// Turns a callback-style operation of the log into a future. `ask` must queue the operation with the callback that it
+/// is given. The future completes when the operation is durable or has failed.
 pub(crate) async fn durably(ask: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
     let (done, durable) = oneshot::channel();
     ask(Box::new(move |result| {

@@ -1,5 +1,9 @@
-//! Hands the batches of this member to the leader: to openraft if this member leads, otherwise over a connection. Never
-//! sends a batch again that may have been proposed, see [`Pending`](crate::pending::Pending).
+//! Gets the command batches that this member's server proposes into the leader's log. A command batch holds the client
+//! writes for one log entry. `driver` runs the two tasks of this module on the thread "raft".
+//!
+//! [`propose`] registers each batch in [`Pending`](crate::pending::Pending), and passes it to openraft if this member
+//! is the leader. Otherwise the batch is held, that is, it waits in `Pending` until [`send_held`] sends it to the
+//! leader. A batch that may have reached a leader's log is never sent again, because its writes could be applied twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +30,10 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(20);
 /// Interval of the checks whether there is space for the next batch.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Takes the proposals of the server one by one. Batches that this member cannot propose itself are held for
-/// [`send_held`].
+/// Receives the server's proposals one by one, and appends them to the log if this member leads. Otherwise leaves them
+/// to [`send_held`]. Runs until openraft ends or the channel closes, and returns the reason.
 ///
-/// The queue is bounded by the server, which waits for answers after a few batches.
+/// The channel needs no bound, because the server keeps only a few batches in flight.
 pub(crate) async fn propose(
     raft: DaymarkRaft,
     shared: Arc<Shared>,
@@ -55,7 +59,8 @@ pub(crate) async fn propose(
     "nobody can propose any more".into()
 }
 
-/// Appends a batch to the log if this member leads; otherwise `origin` gets it back. An error is fatal.
+/// Passes a batch to openraft, without waiting for its commit. If openraft refuses the batch, for example because this
+/// member does not lead, `origin` is told later. An error means that openraft has ended.
 pub(crate) async fn append(
     raft: &DaymarkRaft,
     batch: SealedBatch,
@@ -65,8 +70,8 @@ pub(crate) async fn append(
     raft.client_write_ff(batch, Some(responder)).await.map_err(|fatal| fatal.to_string())
 }
 
-/// Why a batch was certainly not proposed; otherwise none. A batch that was proposed and then removed from this log may
-/// still be in others, so its outcome is unknown until the next leader commits.
+/// Returns an error if the batch certainly did not enter the log. A batch that was appended and then removed from this
+/// log may still be in other logs, so its outcome is unknown until the next leader commits.
 fn refusal_of(result: ClientWriteResult<TypeConfig>) -> Option<ProposeError> {
     match result {
         Ok(_) | Err(ClientWriteError::LogEntryDiscarded(_)) => None,
@@ -74,7 +79,8 @@ fn refusal_of(result: ClientWriteResult<TypeConfig>) -> Option<ProposeError> {
     }
 }
 
-/// Sends held batches to the current leader. Runs until openraft ends.
+/// Sends the batches that wait for a leader to the current leader, which may by now be this member. Runs until openraft
+/// ends, and returns the reason.
 pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc<Peers>) -> String {
     loop {
         shared.pending.wait_for_held().await;

@@ -1,5 +1,8 @@
-//! Time, tasks and randomness. No other file of this crate reads a clock, starts a task or draws a random number by
-//! itself, so that a simulation controls all of them.
+//! The crate's access to clocks, tasks and random numbers. All other files use the functions here, so that a simulation
+//! can control these sources and repeat a run exactly.
+//!
+//! A member's Raft node runs on one thread, named "raft". [`Runtime`] makes openraft run its tasks there, `Spawner`
+//! lets other threads start tasks there, and [`Offload`] moves blocking work away from that thread.
 
 #![allow(clippy::disallowed_methods, reason = "this is the interface of clock and randomness")]
 
@@ -26,8 +29,8 @@ const BACKGROUND_NICE: i32 = 10;
 /// A future that can be sent to the thread "raft".
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// openraft's runtime: tokio, with all tasks on the thread that starts them. A simulation runs several members on one
-/// thread, each in its own `LocalSet`.
+/// The async runtime that openraft uses. It is tokio, except that each task stays on the thread that starts it. This
+/// lets a simulation run several members on one thread, each in its own `LocalSet`.
 #[derive(Debug)]
 pub struct Runtime;
 
@@ -91,7 +94,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// The runtime of the thread "raft", with its timers and the sockets to other members.
+/// Builds the tokio runtime of the thread "raft", with timers and network I/O enabled.
 pub(crate) fn build() -> io::Result<LocalRuntime> {
     Builder::new_current_thread().enable_time().enable_io().build_local(LocalOptions::default())
 }
@@ -101,12 +104,12 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) {
     spawn_local(task);
 }
 
-/// Starts tasks on the thread "raft" for other threads.
+/// Lets other threads start tasks on the thread "raft".
 #[derive(Clone)]
 pub(crate) struct Spawner(mpsc::UnboundedSender<BoxFuture<()>>);
 
 impl Spawner {
-    /// A spawner, and the queue for [`spawn_all`].
+    /// Creates a spawner, and the receiver that must be passed to [`spawn_all`].
     pub(crate) fn channel() -> (Self, mpsc::UnboundedReceiver<BoxFuture<()>>) {
         let (tasks, taken) = mpsc::unbounded_channel();
         (Self(tasks), taken)
@@ -118,8 +121,8 @@ impl Spawner {
         let _ = self.0.send(task);
     }
 
-    /// Runs `work` on the thread "raft" and returns its result; none if raft ends first. The work continues if the
-    /// caller stops waiting.
+    /// Runs `work` on the thread "raft" and returns its result, or `None` if that thread ends first. The work continues
+    /// if the caller stops waiting.
     pub(crate) async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let (tell, told) = oneshot::channel();
         self.spawn(Box::pin(async move { drop(tell.send(work.await)) }));
@@ -127,7 +130,7 @@ impl Spawner {
     }
 }
 
-/// Starts the tasks of a [`Spawner`] until it is dropped. Returns why it ended.
+/// Starts each task that a [`Spawner`] sends. Returns when all spawners are dropped, with a message that says so.
 pub(crate) async fn spawn_all(mut tasks: mpsc::UnboundedReceiver<BoxFuture<()>>) -> String {
     while let Some(task) = tasks.recv().await {
         spawn_local(task);
@@ -135,7 +138,7 @@ pub(crate) async fn spawn_all(mut tasks: mpsc::UnboundedReceiver<BoxFuture<()>>)
     "nobody can start tasks any more".into()
 }
 
-/// A point in time, for deadlines only.
+/// A point in monotonic time, for deadlines and for measuring durations.
 pub(crate) type Instant = tokio::time::Instant;
 
 pub(crate) fn now() -> Instant {
@@ -151,7 +154,7 @@ pub(crate) async fn sleep(duration: Duration) {
     tokio::time::sleep(duration).await;
 }
 
-/// The result of `future`; none if it takes longer than `duration`.
+/// Returns the output of `future`, or `None` if it takes longer than `duration`.
 pub(crate) async fn timeout<T>(duration: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(duration, future).await.ok()
 }
@@ -165,7 +168,7 @@ pub(crate) fn random_u64() -> u64 {
     rand::rng().random()
 }
 
-/// Where blocking or long work runs.
+/// Selects the thread on which blocking or long work runs.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Offload {
     /// On other threads, so that the thread "raft" continues with heartbeats and votes.
@@ -176,7 +179,7 @@ pub enum Offload {
 }
 
 impl Offload {
-    /// Runs `work`, which may wait for a disk.
+    /// Runs `work`, which may block, and returns its result. Fails if the thread that runs it panics or is shut down.
     pub(crate) async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match self {
             Self::Threads => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
@@ -184,7 +187,8 @@ impl Offload {
         }
     }
 
-    /// Runs long work at low priority, on a new thread, because a thread cannot raise its priority again.
+    /// Runs long work at low priority and returns its result. The work gets a new thread, because a thread cannot raise
+    /// its priority again.
     pub(crate) async fn run_in_background<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -205,7 +209,8 @@ impl Offload {
         told.await.map_err(|_| io::Error::other("a thread in the background panicked"))
     }
 
-    /// Drops a value whose destructor may wait for a disk, on another thread if this one has a runtime.
+    /// Drops a value whose destructor may block. With `Threads`, the value is dropped on another thread if the caller
+    /// runs inside a tokio runtime.
     pub(crate) fn drop(self, value: impl Send + 'static) {
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) if self == Self::Threads => drop(runtime.spawn_blocking(move || drop(value))),

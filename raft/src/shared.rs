@@ -1,5 +1,8 @@
-//! The state that the parts of one member's raft share. Each field has its own type and file; this one only brings them
-//! together.
+//! [`Shared`], the state that all parts of one member's Raft node have in common. `driver` creates it at the start. The
+//! log store, the state machine, the transport and the server's `Handle` each hold a reference. Most fields have a type
+//! that is defined and explained in its own module.
+//!
+//! This file also defines [`AppliedProgress`], through which the server reports its applied index.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,8 +29,8 @@ use crate::transport::snapshot::Snapshots;
 /// everything that was admitted just below this limit still fits.
 const LOG_QUEUE_BYTES_MAX: u64 = 64 << 20;
 
-/// How far apply has come: one atomic store per applied batch. The server makes it and gives a clone to
-/// [`RaftOptions`](crate::RaftOptions) and one to its apply thread.
+/// The applied index, shared between Raft and the server's apply thread, which executes committed entries. The server
+/// creates it, and gives one clone to [`RaftOptions`](crate::RaftOptions) and one to that thread.
 ///
 /// The apply thread must call `set`, because the replay of the log after a restart waits for this progress.
 #[derive(Clone, Default)]
@@ -48,45 +51,56 @@ impl AppliedProgress {
     }
 }
 
-/// The state of one member's raft, apart from openraft's own.
+/// The state of one member's Raft node that is kept outside openraft.
 ///
 /// Invariant: `applied <= committed`, because an index is recorded as committed before its entry is handed to apply.
 pub struct Shared {
     pub(crate) member_id: u64,
+    /// The election timeout.
     pub(crate) election: Duration,
+    /// Runs blocking work outside the thread "raft".
     pub(crate) offload: Offload,
     /// The write-ahead log. `log`, `snapshots` and `calls` are None only in tests of single parts.
     pub(crate) log: Option<Wal>,
+    /// Creates and receives snapshots of the state.
     pub(crate) snapshots: Option<Snapshots>,
-    /// Knows the names of members.
+    /// The server's callbacks. They are used here to look up the names of members.
     pub(crate) calls: Option<Arc<dyn Calls>>,
 
+    /// The command batches of this member that are not committed yet.
     pub(crate) pending: Arc<Pending>,
+    /// Lets linearizable reads skip the quorum check while this member is alone in its cluster.
     pub(crate) read_gate: ReadGate,
+    /// The current term, leader and membership.
     pub(crate) leadership: Leadership,
+    /// The elections in progress.
     pub(crate) campaign: Campaign,
+    /// Whether this member suspects that its leader has failed.
     pub(crate) doubt: LeaderDoubt,
+    /// Decides how much of the log may be purged.
     pub(crate) retention: LogRetention,
 
     pub(crate) applied: AppliedProgress,
     /// Index of the last entry handed to apply, or found applied at the start, + 1.
     committed_next: AtomicU64,
-    /// A snapshot is replacing the state.
+    /// Whether a snapshot is replacing the state right now.
     pub(crate) is_installing: AtomicBool,
-    /// The index from which on clients may be served, once it is known; see
+    /// The log index that must be applied before clients are served; `None` until it is known. See
     /// [`Handle::wait_ready`](crate::Handle::wait_ready).
     pub(crate) ready: watch::Sender<Option<u64>>,
 
-    /// The member that reported that this one was removed.
+    /// The id of the member that has reported this member's removal from the cluster, if one has.
     pub(crate) removed_by: watch::Sender<Option<u64>>,
+    /// Becomes true when the server asks the node to stop.
     pub(crate) stopping: watch::Sender<bool>,
-    /// Every request fails with `Stopped` from here on, after a request to stop or a fatal error.
+    /// Becomes true after a request to stop or a fatal error. From then on every request fails with `Stopped`.
     pub(crate) closed: watch::Sender<bool>,
+    /// Becomes true when the thread "raft" has ended its work and dropped openraft.
     pub(crate) finished: watch::Sender<bool>,
 }
 
 impl Shared {
-    /// `election` is the election timeout.
+    /// Creates the initial state, without `log`, `snapshots` and `calls`. `election` is the election timeout.
     pub fn new(member_id: u64, election: Duration, applied: AppliedProgress) -> Self {
         let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election));
         Self {
@@ -118,6 +132,7 @@ impl Shared {
         self.committed_next.store(last.index + 1, Ordering::Release);
     }
 
+    /// The index of the last entry that was passed to the state machine or was already applied at the start.
     pub(crate) fn committed_index(&self) -> Option<u64> {
         self.committed_next.load(Ordering::Acquire).checked_sub(1)
     }
@@ -127,12 +142,12 @@ impl Shared {
         self.log.as_ref().and_then(Wal::last)
     }
 
-    /// Whether new batches have to wait for the log's thread.
+    /// Whether so many bytes are queued for the log that new batches have to wait.
     pub(crate) fn is_log_behind(&self) -> bool {
         self.log.as_ref().is_some_and(|log| log.stats().queue_bytes > LOG_QUEUE_BYTES_MAX)
     }
 
-    /// The newest entry that neither this member nor another one needs from the log.
+    /// The entry up to which the log may be purged, because no member needs it. `None` if nothing may be purged.
     pub(crate) fn releasable(&self) -> Option<LogId> {
         let snapshot = self.snapshots.as_ref().and_then(|snapshots| snapshots.store.oldest_in_use());
         self.retention.releasable(self.log.as_ref(), snapshot)
@@ -143,7 +158,7 @@ impl Shared {
         self.calls.as_ref()?.name_of(member_id).filter(|name| !name.is_empty())
     }
 
-    /// How log messages show a member: `8e9e05c52164694d (infra1)`.
+    /// Formats a member's id and name for log messages: `8e9e05c52164694d (infra1)`.
     pub(crate) fn label(&self, member_id: u64) -> String {
         match self.name_of(member_id) {
             Some(name) => format!("{member_id:x} ({name})"),
@@ -151,6 +166,7 @@ impl Shared {
         }
     }
 
+    /// Whether [`close`](Self::close) has been called.
     pub(crate) fn is_closed(&self) -> bool {
         *self.closed.borrow()
     }

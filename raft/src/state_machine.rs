@@ -1,5 +1,8 @@
-//! Hands committed entries to the replicated state, together with their waiters. The state itself belongs to the
-//! server, which implements [`Apply`].
+//! Passes committed log entries from openraft to the server. The server owns the replicated state and implements
+//! [`Apply`]; [`StateMachine`] adapts that trait to openraft's state machine interface.
+//!
+//! Entries are only queued here. The server executes them on its apply thread ("apply" below). An entry that was
+//! proposed on this member travels with its [`Waiter`], through which that thread answers the clients.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,25 +33,28 @@ use crate::types::{RaftEntry, RaftLogId, SnapshotMeta, StoredMembership, TypeCon
 /// Bytes of payload that are handed to apply at once.
 const SUBMIT_CHUNK_BYTES: usize = 4 << 20;
 
-/// Bytes of payload that may be handed to apply and not yet applied. A replay after a crash must not pull the whole log
-/// into memory.
+/// The maximum payload bytes that may be queued for the apply thread and not yet applied. The limit keeps a replay
+/// after a crash from loading the whole log into memory.
 pub const SUBMIT_AHEAD_BYTES_MAX: u64 = 64 << 20;
 
-/// Chunks that are handed over before other tasks of the thread get their turn.
+/// The number of chunks after which the state machine yields to the other tasks of the thread.
 const SUBMITS_IN_A_ROW_MAX: u32 = 256;
 
 /// Interval of the checks whether apply has caught up.
 const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
 
+/// openraft's handle of a Raft node, with Daymark's types.
 pub(crate) type DaymarkRaft = Raft<TypeConfig, StateMachine>;
 
 /// The content of a committed entry.
 pub enum EntryBody {
     /// The first entry of a leader's term. It has no content, and only advances the applied log id.
     Blank,
-    /// A command batch, and its waiter if it was proposed on this member.
+    /// A batch of encoded client commands. `waiter` is set if the batch was proposed on this member and its callers
+    /// have not been given an error yet.
     Commands { bytes: Bytes, waiter: Option<Box<dyn Waiter>> },
-    /// A membership, encoded by raft. The state keeps the latest one and returns it from [`Apply::applied`].
+    /// A new cluster membership, encoded by this crate. The state must store the latest one and return it from
+    /// [`Apply::applied`].
     Membership(Bytes),
 }
 
@@ -58,54 +64,60 @@ pub struct Committed {
     pub body: EntryBody,
 }
 
-/// The durable position of the state.
+/// How far the state on disk has applied the log. Raft reads this at the start and replays the entries after it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The last entry whose effect is durable, with everything before it.
+    /// The last entry whose effect is durable, like that of all earlier entries. `None` if the state is empty.
     pub id: Option<LogId>,
     /// The last [`EntryBody::Membership`] up to `id`.
     pub membership: Option<Bytes>,
-    /// Set if the member's log may end before `id` after a crash. The log must still have every entry below this index.
-    /// The value is the durable end of the log when the state was written, or 0 if the state is a snapshot and the log
-    /// may not have been reset to it yet. None means that the log has everything up to `id`.
+    /// Tells a log that is merely behind the state from a log that has lost entries. A member may apply an entry that
+    /// other members have committed before its own log has synced it, so after a crash the log may end before `id`.
+    ///
+    /// `Some(end)` means that the log must contain every entry below the index `end`, which was its durable end when
+    /// the state was written. `end` is 0 if the state comes from a snapshot, because the log may not have been reset to
+    /// the snapshot yet. `None` means that the log must contain everything up to `id`.
     pub log_end: Option<u64>,
 }
 
-/// Called when a snapshot has become the state, published and durable, or with the error that prevents it.
+/// The callback of [`Apply::install`]. It gets `Ok` once the snapshot has replaced the state and is durable and visible
+/// to readers. Otherwise it gets the error.
 pub type Installed = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// The replicated state, implemented by the server. An error of any method stops the member.
 pub trait Apply: Send + 'static {
-    /// The durable position. Called only at the start, before the first `submit`.
+    /// Returns how far the state on disk has applied the log. Called only at the start, before the first `submit`.
     fn applied(&mut self) -> Result<Applied, StorageError>;
-    /// Queues committed entries, in log order and without gaps.
+    /// Queues committed entries to be applied. They arrive in log order and without gaps.
     fn submit(&mut self, entries: Vec<Committed>) -> Result<(), StorageError>;
-    /// Queues the replacement of the state by a snapshot, which is newer than everything that was submitted before.
+    /// Queues the replacement of the state by a snapshot, which is newer than everything that was submitted before. The
+    /// default implementation returns an error.
     fn install(&mut self, _snapshot: Received, _done: Installed) -> Result<(), StorageError> {
         Err(StorageError::Invariant { what: "this state takes no snapshots".into() })
     }
 }
 
-/// openraft's state machine over an [`Apply`].
+/// Implements openraft's state machine on top of an [`Apply`].
 ///
-/// Entries are only queued for apply, and openraft gets its answer at once: clients get theirs from apply, through the
-/// waiter that travels with the entry.
+/// openraft is told that an entry is applied as soon as the entry is queued. Clients are answered later by the apply
+/// thread, through the waiter that travels with the entry.
 pub struct StateMachine {
     /// openraft requires `Sync`; the lock is never contended.
     apply: Mutex<Box<dyn Apply>>,
     shared: Arc<Shared>,
-    /// The last description of the state that openraft got.
+    /// The metadata of the last snapshot that was reported to openraft.
     described: Option<SnapshotMeta>,
     submitted: Submitted,
 }
 
-/// What was handed to apply and may not be applied yet. Bounds a replay; for new batches `Pending` is the bound.
+/// The chunks that were handed to apply and may not be applied yet. Their size limits the memory of a replay. New
+/// batches are limited by `Pending` instead.
 #[derive(Default)]
 struct Submitted {
     /// Last index and payload bytes of each chunk.
     chunks: VecDeque<(u64, u64)>,
     bytes: u64,
-    /// Chunks since other tasks had their turn.
+    /// The number of chunks since the last yield.
     in_a_row: u32,
 }
 
@@ -120,7 +132,7 @@ struct Chunk {
 }
 
 impl StateMachine {
-    /// Makes the state machine over `apply`. `shared` must belong to the same member.
+    /// Creates a state machine that passes entries to `apply`. `shared` must belong to the same member.
     pub fn new(apply: Box<dyn Apply>, shared: Arc<Shared>) -> Self {
         Self { apply: Mutex::new(apply), shared, described: None, submitted: Submitted::default() }
     }
@@ -173,7 +185,7 @@ impl StateMachine {
         if let Some(blank) = chunk.blank {
             self.shared.leadership.note_blank(blank);
         } else if chunk.has_membership {
-            // The read gate may open again.
+            // The member may be alone again, and may then answer reads without a quorum.
             self.shared.leadership.may_have_changed.notify_one();
         }
         chunk.responders.drain(..).for_each(|responder| responder.send(()));
@@ -246,8 +258,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.submit(chunk).await
     }
 
-    /// Without `force` only if more of the log can be released than the last time. openraft reads the membership only
-    /// of received snapshots, so this description has none.
+    /// Without `force`, returns a builder only if more of the log can be purged than at the last call. openraft reads
+    /// the membership only of received snapshots, so this description has none.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         if force {
             return Some(self.get_snapshot_builder().await);
@@ -305,8 +317,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Returns the description that was made when openraft asked. There is nothing to build, because the state on disk is
-/// the snapshot.
+/// openraft's snapshot builder. It builds nothing, because the state on disk serves as the snapshot. It only returns
+/// the metadata that was recorded when openraft asked for the builder.
 pub struct SnapshotBuilder(Result<SnapshotMeta, String>);
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {

@@ -1,5 +1,9 @@
-//! Follows openraft's metrics and publishes what the rest of the member needs to know: who leads, who takes part, and
-//! whether this member may answer reads alone. Indexes are not published: they are read where they are kept.
+//! Tracks the leader, the term and the membership. [`follow`] runs as a task on the thread "raft". It turns openraft's
+//! metrics into a [`ClusterView`], which other threads can read, and enables the fast path for linearizable reads while
+//! this member is alone in its cluster.
+//!
+//! The module also defines [`RaftStatus`], which the server gets from `Handle::status`. Log indexes change too often to
+//! be part of the view, so the handle reads them separately.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,33 +24,36 @@ use crate::state_machine::DaymarkRaft;
 use crate::transport::peers::Peers;
 use crate::types::TypeConfig;
 
-/// Raft's status at one moment.
+/// The state of a member's Raft node at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
+    /// The id of this member.
     pub member_id: u64,
-    /// The leader that this member has contact with.
+    /// The id of the leader. `None` if there is no leader, or if this member has lost contact with it.
     pub leader: Option<u64>,
-    /// Whether this member is `leader`.
+    /// Whether this member is the leader.
     pub is_leader: bool,
     /// The current term.
     pub term: u64,
-    /// The newest entry in the log, which may not be durable yet.
+    /// The index of the newest entry in the log, which may not be durable yet. `None` if the log is empty.
     pub last_index: Option<u64>,
-    /// The newest committed entry that was handed to apply.
+    /// The index of the newest committed entry that was passed to the state machine, if there is one.
     pub committed_index: Option<u64>,
-    /// The voters, sorted.
+    /// The ids of the voters, sorted.
     pub voters: Arc<[u64]>,
-    /// The learners, sorted.
+    /// The ids of the learners, sorted.
     pub learners: Arc<[u64]>,
     /// How long this member has had contact with `leader`.
     pub leader_for: Option<Duration>,
-    /// Whether `leader` is the same leader as before this member lost contact for a while.
+    /// Whether this member had lost contact with its leader and has then found the same leader again.
     pub leader_came_back: bool,
-    /// How often this member has found a leader since it started: another one, or the same after contact was lost.
+    /// How often this member has found a leader since it started. Finding the same leader again after a loss of contact
+    /// counts, too.
     pub leader_changes_seen: u64,
 }
 
-/// Publishes a new `ClusterView` whenever term, leader or membership change. Runs until openraft ends.
+/// Stores a new [`ClusterView`] in `shared.leadership` whenever the term, the leader or the membership changes. Runs
+/// until openraft ends.
 pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Peers) {
     let leadership = &shared.leadership;
     let mut server = raft.server_metrics();
@@ -74,7 +81,8 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
         if view.is_leader && !view.is_sole_voter {
             disk.check(raft, shared);
         }
-        // Silence causes no notification: missing answers of a quorum, missing heartbeats of a leader.
+        // Poll as well, because openraft sends no notification when a quorum stops answering or heartbeats stop
+        // arriving.
         let next_check = async {
             match view.is_sole_voter {
                 true => std::future::pending().await,
@@ -100,8 +108,9 @@ fn log_leader(shared: &Shared, before: &ClusterView, view: &ClusterView) {
     }
 }
 
-/// Opens the read gate if this member leads alone. On a leader whose `blank` entry is committed everything that was in
-/// its log before is committed, too, so the member is ready.
+/// Opens the read gate, the fast path for linearizable reads, if this member leads alone. Also marks a leader as ready
+/// for clients once `blank`, the first entry of its term, is committed, because all earlier entries are then committed,
+/// too.
 fn update_readiness(shared: &Shared, view: &ClusterView, blank: Option<LogId>) {
     let blank = blank.filter(|blank| view.is_leader && blank.term == view.term);
     let is_committed = |membership: &LogId| shared.committed_index() >= Some(membership.index);
@@ -122,7 +131,7 @@ fn view(metrics: &RaftMetrics<TypeConfig>, before: &ClusterView, shared: &Shared
     let membership = metrics.membership_config.membership();
     let is_sole_voter = is_sole_voter(membership, metrics.id);
     let is_elected = metrics.state == ServerState::Leader;
-    // openraft accepts proposals for as long.
+    // openraft accepts proposals for the same time after the last answer of a quorum.
     let lease = config::leader_lease(shared.election);
     let has_quorum = || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lease);
     let is_leader = is_elected && !shared.leadership.is_transferring() && (is_sole_voter || has_quorum());

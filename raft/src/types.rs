@@ -1,5 +1,7 @@
-//! openraft's type configuration, and the conversion between openraft's ids and votes and those of the write-ahead log.
-//! Entries are converted in `entry`.
+//! The concrete types with which this crate instantiates openraft ([`TypeConfig`]), and short aliases for them.
+//!
+//! openraft and the write-ahead log each have their own types for log ids and votes. The functions at the end convert
+//! between the two. Log entries are converted in the module `entry`.
 
 use std::io;
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use daymark_storage::wal::Vote;
 use crate::batch::{ProposeError, RefusalHandler, SealedBatch};
 use crate::runtime::Runtime;
 
-/// The types that openraft works with. Leader ids are of the standard kind, with one leader a term, so that term and
-/// index identify an entry.
+/// The types that openraft works with. Leader ids are of the standard kind, with at most one leader in each term, so
+/// that term and index identify an entry.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig;
 
@@ -43,34 +45,39 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
+/// A term, and the id of the member that leads or campaigns in it.
 pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub(crate) type RaftLogId = openraft::alias::LogIdOf<TypeConfig>;
 pub type RaftVote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type RaftMembership = openraft::Membership<u64, MemberNode>;
+/// A membership together with the log id of the entry that introduced it.
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// What raft's membership holds for each member, apart from the id.
+/// The data that Raft's membership stores for each member, apart from the id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberNode {
-    /// Where other members reach it.
+    /// The URLs at which other members connect to this member.
     pub peer_urls: Vec<String>,
-    /// The member was added as a voter and gets its vote as soon as it has caught up. This stays set when the member
-    /// has its vote, because openraft does not allow the description of a member to change.
+    /// Whether the member was added as a voter. Such a member starts as a learner and is promoted as soon as it has
+    /// caught up. The flag stays set after that, because openraft does not allow a member's data to change.
     pub joins_as_voter: bool,
 }
 
-/// Called by openraft when it refuses a batch. Success needs no answer: apply takes the waiter with the committed
-/// entry.
+/// Receives openraft's result for one proposed command batch, and reports a refusal to the batch's origin. Success is
+/// ignored here, because the server answers its clients when it applies the entry.
 pub struct BatchResponder<T> {
     origin: Arc<dyn RefusalHandler>,
     sequence: u64,
-    /// The type configuration has one responder for every `T`, but only whoever proposes a batch knows the result type.
+    /// Extracts the refusal from openraft's result, if it is one. This is a field because openraft requires a responder
+    /// for every `T`, and only the proposer knows the actual result type.
     refusal_of: fn(T) -> Option<ProposeError>,
 }
 
 impl<T> BatchResponder<T> {
+    /// Creates the responder for the batch with the sequence number `sequence`. If `refusal_of` returns an error for
+    /// openraft's result, that error is passed to `origin`.
     pub(crate) fn new(
         origin: Arc<dyn RefusalHandler>,
         sequence: u64,
@@ -90,10 +97,12 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for BatchResponder<T> {
     }
 }
 
+/// Converts a log id of the storage crate to openraft's.
 pub(crate) fn raft_log_id(id: LogId) -> RaftLogId {
     RaftLogId::new(openraft::alias::CommittedLeaderIdOf::<TypeConfig>::new(id.term), id.index)
 }
 
+/// Converts openraft's log id to that of the storage crate.
 pub(crate) fn log_id(id: &RaftLogId) -> LogId {
     LogId { term: **id.committed_leader_id(), index: id.index }
 }
@@ -106,6 +115,7 @@ pub(crate) fn raft_vote(vote: Vote) -> io::Result<RaftVote> {
     Ok(RaftVote { leader_id, committed: vote.committed })
 }
 
+/// Converts openraft's vote to the form that the write-ahead log stores.
 pub(crate) fn wal_vote(vote: &RaftVote) -> Vote {
     Vote { term: vote.leader_id.term, voted_for: Some(vote.leader_id.voted_for), committed: vote.committed }
 }

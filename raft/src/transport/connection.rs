@@ -1,4 +1,6 @@
-//! A connection that this member has opened, after the handshake. It sends requests and matches the answers.
+//! An outgoing connection to another member, after the handshake. A `Link` opens the [`Connection`] and drives it with
+//! [`Connection::run`]. Other tasks use it to send Raft messages, forwarded command batches and requests of the server,
+//! and it routes each answer back to the task that waits for it. The module `inbound` serves the other end.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +23,8 @@ use crate::pending::Pending;
 use crate::runtime::{self, Instant};
 use crate::types::TypeConfig;
 
-/// Checks of a connection in one election timeout. It is closed if nothing has moved at that many checks.
+/// How often a connection is checked for traffic in one election timeout. It is closed after that many consecutive
+/// checks without traffic.
 const CHECKS: u32 = 4;
 
 /// Smaller writes, such as pings, fit into the system's buffers, so their success does not show that the other member
@@ -37,7 +40,8 @@ pub(crate) type Appended = (u64, StreamAppendResult<TypeConfig>);
 /// openraft sends them without waiting, and the answers come in order. Only the newest stream of appends gets answers.
 ///
 /// The connection pings the other member when there is no traffic, and closes when the ping is not answered within an
-/// election timeout. On the control connection it pings regularly, to measure round trips and to compare clocks.
+/// election timeout. The control connection, which carries heartbeats and votes, also pings when there is traffic, to
+/// measure round trips and to compare clocks.
 pub(crate) struct Connection {
     // Fixed.
     /// Unique among the connections that this member has opened; never 0.
@@ -47,6 +51,7 @@ pub(crate) struct Connection {
     pending: Arc<Pending>,
 
     // Shared by its users and its task.
+    /// The queue of frames that wait to be written to the socket.
     pub(crate) outbox: Outbox,
     /// Requests without an answer, by number. None once the connection has ended.
     waiting: Mutex<Option<HashMap<u64, oneshot::Sender<Bytes>>>>,
@@ -63,12 +68,14 @@ struct AppendStream {
     answers: mpsc::UnboundedSender<Appended>,
 }
 
-/// The connection ended before an answer came.
+/// The error of a request whose connection ended before the answer came. The string says why it ended.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection was lost: {0}")]
 pub(crate) struct Lost(pub(crate) String);
 
 impl Connection {
+    /// Creates a connection, which transfers nothing until [`run`](Self::run) is called. `kind` is the kind of messages
+    /// that it carries. `pending` is told when the peer refuses a forwarded command batch.
     pub(crate) fn new(number: u64, kind: Kind, stats: Arc<PeerStats>, pending: Arc<Pending>) -> Arc<Self> {
         Arc::new(Self {
             number,
@@ -93,7 +100,7 @@ impl Connection {
         Lost(self.ended.borrow().clone().unwrap_or_else(|| "it is closing".into()))
     }
 
-    /// Ends the connection; every waiting request fails.
+    /// Ends the connection, and fails every waiting request with the reason `why`.
     pub(crate) fn close(&self, why: &str) {
         self.ended.send_if_modified(|ended| {
             let is_first = ended.is_none();
@@ -106,7 +113,7 @@ impl Connection {
         self.appends.lock().take();
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request of the message type `tag`, and returns the body of the answer. It has no timeout of its own.
     pub(crate) async fn request(&self, tag: u8, body: Bytes) -> Result<Bytes, Lost> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
@@ -119,13 +126,13 @@ impl Connection {
         answer.await.map_err(|_| self.lost())
     }
 
-    /// Number of requests without an answer.
+    /// The number of requests that still wait for their answer.
     pub(crate) fn requests_waiting(&self) -> usize {
         self.waiting.lock().as_ref().map_or(0, HashMap::len)
     }
 
-    /// Begins a stream of appends, and returns its session number and the receiver of its answers. Answers to earlier
-    /// streams are dropped from now on.
+    /// Begins a stream of appends, and returns its session number, which identifies the stream in its messages, and the
+    /// receiver of its answers. Answers to earlier streams are dropped from now on.
     pub(crate) fn begin_appends(&self) -> (u64, mpsc::UnboundedReceiver<Appended>) {
         let session = self.next_number.fetch_add(1, Ordering::Relaxed);
         // Bounded, because the sender limits the appends in flight.
@@ -140,7 +147,8 @@ impl Connection {
         (session, receiver)
     }
 
-    /// Sends and receives until the connection ends; returns the reason.
+    /// Sends and receives frames until the connection ends, and returns the reason. Closes the connection if the peer
+    /// shows no sign of life for `silence_max`.
     pub(crate) async fn run(
         self: &Arc<Self>,
         reader: FrameReader,

@@ -1,4 +1,9 @@
-//! Serves the requests of another member on a connection that it has opened.
+//! The receiving side of the protocol between members. When another member has connected and finished the handshake,
+//! the module `accept` calls [`serve`], which reads that member's requests and writes the answers.
+//!
+//! Each connection carries one [`Kind`] of traffic. Appends, heartbeats, votes and forwarded command batches go to
+//! openraft, requests for a read index to `read_barrier`, and all other requests ("calls") to the server's callbacks.
+//! Snapshots are received elsewhere.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +52,8 @@ struct Inbound {
     permits: Arc<Semaphore>,
 }
 
+/// Serves the requests that the member with the id `from` sends on one connection. Returns `Ok` when that member closes
+/// the connection. Fails on an I/O error, on a malformed message, or if the member is silent for too long.
 pub(crate) async fn serve(
     peers: &Arc<Peers>,
     raft: DaymarkRaft,
@@ -76,7 +83,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Tasks that still work for a closed connection then drop their answers.
+/// Closes the outbox when the connection ends, so that tasks that are still running discard their answers.
 struct CloseOnDrop(Arc<Outbox>);
 
 impl Drop for CloseOnDrop {
@@ -201,7 +208,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// A command batch or a read barrier of a follower.
+    /// Handles a command batch or a request for a read index that a follower has sent.
     async fn forwarded(self: &Arc<Self>, frame: Frame) -> Result<(), FrameError> {
         match frame.tag {
             tag::PROPOSE => self.propose(frame.payload).await,
@@ -291,7 +298,7 @@ async fn next(reader: &mut FrameReader, silence_max: Duration) -> Result<Option<
     }
 }
 
-/// The present stream of appends of a connection. Its number distinguishes it from earlier ones.
+/// The current stream of appends on a connection. Its session number distinguishes it from earlier streams.
 #[derive(Default)]
 struct AppendQueue {
     session: Option<u64>,

@@ -1,5 +1,6 @@
-//! Maintains the connection to one member for one purpose: opens it when it is needed, and again after a loss, with
-//! growing pauses.
+//! Opens and reopens an outgoing connection to another member. This member keeps one [`Link`] for each peer and each
+//! [`Kind`] of traffic, such as log entries or heartbeats. Code that wants to send calls [`Link::connection`], which
+//! connects on demand. After a failed attempt the link pauses before the next one, with exponential backoff.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +17,11 @@ use crate::runtime::{self, Instant};
 /// Pause after the first failure; each further one doubles it, up to an election timeout.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
-/// A batch that was sent on a lost connection still waits for its apply, for an election timeout divided by this
-/// number.
+/// A command batch that was sent on a lost connection may still be committed. It is failed only after the election
+/// timeout divided by this number.
 const LOST_BATCH_SHARE: u32 = 8;
 
-/// The connection to one member for one purpose.
+/// Manages the connection to one member for one kind of traffic. It has three states:
 ///
 /// ```text
 ///  Down --- connection() after the pause ---> Opening --- handshake ---> Up
@@ -48,13 +49,14 @@ enum LinkState {
 }
 
 impl Link {
+    /// Creates a link to the member with the id `target`. It does not connect yet.
     pub(crate) fn new(context: Arc<Context>, stats: Arc<PeerStats>, target: u64, kind: Kind) -> Arc<Self> {
         let state = LinkState::Down { until: runtime::now(), failures: 0, why: "not tried yet".into() };
         Arc::new(Self { context, stats, target, kind, state: Mutex::new(state), changed: Notify::new() })
     }
 
-    /// The open connection. Opens one unless the last attempt has just failed, and waits for it, at most two election
-    /// timeouts. An error says why there is none.
+    /// Returns the open connection. If there is none, connects and waits for at most two election timeouts. During the
+    /// pause after a failure it fails at once. The error is the reason of the last failure.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<Arc<Connection>, String> {
         let mut has_waited = false;
         loop {
@@ -103,7 +105,7 @@ impl Link {
         }
     }
 
-    /// Closes the open connection.
+    /// Closes the current connection, if there is one, with the reason `why`. The link can connect again later.
     pub(crate) fn close(&self, why: &str) {
         let connection = match &*self.state.lock() {
             LinkState::Up(connection) => connection.clone(),

@@ -1,5 +1,10 @@
-//! openraft's network: sends its messages on the connections to other members. Appends are pipelined on their own
-//! connection.
+//! Implements openraft's network traits, that is, the sending side of Raft's RPCs. openraft gets a [`Network`] for each
+//! other member from the [`Factory`], and calls it to send entries, heartbeats, vote requests and snapshots. The module
+//! `inbound` is the receiving side.
+//!
+//! Appends (AppendEntries requests) are pipelined on a connection of their own, and each snapshot gets a new
+//! connection. Heartbeats, votes and leader transfers share the control connection, so they never wait behind large
+//! messages.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -38,7 +43,8 @@ type AppendResult = StreamAppendResult<TypeConfig>;
 /// Pause of a replication stream after a failure; doubles up to half an election timeout.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 
-/// Appends to one follower that may be unanswered. On the follower, openraft's buffer for appends has the same size.
+/// The maximum number of unanswered appends to one follower. openraft's buffer for appends on the follower has the same
+/// size.
 pub(crate) const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 /// Bytes of appends to one follower that may be unanswered. One append may exceed this.
@@ -56,16 +62,16 @@ const SNAPSHOT_RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// state.
 const SNAPSHOT_RETRY_PAUSE_ATTEMPTS: u32 = 10;
 
-/// Makes the clients through which openraft sends.
+/// Creates a [`Network`] client whenever openraft needs one for another member.
 pub(crate) struct Factory(pub(crate) Arc<Peers>);
 
 /// Sends openraft's messages to one member. All clients for a member share its connections.
 pub(crate) struct Network {
     peers: Arc<Peers>,
     peer: Arc<Peer>,
-    /// This client sends heartbeats, which openraft also calls appends.
+    /// Whether this client sends heartbeats. openraft passes them to it as appends without entries.
     is_heartbeat: bool,
-    /// For heartbeats this is when the member was elected, or when the other one was added.
+    /// When this client was created. A heartbeat client is created when this member is elected or the peer is added.
     made: Instant,
     /// When the last heartbeat was answered or had timed out.
     heartbeat_ended: Option<Instant>,
@@ -109,9 +115,9 @@ fn pause_after_refusal(last: Duration, took: Duration) -> Duration {
 }
 
 impl Network {
-    /// Sends a request that needs no disk. An answer proves that this member led when it asked, which counts for a
-    /// leader lease, so it waits that long. openraft would wait for one heartbeat interval, which is too short for
-    /// distant members.
+    /// Sends a request that the peer can answer without its disk, and waits for at most one leader lease. For that
+    /// long, an answer is useful as proof that this member leads. openraft would wait for one heartbeat interval, which
+    /// is too short for distant members.
     async fn request(&self, tag: u8, body: Bytes) -> Result<Bytes, RpcError> {
         self.request_within(leader_lease(self.peers.context.shared.election), tag, body).await
     }
@@ -319,7 +325,7 @@ struct AppendStream<S> {
     sent: u64,
     timeout: Duration,
     next_check: BoxFuture<'static, ()>,
-    /// The append whose answer was due at the last check.
+    /// The number of the oldest append that was unanswered at the last check.
     due_at_check: Option<u64>,
 }
 
