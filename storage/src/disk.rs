@@ -1,5 +1,7 @@
-//! The disk interface and its implementation on the machine's file systems. Except for the simulated disk and the
-//! RocksDB backend, no other file of this crate uses `std::fs`. Does not know the content of files.
+//! The file system interface of the storage crate: the traits [`Disk`] and [`DiskFile`], and [`RealDisk`], which
+//! implements them with system calls. The write-ahead log and the snapshot code access files only through these traits,
+//! so tests can substitute a simulated disk that fails, fills up or loses unsynced data. RocksDB accesses its own files
+//! directly.
 
 #![allow(clippy::disallowed_methods, reason = "this is the disk interface")]
 
@@ -39,18 +41,18 @@ pub enum OpenMode {
     CreateNew,
 }
 
-/// Directories and file names. A crash may undo names that were created, renamed or removed since
-/// the last [`sync_dir`](Disk::sync_dir) of their directory.
+/// The operations on directories and file names. A crash may undo names that were created, renamed or removed since the
+/// last [`sync_dir`](Disk::sync_dir) of their directory.
 pub trait Disk: Send + Sync + 'static {
     /// Creates `dir` and its missing parents, durably.
     fn create_dir_all(&self, dir: &Path) -> Result<()>;
-    /// Names in `dir`, sorted.
+    /// Returns the names of the entries of `dir`, sorted.
     fn list(&self, dir: &Path) -> Result<Vec<String>>;
     /// Whether there is a file or directory with that name.
     fn exists(&self, path: &Path) -> Result<bool>;
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>>;
-    /// Renames a file, and replaces the file that has the new name. A directory needs a free name.
+    /// Renames a file or directory. An existing file at `to` is replaced. For a directory, `to` must not exist.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> Result<()>;
@@ -58,9 +60,9 @@ pub trait Disk: Send + Sync + 'static {
     fn remove_dir(&self, dir: &Path) -> Result<()>;
     /// Makes the names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// Free space of the file system of `dir`; `u64::MAX` if it is unknown.
+    /// Returns the free bytes of the file system that contains `dir`, or `u64::MAX` if they are unknown.
     fn free_bytes(&self, dir: &Path) -> Result<u64>;
-    /// Size of the file system of `dir`; `u64::MAX` if it is unknown.
+    /// Returns the total size of the file system that contains `dir`, or `u64::MAX` if it is unknown.
     fn volume_bytes(&self, _dir: &Path) -> Result<u64> {
         Ok(u64::MAX)
     }
@@ -69,10 +71,11 @@ pub trait Disk: Send + Sync + 'static {
     fn has_space(&self, dir: &Path, bytes: u64) -> bool {
         self.free_bytes(dir).map_or(true, |free| free >= bytes)
     }
-    /// Takes the exclusive lock of `dir`, which is held until it is dropped. Returns
-    /// [`StorageError::InUse`] at once if it is taken.
+    /// Locks `dir` exclusively until the returned guard is dropped. Fails at once with [`StorageError::InUse`] if the
+    /// directory is already locked.
     fn lock(&self, dir: &Path) -> Result<DirLock>;
-    /// Monotonic time, to measure operations. The simulated disk counts its operations instead.
+    /// Returns the monotonic time since an arbitrary start, for measuring how long operations take. The simulated disk
+    /// derives it from the number of its operations.
     fn now(&self) -> Duration;
 }
 
@@ -99,7 +102,7 @@ pub trait DiskFile: Send + Sync {
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Reads at `offset` until `buf` is full or the file ends; returns the count.
+    /// Reads at `offset` until `buf` is full or the file ends. Returns the number of bytes read.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()>;
@@ -117,20 +120,20 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// A lock that is held until `held` is dropped.
+    /// Wraps `held`, a value that holds the actual lock and releases it when dropped. For implementations of [`Disk`].
     pub fn new(held: impl Any + Send + Sync) -> Self {
         Self { _held: Box::new(held) }
     }
 }
 
-/// The machine's file systems.
+/// The [`Disk`] that uses the operating system's file systems.
 #[derive(Debug)]
 pub struct RealDisk {
     started: Instant,
 }
 
 impl RealDisk {
-    /// The machine's file systems.
+    /// Creates the disk. Its clock, [`Disk::now`], starts at zero.
     pub fn new() -> Self {
         Self { started: Instant::now() }
     }

@@ -1,5 +1,6 @@
-//! A backend in memory, for tests and the simulator. A simulated crash loses what was not flushed.
-//! The server does not offer it as a place to keep data.
+//! [`MemBackend`], an implementation of [`Backend`] that keeps all data in memory. Unit tests, simulated clusters and
+//! the in-memory test server use it in place of RocksDB. It can simulate a crash, which loses everything since the last
+//! flush, and has hooks to inject faults and count reads.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,7 +25,8 @@ type Map = Arc<BTreeMap<Bytes, Bytes>>;
 /// A function to call before the next iteration of a family.
 type Meanwhile = (Family, Box<dyn FnOnce() + Send>);
 
-/// Maps behind one lock. While a cursor holds a map, the next write copies the whole map, which is simple but slow.
+/// A backend with one `BTreeMap` for each column family, all behind one lock. While a cursor uses a map, the next write
+/// copies the whole map, which is simple but slow.
 #[derive(Default)]
 pub struct MemBackend {
     state: RwLock<Families>,
@@ -51,7 +53,7 @@ impl MemBackend {
         Arc::default()
     }
 
-    /// The backend as it would be after a power cut now: in the state of the last flush.
+    /// Returns a new backend with what would survive a power cut now: the state at the last flush. `self` is unchanged.
     pub fn crash(&self) -> Arc<Self> {
         let durable = self.state.read().durable.clone();
         let state = RwLock::new(Families { live: durable.clone(), durable, ..Families::default() });
@@ -63,7 +65,7 @@ impl MemBackend {
         self.state.write().stale_reads_left = looks;
     }
 
-    /// Calls `what` just before the next iteration of `family`, to simulate a concurrent writer.
+    /// Registers `what` to be called once, just before the next iteration of `family`, to simulate a concurrent writer.
     pub fn meanwhile(&self, family: Family, what: impl FnOnce() + Send + 'static) {
         *self.meanwhile.lock() = Some((family, Box::new(what)));
     }

@@ -1,5 +1,10 @@
-//! The backend interface: five column families, changed by atomic write batches. It knows nothing of the raft log that
-//! makes its contents durable, and nothing of revisions except the history floor, below which it may drop tombstones.
+//! The interface to the database that stores a member's state. A [`Backend`] is an ordered key-value store with five
+//! column families ([`Family`]), changed by atomic [`WriteBatch`]es. The module `mvcc` builds etcd's revisioned
+//! keyspace on top of it. `RocksBackend` is the implementation for production, and [`MemBackend`] the one for tests.
+//!
+//! A backend does not sync its writes; after a crash the server replays the lost ones from the Raft log. Keys and
+//! values are opaque to it, with one exception: it may discard history and tombstones (the records of deleted keys) up
+//! to the history floor, a revision that `mvcc` raises after a compaction.
 
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
@@ -23,15 +28,15 @@ pub use write_batch::{ChangeRef, Mark, ValueRef, WriteBatch};
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Family {
-    /// User key to its newest record.
+    /// Maps each user key to its newest record, which is a value with metadata or a tombstone.
     Current = 0,
-    /// Revision to undo record.
+    /// The history. Maps the revision of each change to an undo record, which holds what the change replaced.
     Undo = 1,
-    /// Revision of a change to the revision of the next change of the same key.
+    /// Maps the revision of a put to the revision of the next change of the same key.
     Next = 2,
     /// Leases and the keys attached to them.
     Lease = 3,
-    /// Small rows: position, format version, tables of other modules.
+    /// Small rows: the applied log id and revisions, the format version, and the server's tables, such as users.
     Meta = 4,
 }
 
@@ -39,7 +44,7 @@ impl Family {
     /// Every family, in the order of its number.
     pub const ALL: [Family; 5] = [Family::Current, Family::Undo, Family::Next, Family::Lease, Family::Meta];
 
-    /// The name on disk. Frozen.
+    /// The name of the column family on disk. These names must never change.
     pub fn name(self) -> &'static str {
         match self {
             Family::Current => "cur",
@@ -74,14 +79,14 @@ impl Span<'_> {
     /// Every key.
     pub const ALL: Span<'static> = Span { start: b"", end: None };
 
-    /// Whether no key can belong to it.
+    /// Whether the interval cannot contain any key.
     pub fn is_empty(&self) -> bool {
         self.end.is_some_and(|end| end <= self.start)
     }
 }
 
-/// A position in an iteration over a consistent view, which is taken when the cursor is created. A cursor stands on an
-/// item or at the end. A backend that cannot read on returns an error instead of ending the iteration early.
+/// A position in an iteration over a consistent view, which is taken when the cursor is created. A cursor points at an
+/// item or is at the end. A failed read returns an error; it never looks like the end of the iteration.
 pub trait Cursor {
     /// The current key and value, or none at the end.
     fn item(&self) -> Option<(&[u8], &[u8])>;
@@ -89,8 +94,8 @@ pub trait Cursor {
     fn advance(&mut self) -> Result<()>;
 }
 
-/// The backend as it was when the view was taken. Only history and tombstones that the history
-/// floor has passed may disappear from it.
+/// A read-only snapshot of the backend. Later writes do not affect it, but history and tombstones that fall below the
+/// history floor may disappear from it.
 pub trait View {
     /// As [`Backend::get`].
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
@@ -98,15 +103,16 @@ pub trait View {
     fn iterate(&self, family: Family, span: Span<'_>) -> Result<Box<dyn Cursor + '_>>;
 }
 
+/// The disk space and memory that a backend uses.
 #[derive(Copy, Clone, Default, PartialEq, Eq, Debug)]
 pub struct BackendSize {
-    /// Files on disk, without those that exist only for open cursors.
+    /// The size of the data files. Obsolete files that are kept only for open cursors do not count.
     pub on_disk_bytes: u64,
     /// Changes in memory that are not flushed yet.
     pub memtable_bytes: u64,
-    /// Cached blocks, including the charge for the memtables.
+    /// The memory of the block cache. RocksDB charges the memtables to the cache, so they are included.
     pub cache_bytes: u64,
-    /// The part of the files that belongs to `Family::Current`. Some records in them may be overwritten.
+    /// The part of `on_disk_bytes` that belongs to [`Family::Current`]. It may include overwritten records.
     pub newest_bytes: u64,
 }
 
@@ -117,31 +123,32 @@ pub trait Backend: Send + Sync + 'static {
     fn path(&self) -> &Path;
     /// Replaces `out` by the value of `key`. Returns false and empties `out` if there is none.
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
-    /// Calls `visit` with the index and the value of each of `keys`, which must ascend. Costs less
-    /// than as many calls of [`Backend::get`].
+    /// Looks up `keys`, which must be sorted. Calls `visit` with each key's index in `keys` and its value, if it has
+    /// one. This is cheaper than a call of [`Backend::get`] for each key.
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()>;
     /// As [`Backend::get`], but reads only what would survive a crash now.
     fn get_durable(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
     /// A cursor on the first item of `span`, or on the last one for a backward iteration.
     fn iterate(&self, family: Family, span: Span<'_>, direction: Direction) -> Result<Box<dyn Cursor + '_>>;
-    /// The same for long scans: the blocks that they read are not cached.
+    /// Like [`Backend::iterate`], but does not cache the blocks that it reads. For long scans.
     fn iterate_once(&self, family: Family, span: Span<'_>, direction: Direction) -> Result<Box<dyn Cursor + '_>> {
         self.iterate(family, span, direction)
     }
     /// A consistent view of all families.
     fn view(&self) -> Box<dyn View + '_>;
-    /// Applies all changes of `batch` atomically, across families, and empties it in any case, so that a large batch
-    /// need not be in memory twice. The changes are visible on return and durable after a flush.
+    /// Applies all changes of `batch` atomically, across families. The batch is emptied even if the write fails, so
+    /// that a large batch need not be in memory twice. The changes are visible on return and durable after a flush.
     fn write(&self, batch: &mut WriteBatch) -> Result<()>;
     /// Makes everything written so far durable.
     fn flush(&self) -> Result<()>;
     /// Deletes the files that hold only keys below `key`. This cannot be undone, so the caller must
     /// first store durably that these keys are not read any more.
     fn drop_files_below(&self, family: Family, key: &[u8]) -> Result<()>;
-    /// Allows the backend to drop tombstones at or below `revision`, and rows of [`Family::Next`]
+    /// Allows the backend to drop tombstones at or below `revision`, and rows of [`Family::Undo`] and [`Family::Next`]
     /// below it. As with [`Backend::drop_files_below`], this cannot be undone.
     fn set_history_floor(&self, revision: i64);
-    /// Compacts the files that overlap with `span`, which drops what may be dropped. Slow; reads and writes continue.
+    /// Compacts the files that overlap with `span`, and so discards overwritten rows and those below the history floor.
+    /// Slow; reads and writes continue.
     fn merge(&self, family: Family, span: Span<'_>) -> Result<()>;
     /// Compacts all files that may hold dropped or overwritten items, to free their space. Slow;
     /// reads and writes continue.
@@ -160,7 +167,7 @@ pub trait Backend: Send + Sync + 'static {
     fn retire(&self);
 }
 
-/// How a copy is opened.
+/// How [`Backend::open_copy`] opens a checkpoint.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub enum CopyMode {
     /// To read a few rows. Nothing in the directory changes.

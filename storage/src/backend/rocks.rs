@@ -1,6 +1,8 @@
-//! The backend that stores its data in RocksDB. No other module uses RocksDB. RocksDB's write-ahead
-//! log is off, because the raft log replaces it. Atomic flushes guarantee that a crash leaves
-//! exactly the state of some earlier write batch.
+//! [`RocksBackend`], the implementation of [`Backend`] that stores a member's state in RocksDB. The server opens it at
+//! the start and passes it to the keyspace (`mvcc`). No other module calls RocksDB.
+//!
+//! RocksDB's own write-ahead log is off, because the Raft log is replayed after a crash instead. All column families
+//! are flushed atomically, so a crash leaves exactly the state after some earlier write batch.
 
 #![allow(clippy::disallowed_methods, reason = "RocksDB has its own files")]
 
@@ -82,7 +84,8 @@ impl Drop for Retired {
 }
 
 impl RocksBackend {
-    /// Opens or creates a database. An incomplete database is an error and never becomes an empty one.
+    /// Opens or creates a database. Fails if an existing database lacks its `CURRENT` file or a column family, where
+    /// RocksDB alone would silently create an empty one.
     pub fn open(options: RocksOptions) -> Result<Arc<Self>> {
         Self::open_in(&RealDisk::new(), options)
     }
@@ -141,7 +144,8 @@ impl RocksBackend {
         waited.map_err(|error| explain(&self.dir, error))
     }
 
-    /// Drops every tombstone at or below the history floor, by compacting all of `Family::Current`.
+    /// Compacts all of `Family::Current`. This removes the records of all keys that were deleted at or below the
+    /// revision given to [`Backend::set_history_floor`].
     pub fn drop_old_tombstones(&self) {
         self.db.compact_range_cf(self.family(Family::Current), None::<&[u8]>, None::<&[u8]>);
     }

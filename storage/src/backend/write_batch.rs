@@ -1,9 +1,13 @@
-//! A write batch: an ordered list of changes to any column families, which a backend applies atomically. Knows no
-//! backend.
+//! [`WriteBatch`], an ordered list of puts and deletes in any column families. The writer of the keyspace collects the
+//! changes of many transactions in one batch, and passes it to `Backend::write`, which applies them atomically.
+//!
+//! The batch is independent of the database. Unlike with RocksDB's own batch, the writer can read values back from it
+//! and roll back to a [`Mark`].
 
 use super::Family;
 
-/// Refers to a value in a write batch, until the value is removed from the batch.
+/// The location of a value in a write batch, for [`WriteBatch::value`]. It is valid until the value is removed from the
+/// batch.
 #[derive(Copy, Clone, Debug)]
 pub struct ValueRef {
     block: u32,
@@ -44,7 +48,7 @@ pub struct WriteBatch {
 /// One change of a write batch: family, key, and the new value, or none for a deletion.
 pub type ChangeRef<'a> = (Family, &'a [u8], Option<&'a [u8]>);
 
-/// A length to which a write batch can be truncated.
+/// A savepoint in a write batch. [`WriteBatch::mark`] creates it, and [`WriteBatch::cut`] rolls back to it.
 #[derive(Copy, Clone, Debug)]
 pub struct Mark {
     blocks: usize,
@@ -55,7 +59,7 @@ pub struct Mark {
 }
 
 impl WriteBatch {
-    /// Adds a change that sets `key`.
+    /// Adds a change that sets `key` to `value`. Returns the location of the value in the batch.
     pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> ValueRef {
         self.put_with(family, key, value.len(), |out| out.extend_from_slice(value))
     }
@@ -86,7 +90,7 @@ impl WriteBatch {
         self.changes.push(change);
     }
 
-    /// The value that a put has stored.
+    /// Returns the value that an earlier put has stored at `at`.
     pub fn value(&self, at: ValueRef) -> &[u8] {
         &self.blocks[at.block as usize][at.start as usize..][..at.len as usize]
     }
@@ -99,7 +103,7 @@ impl WriteBatch {
         })
     }
 
-    /// Calls `visit` with the changes in order and frees them on the way.
+    /// Calls `visit` with each change in order, and leaves the batch empty. Memory is freed block by block meanwhile.
     pub fn drain(&mut self, mut visit: impl FnMut(ChangeRef<'_>)) {
         let mut reached = 0;
         for change in &self.changes {
@@ -138,7 +142,7 @@ impl WriteBatch {
         self.changes.is_empty()
     }
 
-    /// Bytes of keys and values.
+    /// The total size of the keys and values in the batch.
     pub fn byte_len(&self) -> usize {
         self.byte_len
     }

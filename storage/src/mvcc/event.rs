@@ -1,4 +1,6 @@
-//! Key-value pairs and events as clients see them. Their encoding is in `layout`.
+//! [`KeyValue`] and [`Event`], the keyspace's counterparts of etcd's `mvccpb.KeyValue` and `mvccpb.Event`. Reads return
+//! key-value pairs. Write transactions and reads of history return events, which the server sends to watchers. The
+//! module `layout` defines how the same data is stored on disk.
 
 use bytes::Bytes;
 
@@ -11,9 +13,9 @@ pub struct KeyValue {
     pub create_revision: i64,
     /// Revision of its last change.
     pub mod_revision: i64,
-    /// Number of changes since the creation, including it.
+    /// The number of puts since the key was created. It is 1 for a new key.
     pub version: i64,
-    /// The lease that the key is attached to, or 0.
+    /// The id of the lease that the key is attached to, or 0 if there is none.
     pub lease: i64,
     /// The value; empty where only keys were asked for.
     pub value: Bytes,
@@ -31,12 +33,12 @@ pub enum EventKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub kind: EventKind,
-    /// Put: the new pair. Delete: key and mod revision only, as in etcd.
+    /// For a put, the new pair. For a delete, only `key` and `mod_revision` are set, as in etcd.
     pub kv: KeyValue,
-    /// The pair at the revision before the event, as etcd returns it: none for a put that created
-    /// the key, and none if that revision is compacted.
+    /// The pair at the revision before the event, as in etcd's `prev_kv`. `None` if the put created the key, if that
+    /// revision is compacted, or if the reader did not ask for previous pairs.
     pub prev: Option<KeyValue>,
-    /// Position within the revision.
+    /// The position of this change among the changes of its revision, starting at 0.
     pub sub: i64,
 }
 
@@ -46,7 +48,7 @@ impl Event {
         self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
     }
 
-    /// Bytes of its keys and values.
+    /// The total size of the keys and values in `kv` and `prev`.
     pub fn byte_len(&self) -> usize {
         let pair = |kv: &KeyValue| kv.key.len() + kv.value.len();
         pair(&self.kv) + self.prev.as_ref().map_or(0, pair)

@@ -1,5 +1,8 @@
-//! Reads events from history, in the order of revisions, for watchers that need older events than
-//! memory holds. Filters by key only and knows no watchers.
+//! Reads past events from disk in revision order, with [`Keyspace::history`]. The server uses this for watchers that
+//! start at an old revision or have fallen behind the events that it keeps in memory.
+//!
+//! Each change of a key has an undo record, which is stored under its revision and holds what the change replaced. A
+//! scan reads these records in order and rebuilds the [`Event`] of each change whose key is wanted.
 
 use bytes::Bytes;
 
@@ -11,18 +14,19 @@ use super::rewind::Source;
 use super::{Keyspace, KeyspaceState, ReadError, ReadResult};
 use crate::backend::{Direction, Family, Span};
 
-/// Events of consecutive revisions.
+/// The events of a run of consecutive revisions, as one call of [`Keyspace::history`] returns them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryChunk {
-    /// The revisions with matching events, in order. Each one is complete.
+    /// Each revision that has matching events, in order, with all of its matching events.
     pub events_by_revision: Vec<(i64, Vec<Event>)>,
     /// The first revision that was not read, where the next scan continues.
     pub next_revision: i64,
 }
 
 impl Keyspace {
-    /// The events from `from_revision` to `to_revision_inclusive`, or to the current revision if that is lower. Without
-    /// a `range` the events of all keys.
+    /// Reads the events from `from_revision` to `to_revision_inclusive`, or to the current revision if that is lower.
+    /// Returns the events of the keys in `range`, or of all keys if it is `None`. `with_prev` fills in [`Event::prev`].
+    /// Fails with [`ReadError::Compacted`] if `from_revision` is below the compact revision.
     ///
     /// Stops after the revision in which the events reach `bytes_max`, or in which several times as many bytes have
     /// been read. Revisions are always complete, and at least one is read. If `from_revision` is above the current
@@ -62,13 +66,16 @@ impl Keyspace {
 pub(super) struct Scan<'a> {
     /// Whether the events of a key are wanted.
     pub wants: &'a dyn Fn(&[u8]) -> bool,
+    /// Whether events include the previous key-value pair.
     pub with_prev: bool,
+    /// The scan stops after the revision in which the keys and values of the events reach this size.
     pub bytes_max: usize,
     /// The compact revision. Events up to this revision have no previous pair.
     pub compact: i64,
 }
 
-/// The events of `from_revision` up to `to`, which must be committed.
+/// Reads the events from `from_revision` up to and including `to`, which must be committed. Stops early at the size
+/// limit in `options`.
 pub(super) fn scan(
     shared: &KeyspaceState,
     from_revision: i64,
@@ -130,10 +137,13 @@ pub(super) fn scan(
 /// How many bytes a scan may read for each byte that it may return.
 const READ_PER_RETURNED: usize = 8;
 
-/// Makes events from undo records.
+/// Rebuilds events from undo records.
 pub(super) struct Reader<'a> {
+    /// Where records are looked up.
     pub source: Source<'a>,
+    /// The compact revision. Events up to this revision have no previous key-value pair.
     pub compact: i64,
+    /// Whether events include the previous key-value pair.
     pub with_prev: bool,
 }
 
@@ -160,7 +170,8 @@ impl Reader<'_> {
         self.event_with_value(at, &undo, value).map(Some)
     }
 
-    /// The event of the change `at`, which has written `value` if it is a put.
+    /// Builds the event of the change at revision `at` from its undo record. `value` is the value that a put has
+    /// written; it is ignored for a delete.
     pub fn event_with_value(&self, at: Revision, undo: &UndoRecord<'_>, value: &[u8]) -> ReadResult<Event> {
         let key = Bytes::copy_from_slice(undo.key);
         let (kind, kv) = match undo.op {

@@ -1,5 +1,8 @@
-//! Reads the history of one key range without the changes of other keys. The newest record of each key leads to its
-//! undo records, so history needs no second index. `history` reads all changes in the order of revisions instead.
+//! Reads the past events of a small key range, with [`Keyspace::history_by_key`]. The module `history` finds events by
+//! scanning the changes of all keys in revision order, which is wasteful if the range has few keys and few changes.
+//!
+//! This module starts at the newest record of each key in the range instead. Each change has an undo record, which
+//! holds the key's previous state and revision, so the changes of a key form a chain that can be followed backwards.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -10,22 +13,27 @@ use super::rewind::Source;
 use super::{Keyspace, ReadError, ReadResult};
 use crate::backend::Direction;
 
-/// When [`Keyspace::history_by_key`] gives up.
+/// Limits on the work of [`Keyspace::history_by_key`], which gives up when it would exceed one of them.
 #[derive(Copy, Clone, Debug)]
 pub struct KeyHistoryBounds {
-    /// Most keys of the range, including deleted ones, that have not changed in the wanted revisions.
+    /// The maximum number of keys in the range, including deleted ones, that have not changed since the first requested
+    /// revision.
     pub unchanged_keys_max: usize,
-    /// Most undo records to look up.
+    /// The maximum number of changes to look up.
     pub changes_max: usize,
-    /// Most bytes of the events.
+    /// The maximum memory of the returned events.
     pub bytes_max: usize,
 }
 
 impl Keyspace {
-    /// All events of `range` in `revisions`, in order. It reads each key of the range and each of its changes since the
-    /// first revision. Returns `None` if that exceeds `bounds`.
+    /// Returns all events of `range` in `revisions`, in order. `with_prev` fills in [`Event::prev`]. `revisions` must
+    /// not extend beyond the current revision.
     ///
-    /// Also returns `None` if the first revision is the compact revision, whose tombstones may be gone.
+    /// Reads each key of the range and each of its changes since the first requested revision. Returns `None` if that
+    /// work exceeds `bounds`; the caller can then use [`Keyspace::history`].
+    ///
+    /// Also returns `None` if `revisions` starts at the compact revision, because keys that were deleted in that
+    /// revision may have no record left.
     pub fn history_by_key(
         &self,
         range: &KeyRange,

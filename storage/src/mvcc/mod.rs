@@ -1,5 +1,8 @@
-//! The keyspace that clients see: keys, values and their history, at revisions. Knows nothing of
-//! raft, of the time of leases, of watchers or of the network.
+//! etcd's multi-version keyspace: keys, values and their history by revision, stored in a [`Backend`].
+//!
+//! [`Keyspace::open`] returns a [`Keyspace`], which any thread may read, and its only [`Writer`]. The server's apply
+//! thread executes committed Raft entries with the writer. It commits their changes to the backend and then publishes
+//! them, that is, makes them visible to readers. Replication, lease expiry and watches are implemented elsewhere.
 //!
 //! Reading order: `revision`, `event`, `range`, `layout` (the stored bytes), `rewind` and `read` (reads at a revision),
 //! `write` with `overlay`, `history` with `key_history`, `pin`, `hash`, `compaction` with `tombstones`, `key_counts`,
@@ -57,7 +60,8 @@ pub enum ReadError {
     /// The revision is above the current one.
     #[error("the revision is a future one")]
     Future,
-    /// The read takes more steps than allowed, see [`ReadTxn::within`] and [`ReadTxn::while_wanted`].
+    /// The read has exceeded its limit on work, or is no longer wanted. See [`ReadTxn::within`] and
+    /// [`ReadTxn::while_wanted`].
     #[error("the read takes too long")]
     TooLong,
     /// Storage failed.
@@ -65,6 +69,7 @@ pub enum ReadError {
     Storage(#[from] StorageError),
 }
 
+/// The result of a read of the keyspace.
 pub type ReadResult<T> = std::result::Result<T, ReadError>;
 
 impl From<ReadError> for StorageError {
@@ -77,7 +82,7 @@ impl From<ReadError> for StorageError {
     }
 }
 
-/// The published keyspace, which any thread may read.
+/// The read side of the keyspace. Any thread may use it, and sees what the [`Writer`] has published.
 ///
 /// ```text
 ///   Writer (apply thread)                          readers (any thread)
@@ -85,8 +90,12 @@ impl From<ReadError> for StorageError {
 ///                                     publish ->   current, compact, applied   -> read at R, history
 /// ```
 ///
-/// `cur` holds the newest record of each key. `log` holds one undo record for each change: what the key was before. A
-/// reader takes a revision `R`, the published one or an older one, and undoes every change above `R` that it meets.
+/// The column family `cur` holds the newest record of each key. `log` holds one undo record for each change, which says
+/// what the key was before. `fwd` links each put to the next change of its key. A reader takes a revision `R`, the
+/// published one or an older one, and undoes every change above `R` that it meets.
+///
+/// The history floor is the oldest revision whose records are kept; it follows the compact revision. The key count
+/// index holds the number of keys in each of many key intervals, so that counting a range need not read it.
 ///
 /// Invariants:
 /// - `history floor <= durable compact revision <= compact_revision <= read revision <=
@@ -94,8 +103,8 @@ impl From<ReadError> for StorageError {
 /// - every change above the history floor has its undo record, which never changes;
 /// - `durable applied <= applied`.
 ///
-/// The whole state can be replaced by a newer state of the same history, see [`Keyspace::replace`].
-/// Reads that have begun end in the old state.
+/// The whole state can be replaced by a newer state of the same history, see [`Keyspace::replace`]. Reads that have
+/// already begun finish on the old state.
 pub struct Keyspace {
     shared: ArcSwap<KeyspaceState>,
     /// Replaced states. They are kept here until nobody else uses them, because closing one may
@@ -129,14 +138,14 @@ struct KeyspaceState {
 }
 
 impl Keyspace {
-    /// Size of the writer's cache of records, in bytes.
+    /// The default size of the writer's cache of recently changed records.
     pub const CACHE_BYTES_MAX: usize = 16 << 20;
-    /// Attempts of [`Keyspace::read_current`].
+    /// The maximum number of attempts that [`Keyspace::read_current`] makes.
     pub const READ_CURRENT_TRIES: u32 = 8;
-    /// An empty store is at revision 1; -1 is etcd's value for "never compacted".
+    /// The position of an empty store. As in etcd, it is at revision 1, and -1 means "never compacted".
     pub(crate) const EMPTY: Position = Position { applied: None, current_revision: 1, compact_revision: -1 };
 
-    /// Opens the keyspace in `backend`, or creates an empty one. There is one writer, for the apply thread.
+    /// Opens the keyspace in `backend`, or creates an empty one. Returns the keyspace and its only writer.
     pub fn open(backend: Arc<dyn Backend>) -> Result<(Arc<Self>, Writer)> {
         Self::open_with(backend, Self::CACHE_BYTES_MAX)
     }
@@ -150,9 +159,9 @@ impl Keyspace {
         Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, cache_bytes_max)))
     }
 
-    /// Replaces the state by the one in `backend`, which must be a later state of the same history.
-    /// The previous writer must not be used any more. Reads that have begun continue in the old
-    /// state; [`Keyspace::close_replaced`] removes its files afterwards.
+    /// Replaces the state by the one in `backend`, which must be a later state of the same history. This installs a
+    /// snapshot. Returns the new writer; the previous one must not be used any more. Reads that have begun continue in
+    /// the old state; [`Keyspace::close_replaced`] removes its files afterwards.
     pub fn replace(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Result<Writer> {
         let (shared, position, hash) = KeyspaceState::open(backend)?;
         let current = self.current_revision();
@@ -252,8 +261,9 @@ impl Keyspace {
         Ok(self.shared.load().durable_position()?.and_then(|position| position.applied))
     }
 
-    /// One past the last durable index of the member's own log when the state was written. None unless the state had by
-    /// then applied entries that were not durable in that log. Valid until the first commit.
+    /// Returns where the member's Raft log durably ended (one past its last index) when the state was written, as
+    /// recorded by [`Writer::commit_with_log`]. Returns `None` if all applied entries were durable in that log. Call
+    /// this at the start, before the first commit.
     pub fn log_end(&self) -> Result<Option<u64>> {
         let shared = self.shared.load();
         let mut bytes = Vec::new();
@@ -267,14 +277,14 @@ impl Keyspace {
         Ok((self.applied().map(|id| id.index) == Some(applied)).then_some(end))
     }
 
-    /// Makes everything that is committed durable.
+    /// Makes everything that the writer has committed durable.
     pub fn flush(&self) -> Result<()> {
         self.shared().flush()
     }
 
-    /// Brings the key count index up to date and reads about `reads_max` keys for that; a large
-    /// value counts as several. Call this regularly from a thread that may wait for the disk.
-    /// Returns whether there is more to do. Without maintenance counts are correct but slow.
+    /// Does one portion of the work that keeps the key count index up to date. Reads about `reads_max` keys; a key with
+    /// a large value counts as several. Call this regularly from a thread that may wait for the disk. Returns whether
+    /// there is more to do. Without maintenance counts are correct but slow.
     pub fn maintain_key_counts(&self, reads_max: usize) -> Result<bool> {
         let shared = self.shared();
         shared.key_counts.maintain(&shared, reads_max)
@@ -297,8 +307,9 @@ impl Keyspace {
         self.shared().backend.size()
     }
 
-    /// An upper bound for the bytes of `size` that are in use. `cur` counts with at most one record per key, because
-    /// RocksDB's compactions soon free the space of overwritten records.
+    /// Returns an upper bound for the bytes on disk that are in use, given the result of [`Keyspace::size`]. It counts
+    /// at most one current record for each key, because RocksDB's compactions soon free the space of overwritten
+    /// records.
     pub fn in_use_bytes(&self, size: &BackendSize) -> u64 {
         let live_bytes = match self.keys_at_most(&KeyRange::all()) {
             Some(keys) => keys.unsigned_abs().saturating_mul(self.largest_record_bytes()),
@@ -327,7 +338,7 @@ impl Keyspace {
         self.shared.load().backend.clone()
     }
 
-    /// A row of the family `meta`, as committed.
+    /// Returns the committed value of `key` in [`Family::Meta`], or `None` if there is no such row.
     pub fn meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut value = Vec::new();
         Ok(self.shared.load().backend.get(Family::Meta, key, &mut value)?.then_some(value))

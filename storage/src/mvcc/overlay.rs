@@ -1,5 +1,9 @@
-//! The write batch in progress, made readable for the writer: the newest records of the keys that
-//! it changes, their undo records, and rows of tables. Readers do not see it.
+//! [`Overlay`], the uncommitted changes of the keyspace's `Writer`. Many transactions share one write batch, and each
+//! must see the changes of the earlier ones before the batch reaches the database (the backend). The overlay therefore
+//! indexes the batch, and the writer looks here first. Other threads never see the overlay.
+//!
+//! A change of a key adds the key's new record, and an undo record with the key's previous state. The batch also holds
+//! rows of the server's tables, such as leases and users, which have no history.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,9 +19,10 @@ use crate::backend::{Family, Mark, ValueRef, WriteBatch};
 /// Capacity of `changes` that is kept for the next batch.
 const CHANGES_KEPT_MAX: usize = 1 << 14;
 
-/// An overlay of the backend: its records are newer than those in the backend.
+/// A write batch with indexes to read its changes back. Its records are newer than those in the backend.
 #[derive(Default)]
 pub(super) struct Overlay {
+    /// The changes in the form in which they are written to the backend.
     pub batch: WriteBatch,
     /// The changes of keys, in the order of their revisions.
     changes: Vec<Change>,
@@ -25,6 +30,7 @@ pub(super) struct Overlay {
     newest: BTreeMap<Bytes, usize>,
     /// Changed rows of tables; none for a deleted row.
     tables: BTreeMap<(Family, Vec<u8>), Option<ValueRef>>,
+    /// The keys that the batch creates or deletes, for keeping counts of keys up to date.
     pub key_changes: KeyChanges,
 }
 
@@ -37,7 +43,7 @@ struct Change {
     had_record: bool,
 }
 
-/// The size of the overlay when a transaction began.
+/// A savepoint: the size of the overlay when a transaction began.
 #[derive(Copy, Clone)]
 pub(super) struct TxnMark {
     batch: Mark,
@@ -46,11 +52,12 @@ pub(super) struct TxnMark {
 }
 
 impl Overlay {
+    /// Returns a savepoint for [`abort`](Self::abort).
     pub fn mark(&self) -> TxnMark {
         TxnMark { batch: self.batch.mark(), changes: self.changes.len(), key_changes: self.key_changes.len() }
     }
 
-    /// Undoes everything since `mark`.
+    /// Undoes all changes of keys since `mark`. No row of a table may have been changed since then.
     pub fn abort(&mut self, mark: TxnMark) {
         while self.changes.len() > mark.changes
             && let Some(change) = self.changes.pop()
@@ -66,8 +73,9 @@ impl Overlay {
         self.batch.cut(mark.batch);
     }
 
-    /// Adds a change of a key: its new record, its undo record, and the row of [`Family::Next`] that
-    /// leads from the previous change to this one. Returns the new record as it is stored.
+    /// Adds a change of `key` from the state `previous` to `newest`. This writes the new record, the undo record and,
+    /// if the key existed, the row of [`Family::Next`] that leads from the previous change to this one. Returns the new
+    /// record as it is stored.
     pub fn change(&mut self, key: &Bytes, newest: &Record<'_>, op: Op, previous: &Record<'_>) -> &[u8] {
         let revision = newest.modified().expect("a change leads to a live key or a tombstone");
         let undo = UndoRecord { key, op, previous: *previous };
@@ -96,7 +104,7 @@ impl Overlay {
         self.newest.get(key).map(|place| self.record(*place))
     }
 
-    /// The undo record of a change.
+    /// The encoded undo record of the change at `revision`, if that change is in the batch.
     pub fn undo(&self, revision: Revision) -> Option<&[u8]> {
         let place = self.place_of(revision).ok()?;
         Some(self.batch.value(self.changes[place].undo))
@@ -115,6 +123,7 @@ impl Overlay {
         inside.map(|(key, place)| (key, self.record(*place)))
     }
 
+    /// Sets a row of a table, or deletes it if `value` is `None`.
     pub fn table_change(&mut self, family: Family, key: &[u8], value: Option<&[u8]>) {
         let at = value.map(|value| self.batch.put(family, key, value));
         if at.is_none() {
@@ -130,14 +139,17 @@ impl Overlay {
         Some(at.map(|at| self.batch.value(at)))
     }
 
+    /// The rows that the batch changes from `start` up to, but not including, `end`, in key order. Each is a key and
+    /// its new value, or `None` if the row is deleted.
     pub fn table_rows(&self, family: Family, start: &[u8], end: Option<&[u8]>) -> Vec<(&[u8], Option<&[u8]>)> {
         let from = self.tables.range((family, start.to_vec())..);
         let inside = from.take_while(|((of, key), _)| *of == family && end.is_none_or(|end| &key[..] < end));
         inside.map(|((_, key), at)| (&key[..], at.map(|at| self.batch.value(at)))).collect()
     }
 
-    /// Calls `visit` for each changed key that had a record before its last change, with its newest
-    /// record. Then clears the overlay, except for the batch, which is still to be written.
+    /// Prepares the commit. Calls `visit` with the key and newest record of each changed key that had a record before
+    /// its last change, so that the writer can cache it. Then clears the overlay, except for the batch, which is still
+    /// to be written.
     pub fn finish(&mut self, mut visit: impl FnMut(&[u8], &[u8])) {
         for (key, place) in std::mem::take(&mut self.newest) {
             if self.changes[place].had_record {

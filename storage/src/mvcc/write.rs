@@ -1,5 +1,9 @@
-//! The write side of the keyspace. Each transaction that changes something makes one new revision,
-//! and one write batch holds many transactions. Only the apply thread writes.
+//! The write side of the keyspace. The server's apply thread, which executes committed Raft entries, owns the only
+//! [`Writer`] and runs each command in a [`WriteTxn`]. A transaction that changes a key creates one new revision. The
+//! changes of many transactions are collected in one write batch, which is written to the database atomically.
+//!
+//! The writer also stores the server's tables, such as leases and users. Their rows have no revisions and no history.
+//! In this file, a pair is a [`KeyValue`], and a record is the encoded form in which the database holds a key's state.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -76,10 +80,10 @@ pub struct TxnOptions {
     pub without_events: bool,
 }
 
-/// The result of a transaction.
+/// The result of a finished transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnChanges {
-    /// Its revision, or the previous one if it changed nothing.
+    /// The revision that the transaction created, or the previous revision if it changed nothing.
     pub revision: i64,
     /// Its changes in order; empty with [`TxnOptions::without_events`].
     pub events: Vec<Event>,
@@ -107,6 +111,8 @@ pub struct WriteTxn<'a> {
 }
 
 impl Writer {
+    /// Creates the writer of `shared`, the current state of `keyspace`. `position` and `hash` are the revisions and the
+    /// hash of that state.
     pub(super) fn new(
         keyspace: Arc<Keyspace>,
         shared: Arc<KeyspaceState>,
@@ -152,14 +158,15 @@ impl Writer {
         self.overlay.batch.byte_len()
     }
 
-    /// The work that counts of keys have done since the batch began, as the number of key changes that they have looked
-    /// through. Each count looks through all keys that the batch has created or deleted.
+    /// Measures the work that count-only range reads have done since the last commit. Each such read looks through all
+    /// creations and deletions in the batch, and this is the total number looked through. The caller should commit when
+    /// the number gets large.
     pub fn counted_changes(&self) -> usize {
         self.counted_changes
     }
 
-    /// Reads the records of keys that will be changed and are not in memory, because one batched
-    /// read costs less than many single ones. The records are kept until the next commit.
+    /// Prefetches the records of `keys`, which the caller is about to change, because one batched read costs less than
+    /// many single ones. The records are kept until the next commit.
     pub fn read_ahead(&mut self, keys: impl Iterator<Item = Bytes>) -> Result<()> {
         self.ahead.clear();
         let is_known = |key: &Bytes| self.overlay.newest(key).is_some() || self.cache.peek(key).is_some();
@@ -214,18 +221,19 @@ impl Writer {
         self.overlay.table_change(family, key, Some(value));
     }
 
-    /// Raises the format version to the newest one, in the same batch. Older programs then refuse the store.
+    /// Raises the store's format version to the newest one, as part of the batch. Older versions of Daymark then refuse
+    /// to open the store.
     pub fn raise_format(&mut self) {
         self.overlay.batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_VERSION_MAX.to_le_bytes());
     }
 
-    /// Removes a row.
+    /// Removes a row of a table, as part of the batch.
     pub fn table_delete(&mut self, family: Family, key: &[u8]) {
         check_table(family, key);
         self.overlay.table_change(family, key, None);
     }
 
-    /// A row, including the changes of this batch.
+    /// Returns the value of a row of a table, or `None` if there is no such row. Sees the changes of this batch.
     pub fn table_get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>> {
         if let Some(row) = self.overlay.table_row(family, key) {
             return Ok(row.map(<[u8]>::to_vec));
@@ -253,8 +261,9 @@ impl Writer {
         self.commit(applied)
     }
 
-    /// Writes the batch with the id of its last log entry. It is durable only after a flush; after a crash the log is
-    /// replayed after [`Keyspace::durable_applied`]. After an error nothing can be written any more.
+    /// Writes the batch to the backend, together with `applied`, the id of the last log entry that it contains. The
+    /// batch is durable only after a flush; after a crash the log is replayed after [`Keyspace::durable_applied`].
+    /// After an error nothing can be written any more.
     pub fn commit(&mut self, applied: LogId) -> Result<()> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -362,7 +371,8 @@ impl WriteTxn<'_> {
         Ok(count + changes.sum(range, revision))
     }
 
-    /// Creates or overwrites `key`; returns the pair that it replaces, which this transaction may have written.
+    /// Creates or overwrites `key`, and attaches it to `lease` unless that is 0. Returns the replaced pair, which this
+    /// transaction may have written itself, or `None` if the key is new.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<Option<KeyValue>> {
         assert!(!key.is_empty(), "keys are checked before they are proposed");
         let stored = self.writer.newest(&key)?;
@@ -439,7 +449,7 @@ impl WriteTxn<'_> {
         Ok(self.changes - before)
     }
 
-    /// Adds the changes to the batch.
+    /// Ends the transaction and keeps its changes in the writer's batch. Returns its revision and events.
     pub fn finish(mut self) -> TxnChanges {
         self.finished = true;
         if self.changed() {

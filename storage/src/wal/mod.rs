@@ -1,6 +1,12 @@
-//! The write-ahead log: raft's log and vote on disk. Appends, votes, truncations and releases enter
-//! one queue; one worker drains it with one write and one sync. The log checks the order of log
-//! ids, knows no other rule of raft, and does not read its entries. Format: `docs/formats/wal.md`.
+//! The write-ahead log, which stores a member's Raft log and vote. The raft crate writes and reads it through [`Wal`].
+//!
+//! Appends, votes, truncations and releases enter one queue. (To release entries is to purge them from the start of the
+//! log.) A [`WalWorker`] takes many operations from the queue at once and makes them durable with one write and one
+//! sync. The log checks that log ids are in order, but enforces no other rule of Raft, and treats payloads as opaque
+//! bytes.
+//!
+//! On disk the log is a series of files, called segments, with one checksummed record, called a frame, for each entry.
+//! `docs/formats/wal.md` describes the format.
 
 mod frame;
 mod recovery;
@@ -52,24 +58,26 @@ pub struct Vote {
     pub committed: bool,
 }
 
-/// The content of an entry. Frozen values.
+/// The kind of an entry's payload. The numeric values must never change.
 #[repr(u8)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum EntryKind {
-    /// Nothing: the first entry of a new leader.
+    /// No payload. A new leader appends such an entry first.
     Blank = 0,
-    /// A command batch.
+    /// A batch of client commands.
     Commands = 1,
+    /// A new cluster membership.
     Membership = 2,
 }
 
+/// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     /// Its term and index.
     pub id: LogId,
     /// The kind of its content.
     pub kind: EntryKind,
-    /// The content, which the log does not read.
+    /// The content, which the log does not interpret.
     pub payload: Bytes,
 }
 
@@ -91,11 +99,11 @@ pub struct WalOptions {
     pub dir: PathBuf,
     /// Length of new segment files, which also bounds the size of an entry. At least 4 KiB, a multiple of 8.
     pub segment_bytes: u64,
-    /// Bytes of entries that are kept in memory.
+    /// How many bytes of the newest entries are cached in memory.
     pub tail_bytes_max: u64,
-    /// Bytes of entries that may wait to be written.
+    /// How many bytes of entries may wait to be written. Beyond that, appends fail with [`StorageError::QueueFull`].
     pub queue_bytes_max: u64,
-    /// The owner; a log of another owner is refused.
+    /// The cluster and member that own the log. Opening fails if the log on disk has another owner.
     pub identity: Identity,
     /// Never sync. A power cut then loses acknowledged entries, and usually the log cannot be opened afterwards.
     pub unsafe_no_fsync: bool,
@@ -119,22 +127,22 @@ impl WalOptions {
     }
 }
 
-/// What opening a log has found.
+/// The state in which [`Wal::open`] has found the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// The member's vote.
     pub vote: Option<Vote>,
-    /// The newest released entry.
+    /// The last entry that was released (purged), if any was.
     pub released: Option<LogId>,
     /// Newest entry, or the newest released one if none is left.
     pub last: Option<LogId>,
-    /// The torn write that was removed, if it left traces.
+    /// The incomplete write that a crash left at the end of the log and that was removed, if there was one.
     pub cut: Option<CutTail>,
     /// The owner of the log.
     pub identity: Identity,
 }
 
-/// A torn write at the end of the log. It was never acknowledged.
+/// An incomplete (torn) write that was removed from the end of the log. It had never been acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CutTail {
     /// The segment file.
@@ -156,9 +164,10 @@ pub struct WalStats {
     pub sync_total: Duration,
     /// Time spent in writes of log data, before the syncs.
     pub write_total: Duration,
-    /// Writes by duration, in the same buckets as syncs.
+    /// A histogram of the durations of writes, with the same buckets as `sync_classes`.
     pub write_classes: [u64; DURATION_BUCKETS + 1],
-    /// Syncs by duration: at most 250 us, 500 us, ... 8 s, and longer.
+    /// A histogram of the durations of syncs. The buckets end at 250 us, 500 us, ... 8 s, and the last one has no
+    /// bound. The counts are not cumulative.
     pub sync_classes: [u64; DURATION_BUCKETS + 1],
     /// Bytes from the oldest needed segment to the end of the log.
     pub live_bytes: u64,
@@ -171,7 +180,7 @@ pub struct WalStats {
 }
 
 impl WalStats {
-    /// Upper bound of a bucket; none for the last one.
+    /// Returns the upper bound of the histogram bucket with the index `class`, or `None` for the last bucket.
     pub fn sync_class_bound(class: usize) -> Option<Duration> {
         (class < DURATION_BUCKETS).then(|| Duration::from_micros(250) * (1 << class))
     }
@@ -197,8 +206,10 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the log, or creates it. Damage that a crash cannot explain is
-    /// [`StorageError::Corrupt`]; nothing on disk is changed then.
+    /// Opens the log, or creates it. Returns the handle, the worker, and the state that was found. Nothing is written
+    /// until the caller runs the worker, usually with [`run`].
+    ///
+    /// Damage that a crash cannot explain fails with [`StorageError::Corrupt`], and leaves the files unchanged.
     pub fn open(disk: Arc<dyn Disk>, options: WalOptions) -> Result<(Wal, WalWorker, Recovered)> {
         if options.segment_bytes < SEGMENT_BYTES_MIN || !options.segment_bytes.is_multiple_of(8) {
             let what = format!("segments of {} bytes: at least {SEGMENT_BYTES_MIN}, by 8", options.segment_bytes);
@@ -218,8 +229,8 @@ impl Wal {
         recovery::identity_on_disk(disk, dir)
     }
 
-    /// Appends entries. They can be read when this returns. An error means that nothing was
-    /// appended and `done` is never called.
+    /// Appends entries. They can be read when this returns, and are durable when `done` is called with `Ok`. An error
+    /// means that nothing was appended and `done` is never called.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<()> {
         let mut state = self.shared.lock_running()?;
         let bytes = self.shared.admit(&state, &entries)?;
@@ -245,7 +256,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Removes the entries after `last_kept`, which must be in the log or be the newest released entry.
+    /// Removes the entries after `last_kept`, which must be in the log or be the newest released entry. `None` removes
+    /// all entries.
     pub fn truncate_after(&self, last_kept: Option<LogId>, done: Done) -> Result<()> {
         let mut state = self.shared.lock_running()?;
         state.tail.check_truncate(last_kept)?;
@@ -277,7 +289,7 @@ impl Wal {
         self.shared.state.lock().vote.clone()
     }
 
-    /// The newest released entry.
+    /// The last entry that was released (purged), if any was.
     pub fn released(&self) -> Option<LogId> {
         self.shared.state.lock().tail.released()
     }
@@ -287,12 +299,13 @@ impl Wal {
         self.shared.state.lock().tail.last()
     }
 
-    /// One past the last durable index; 0 while the log is empty. One atomic load.
+    /// One past the index of the last durable entry, or 0 while the log is empty. Takes no lock.
     pub fn durable_end(&self) -> u64 {
         self.shared.durable_end.load(Ordering::Acquire)
     }
 
-    /// The log id of an entry that is in the log or is the newest released one. Reads no file.
+    /// Returns the log id at `index`, or `None` unless that entry is in the log or is the last released one. Reads no
+    /// file.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         self.shared.state.lock().tail.log_id(index)
     }
@@ -327,8 +340,9 @@ impl Wal {
         self.shared.state.lock().tail.evict_up_to(index);
     }
 
-    /// Consecutive entries from index `from` up to, but not including, `to_exclusive`, of about `bytes_max` bytes with
-    /// their frames. Returns at least one entry if `from` is in the log, otherwise an empty list.
+    /// Reads consecutive entries from index `from` up to, but not including, `to_exclusive`. Stops before their size on
+    /// disk exceeds `bytes_max`, but always includes the first entry. Returns an empty list if `from` is not in the
+    /// log.
     pub fn entries(&self, from: u64, to_exclusive: u64, bytes_max: u64) -> Result<Vec<LogEntry>> {
         let mut out = FoundEntries { entries: Vec::new(), bytes: 0, bytes_max };
         loop {

@@ -1,6 +1,8 @@
-//! The log's worker: drains the queue, writes once, syncs once, and reports to every caller. [`WalWorker::step`] is a
-//! plain function, so that a simulator can call it; [`run`] is the thread around it.
-//! The worker does not interpret the payloads of entries.
+//! The writer of the write-ahead log. `Wal` handles only queue their operations. The [`WalWorker`] takes a batch of
+//! them from the queue, writes it to the current log file (segment), syncs once, and calls each operation's callback.
+//! It also starts new segments and recycles those whose entries have all been purged.
+//!
+//! A server runs the worker on its own thread with [`run`]. A simulation calls [`WalWorker::step`] directly.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,7 +30,7 @@ use super::{
 /// Size at which a batch ends. A larger write would only delay the first operations in it.
 const BATCH_BYTES_MAX: u64 = 8 << 20;
 
-/// The result of a step.
+/// What one call of [`WalWorker::step`] has done.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum StepOutcome {
     /// The queue was empty.
@@ -39,7 +41,10 @@ pub enum StepOutcome {
     Stopped,
 }
 
-/// The write side of the log. Owns the files and belongs to one thread.
+/// The write side of the log. It owns the files and belongs to one thread.
+///
+/// The log consists of segment files, which hold checksummed records called frames. A small extra file, the superblock,
+/// stores the vote and says which segments are in use.
 ///
 /// Invariants: `durable <= end`; `buffer` holds the frames from `end` on; the superblock names a segment before the
 /// first frame of that segment is written; everything before a segment is durable before the segment is begun.
@@ -57,7 +62,9 @@ pub struct WalWorker {
     held: VecDeque<(Arc<Segment>, Option<u64>)>,
     spares: Spares,
     // The end of the log.
+    /// The position after the last written frame. Positions count bytes across all segments.
     end: u64,
+    /// The position up to which the log is synced.
     durable: u64,
     /// Checksum of the last frame, to which the next frame links.
     chain: u32,
@@ -69,6 +76,7 @@ pub struct WalWorker {
     batch: Vec<Op>,
     placements: Vec<EntryPosition>,
     recycle_due: bool,
+    /// Why the worker has ended: an error, or `Stopped`.
     dead: Option<StorageError>,
 }
 
@@ -80,7 +88,8 @@ struct EntryPosition {
 }
 
 impl WalWorker {
-    /// Prepares the log for writing. Everything that opening a log changes on disk happens here.
+    /// Creates the worker for the log that recovery has `found`, or for a new log if that is `None`. Also returns the
+    /// recovered state. All changes that opening a log makes to its files happen here.
     pub(super) fn start(
         disk: Arc<dyn Disk>,
         options: WalOptions,
@@ -146,6 +155,7 @@ impl WalWorker {
         Ok((worker, recovered))
     }
 
+    /// The queue and the state that the worker shares with the `Wal` handles.
     pub(super) fn shared(&self) -> &Arc<SharedLog> {
         &self.shared
     }
@@ -432,8 +442,9 @@ impl Drop for WalWorker {
     }
 }
 
-/// Runs the worker on its own thread, "wal", until the log is stopped; another thread makes spare segments. `on_fatal`
-/// is called once if the worker fails or panics. The thread releases the lock of the directory when it ends.
+/// Runs the worker on its own thread, "wal", until the log is stopped; a second thread prepares empty segment files in
+/// advance. `on_fatal` is called once if the worker fails or panics. The thread releases the lock of the directory when
+/// it ends.
 pub fn run(mut worker: WalWorker, on_fatal: impl FnOnce(StorageError) + Send + 'static) -> thread::JoinHandle<()> {
     let shared = worker.shared.clone();
     let body = move || {

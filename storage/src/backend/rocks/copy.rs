@@ -1,5 +1,6 @@
-//! Copies a database if the file system refuses hard links. RocksDB's own checkpoint copies files
-//! only after the errors EXDEV and ENOTSUP, and fails after all others.
+//! The fallback for checkpoints on file systems that refuse hard links. RocksDB creates a checkpoint by linking its
+//! files, and copies them instead only after the errors EXDEV and ENOTSUP. If linking fails with another error,
+//! `RocksBackend::checkpoint` calls [`copy_database`].
 
 use std::path::Path;
 
@@ -12,13 +13,13 @@ const COPY_BYTES: usize = 1 << 20;
 /// The file that names the manifest, which lists all tables.
 const CURRENT: &str = "CURRENT";
 
-/// Whether RocksDB reports that a hard link was refused for another reason than a full disk.
+/// Whether `message`, the text of a RocksDB error, says that a hard link failed for a reason other than a full disk.
 pub(super) fn is_link_refused(message: &str) -> bool {
     message.contains("while link file") && !super::is_full(message)
 }
 
-/// Copies a database that is in use. The copy contains everything that was flushed before. The
-/// caller must keep RocksDB from removing files meanwhile.
+/// Copies the open database in the directory `from` to the new directory `to`. The copy contains everything that was
+/// flushed before. The caller must keep RocksDB from removing files meanwhile.
 pub(super) fn copy_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
     disk.create_dir_all(to)?;
     // Copy the manifest first, because every table in it is complete and tables never change. Newer

@@ -1,4 +1,6 @@
-// A listener that keeps RocksDB from waiting for room after a flush or a merge that has found none: who writes is told at once.
+// A RocksDB event listener that turns off automatic recovery from background errors. After a flush or compaction has
+// found the disk full, writes then fail at once instead of waiting for free space. options.rs installs the listener if
+// `RocksOptions::waits_for_space` is false.
 
 #include <memory>
 #include <string>

@@ -1,5 +1,6 @@
-//! The configuration of RocksDB: sizes of files and caches, when and how fast it compacts, and what
-//! a compaction drops. Opens nothing.
+//! The configuration of RocksDB. [`RocksOptions`] holds the few settings that the server chooses. When `RocksBackend`
+//! opens a database, `database_options` and `family_options` turn them into RocksDB's options: the sizes of files and
+//! caches, the pace of compactions, and the compaction filters that discard old history.
 
 use std::ffi::{CStr, c_char};
 use std::path::PathBuf;
@@ -80,7 +81,7 @@ pub struct RocksOptions {
 }
 
 impl RocksOptions {
-    /// The default budget. In small stores nearly all of it caches the newest state.
+    /// The default of `memory_budget_bytes`. In small stores nearly all of it caches the current values of keys.
     pub const MEMORY_BUDGET_BYTES: usize = 256 << 20;
     /// After a crash the content of the memtables is replayed from the log: some 200,000 puts of
     /// 256 B, half a second. Larger memtables mean fewer compactions, smaller ones faster restarts.
@@ -102,9 +103,10 @@ impl RocksOptions {
         }
     }
 
-    /// Size of the memtables: half of the budget, within the bounds above. Under load a memtable is flushed at half of
-    /// this size, because the previous one is still being written. Every ten flushes are compacted with the whole first
-    /// level, so half the size means twice the work. A small volume has no space for more.
+    /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, within
+    /// the bounds above. Under load a memtable is flushed at half of this size, because the previous one is still being
+    /// written. Every ten flushes are compacted with the whole first level, so half the size means twice the work. A
+    /// small file system gets smaller memtables, because it lacks the space for larger compactions.
     pub(super) fn memtable_bytes(&self, volume_bytes: u64) -> usize {
         let of_volume = usize::try_from(volume_bytes / Self::MEMTABLE_VOLUME_DIVISOR).unwrap_or(usize::MAX);
         let bytes_max = Self::MEMTABLE_BYTES_MAX.min(of_volume).max(Self::MEMTABLE_BYTES_MIN);
@@ -112,6 +114,7 @@ impl RocksOptions {
     }
 }
 
+/// Builds the options that apply to the whole database. `memtables` limits the memory of all memtables together.
 pub(super) fn database_options(
     options: &RocksOptions,
     memtables: &WriteBufferManager,
@@ -167,6 +170,8 @@ fn no_waiting() -> String {
     format!("listeners={}", NO_WAITING.to_string_lossy())
 }
 
+/// Builds the options of one column family. `floor` is the history floor, the oldest revision whose records must be
+/// kept. The compaction filters read it to discard older history and tombstones.
 pub(super) fn family_options(
     options: &RocksOptions,
     family: Family,
@@ -184,8 +189,8 @@ pub(super) fn family_options(
     o.set_target_file_size_base(TARGET_FILE_BYTES);
     o.set_max_bytes_for_level_base(LEVEL_BASE_BYTES);
     o.set_max_compaction_bytes(MERGE_BYTES_MAX);
-    // Each flush creates a file in every family. Only those of `cur` are large and overlap; the
-    // others must not stop writes while the only compaction thread works on `cur`.
+    // Each flush creates a file in every family. Only those of `Family::Current` are large and overlap. The other
+    // families must not stop writes while the only compaction thread works on that one.
     let files = if family == Family::Current { 24 } else { 240 };
     o.set_level_zero_file_num_compaction_trigger(FLUSHED_FILES_MERGED);
     o.set_level_zero_slowdown_writes_trigger(files);
