@@ -1,6 +1,10 @@
-//! Applies committed log entries: runs their commands, commits one write batch, publishes the result and sends the
-//! replies. It proposes nothing and waits for no other thread. It uses the clock only for logs and metrics, so every
-//! member gets the same state.
+//! Applies committed Raft entries to the member's state. Raft queues the entries for the thread "apply", which runs the
+//! [`Applier`]. The applier executes their commands and writes the changes to the database as one atomic write batch.
+//! It then publishes the new state, that is, makes it visible to other threads through [`Published`]. Last, it sends
+//! events and replies to the net threads, which serve the connections of clients.
+//!
+//! Every member must reach the same state, so this code reads the clock only for logs and metrics. It never proposes a
+//! command and never waits for a client.
 
 mod counts;
 mod reply_memory;
@@ -37,8 +41,8 @@ pub use thread::{ApplyQueue, start};
 
 /// A write batch is committed once it has this many bytes.
 const WRITE_BATCH_BYTES_MAX: usize = 8 << 20;
-/// A write batch is also committed once counts have looked at this many of its changes: each count may look at all of
-/// them, so a larger batch would make the counts of its later commands slow.
+/// A write batch is also committed once count-only range reads have looked at this many of its changes. Each such read
+/// may look at all changes, so a larger batch would make them slow.
 const COUNTED_CHANGES_MAX: usize = 1 << 16;
 
 /// Applies entries in log order, each once. The module `thread` runs it; a simulation calls [`Applier::step`] itself.
@@ -83,7 +87,8 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// Takes over the write side of the keyspace, and publishes the state that it holds.
+    /// Creates the applier from the keyspace's writer. Loads users, members and alarms from the database and stores
+    /// them in `published`. The applier reports its applied index to Raft through `progress`.
     pub fn open(writer: Writer, published: Arc<Published>, progress: AppliedProgress) -> Result<Self> {
         let state = ReplicatedState::open(writer.keyspace())?;
         published.publish_auth(Arc::new(state.auth().clone()));
@@ -128,15 +133,17 @@ impl Applier {
         }
     }
 
-    /// Makes each write batch store how far `log` was durable. If the log ends before the applied entry at a restart,
-    /// that value shows whether the log was only late or is damaged. Must be called before the first entry. Without
-    /// this call, the log counts as complete.
+    /// Gives the applier this member's Raft log. An entry that other members have committed may be applied before this
+    /// log has synced it, and the write batch then records how far the log was durable. If the log ends before the
+    /// applied entry at a restart, that record shows whether the log was only behind or is damaged. Must be called
+    /// before the first entry. Without this call, the log counts as complete.
     pub fn follow_log(&mut self, log: Wal) {
         self.replay_end = log.durable_end();
         self.log = Some(log);
     }
 
-    /// The position of the state: its last entry and its membership. Right after a start, this position is durable.
+    /// Returns the last applied entry and the membership, from which Raft resumes. Right after a start, both are
+    /// durable.
     pub fn applied(&self) -> Applied {
         Applied { id: self.last, membership: self.state.members().membership(), log_end: self.log_end }
     }
@@ -176,8 +183,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies `entries` in as few write batches as their bounds allow. An error stops the member; then nothing of the
-    /// open write batch was published.
+    /// Applies `entries`, publishes the result, and sends events and replies. Uses as few write batches as the size
+    /// limits allow. An error stops the member; then nothing of the open write batch was published.
     pub fn step(&mut self, entries: impl IntoIterator<Item = Committed>) -> Result<()> {
         for entry in entries {
             self.apply_entry(entry)?;

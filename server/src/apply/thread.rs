@@ -1,4 +1,6 @@
-//! The thread "apply" and the queue by which raft feeds it.
+//! The thread "apply", which executes committed Raft entries. A member calls [`start`] once, and gives the returned
+//! [`ApplyQueue`] to Raft. Raft puts committed entries and received snapshots into the queue, and the thread passes
+//! them to the [`Applier`] in order.
 
 use std::any::Any;
 use std::iter;
@@ -17,8 +19,9 @@ enum Task {
     Install(Received, Installed),
 }
 
-/// Raft's end of the queue. The queue has no bound of its own, because raft limits the proposals under way and pauses a
-/// replay. When this is dropped, the thread applies what is queued and ends.
+/// The sending end of the apply thread's queue, which Raft uses as its state machine. The queue needs no bound, because
+/// Raft limits the proposals in flight and pauses a replay of the log when the thread falls behind. When this value is
+/// dropped, the thread applies what is queued and ends.
 pub struct ApplyQueue {
     queue: UnboundedSender<Task>,
     applied: Applied,
@@ -39,7 +42,8 @@ impl Apply for ApplyQueue {
     }
 }
 
-/// Starts the thread. `on_fatal` gets the error if apply fails.
+/// Starts the thread, and returns its queue and its join handle. If the applier fails or panics, the thread calls
+/// `on_fatal` with the message and ends.
 pub fn start(
     applier: Applier,
     on_fatal: Box<dyn FnOnce(String) + Send>,

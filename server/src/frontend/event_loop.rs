@@ -1,5 +1,9 @@
-//! The event loop of one net thread: it passes the answers of apply to their callers, wakes waiting reads, and serves
-//! watchers.
+//! The background tasks of a [`Frontend`], which every net thread (a thread that serves client connections) runs beside
+//! its requests.
+//!
+//! [`Frontend::run`] proposes the thread's writes and empties its [`Mailbox`], in which the apply thread leaves the
+//! results of committed entries. It passes replies to the waiting callers, wakes reads that wait for the applied index,
+//! and sends events to watchers. [`Frontend::check_streams`] ends streams when the cluster has lost its leader.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,7 +20,8 @@ use crate::watch::WatchTurn;
 use crate::watch::gauges::WatchGauges;
 
 impl Frontend {
-    /// Runs the loop. Never returns.
+    /// Proposes command batches and handles everything that arrives in the mailbox. Also starts the tasks that track
+    /// the leader and time out commands. Must be spawned once on the net thread. Never returns.
     pub async fn run(self: Rc<Self>) {
         let mailbox = self.mailbox().clone();
         let batcher = &self.proposer.batcher;
@@ -58,8 +63,8 @@ impl Frontend {
         }
     }
 
-    /// Ends streams that require a leader when there has been none for three election timeouts, and updates the metrics
-    /// of watches. Never returns.
+    /// Ends streams that require a leader when there has been none for three election timeouts, and regularly copies
+    /// this thread's watch statistics to `gauges`. Never returns.
     pub async fn check_streams(self: Rc<Self>, gauges: Arc<WatchGauges>) {
         let (mut checks, activity) = (LeaderlessChecks::default(), &self.reader.published.activity);
         loop {
@@ -76,7 +81,7 @@ impl Frontend {
         }
     }
 
-    /// Ends the streams that require a leader.
+    /// Ends the streams whose clients have set etcd's "require leader" option, with the error that there is no leader.
     pub fn end_leaderless(&self) {
         self.leaderless.notify_waiters();
         self.engine.borrow_mut().cut_leaderless();
@@ -91,8 +96,9 @@ impl Frontend {
     }
 }
 
-/// Delivers applied batches to watchers, and then runs one turn of the watches. After `time_max`, the remaining batches
-/// wait until other tasks have run. Otherwise, apply could keep this function busy for any length of time.
+/// Delivers applied batches to watchers, and then lets the watch engine serve the watchers that are behind. After
+/// `time_max`, the remaining batches wait until other tasks have run. Otherwise, apply could keep this function busy
+/// for any length of time.
 fn serve_watchers(mailbox: &Mailbox, watch: &mut impl WatchTurn, time_max: Duration) {
     let mut begun = None;
     while let Some(batch) = mailbox.pop_applied() {

@@ -1,5 +1,7 @@
-//! The front end of one net thread. Each request is checked against the quota, validated, identified and authorized
-//! here, and then answered by a service. Only `transport` knows how requests arrive.
+//! The front end, which every client request passes on its way to a service (KV, lease, auth and so on). Each net
+//! thread, a thread that serves client connections, has one [`Frontend`]. The submodule `transport` passes it the
+//! decoded requests. The front end checks the storage quota, validates the request, authenticates and authorizes the
+//! caller, and returns the reply of the service.
 //!
 //! ```text
 //! transport -> quota -> validate -> read barrier, if the answer must be current -> identify and authorize -> service
@@ -50,21 +52,25 @@ use quota::Quota;
 
 /// What the front ends of all net threads share.
 pub struct Shared {
+    /// The member's applied state, which all threads can read: keyspace, users, members and alarms.
     pub published: Arc<Published>,
     pub raft: Handle,
     pub settings: Arc<Settings>,
+    /// Tracks the deadlines of leases while this member leads.
     pub lessor: Arc<Lessor>,
-    /// Where passwords are hashed.
+    /// Hashes and checks passwords outside the net threads.
     pub passwords: Passwords,
-    /// Memory for answers to reads.
+    /// Limits the memory of replies to reads.
     pub answers: Arc<Budget>,
+    /// Serves the snapshots that clients request through the maintenance API.
     pub snapshots: Arc<Snapshots>,
     pub work: SharedWork,
-    /// Stops the member, with the facts. May be called more than once.
+    /// Stops the member after a fatal error, which the argument describes. May be called more than once.
     pub on_fatal: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
-/// Work that the net threads must not do at the same time, or only within common bounds.
+/// The locks and limits through which the net threads coordinate expensive work. Each [`LongWork`] runs one kind of
+/// slow job outside the net threads.
 #[derive(Default)]
 pub struct SharedWork {
     /// Disk space and memory that deletes have reserved.
@@ -72,18 +78,22 @@ pub struct SharedWork {
     /// Held while this member, as leader, changes the member list.
     pub member_changes: Arc<Mutex<()>>,
     pub defragmentations: LongWork,
+    /// Runs compactions that a client has requested with `physical`.
     pub compactions: LongWork,
-    /// Reads of the whole state.
+    /// Runs jobs that read the whole state: snapshots and hashes.
     pub exports: LongWork,
-    /// Measures the keys of expired leases.
+    /// Runs the reads that find out how much data the expiry of leases will delete.
     pub expired_leases: LongWork,
 }
 
 /// Answers the requests that one net thread receives.
 pub struct Frontend {
     pub shared: Arc<Shared>,
+    /// Reads the keyspace, and provides the read barrier that linearizable reads wait for.
     pub reader: Rc<Reader>,
+    /// Proposes writes to Raft.
     pub proposer: Rc<Proposer>,
+    /// Authenticates and authorizes callers.
     pub access: Rc<Access>,
     deletes: Rc<Deletes>,
     quota: Quota,
@@ -97,15 +107,15 @@ pub struct Frontend {
     bookmark_watches: BookmarkWatches,
     /// The number of the net thread.
     thread: usize,
-    /// The watches of this thread.
+    /// The watch engine, which holds the watchers of this thread and sends them their events.
     pub engine: Rc<RefCell<Engine>>,
     /// Notified when streams that require a leader have to end.
     leaderless: Notify,
 }
 
 impl Frontend {
-    /// The front end of net thread number `thread`. Watches read history on `pool`. The owner runs [`Frontend::run`]
-    /// beside the calls.
+    /// Creates the front end of the net thread with the index `thread`. Watchers that are behind read the history on
+    /// the threads of `pool`. The caller must spawn [`Frontend::run`] on the same net thread.
     pub fn new(
         shared: Arc<Shared>,
         thread: usize,
@@ -324,7 +334,7 @@ impl Frontend {
         Error::NoSpace
     }
 
-    /// Answers a call with a stream of answers.
+    /// Serves a server-streaming call. Writes its responses and its final status to `sink`.
     pub async fn serve_stream(&self, context: Context, request: StreamRequest, sink: Sink) {
         // As in etcd, a snapshot is sent to its end even if the leader is lost: it is the state of this member.
         let needs_leader = context.requires_leader && !matches!(request, StreamRequest::Snapshot(_));
@@ -364,7 +374,7 @@ impl Frontend {
         }
     }
 
-    /// Publishes the name and the client URLs of this member.
+    /// Announces the name and the client URLs of this member to the cluster, through Raft.
     pub async fn publish_attributes(&self, attributes: &MemberAttributes) -> Result<(), Error> {
         self.proposer.propose(Kind::MemberAttributes, None, attributes).await.map(|_| ())
     }
@@ -375,7 +385,8 @@ impl Frontend {
         (self.shared.on_fatal)(&error.to_string());
     }
 
-    /// Tells bookmarks the time while this member leads. One net thread runs this.
+    /// Periodically proposes the time for bookmarks while this member leads. (A bookmark is a named, replicated
+    /// position from which a client resumes a watch.) One net thread runs this.
     pub async fn run_bookmark_ticks(&self) {
         let error = bookmark_ticks::run(&self.reader, &self.proposer).await;
         (self.shared.on_fatal)(&error.to_string());
@@ -386,8 +397,8 @@ impl Frontend {
         self.quota.follow_writes().await;
     }
 
-    /// The read of a health check. It has no caller, and its key need not exist. Unless `serializable`, a read barrier
-    /// comes first.
+    /// Reads one key for a health check, without authorization. The key need not exist. The read is linearizable unless
+    /// `serializable` is set.
     pub async fn probe(&self, serializable: bool) -> Result<(), Error> {
         let request = pb::RangeRequest { key: "a".into(), limit: 1, serializable, ..Default::default() };
         if !serializable {

@@ -1,4 +1,9 @@
-//! The net threads of one member: what each runs for its clients, and what the first one does for the whole member.
+//! Starts the net threads of a member, which serve the connections of clients. The member calls [`start`] once its
+//! storage and Raft are running, and each thread gets its own [`Frontend`] to answer requests.
+//!
+//! The first net thread also runs the tasks that exist once in a member. It announces the member's name and client URLs
+//! to the cluster, answers the requests of other members, expires leases, and runs automatic compactions and corruption
+//! checks.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -42,21 +47,26 @@ use crate::watch::gauges::WatchGauges;
 /// What the net threads need from the rest of the member.
 pub(super) struct Parts<'a> {
     pub(super) config: &'a Config,
+    /// The member's applied state, which all threads can read. It has one mailbox for each net thread to be started.
     pub(super) published: &'a Arc<Published>,
     pub(super) raft: &'a Handle,
+    /// The write-ahead log, for its metrics.
     pub(super) wal: Wal,
+    /// How many bytes of recent events are kept in memory for watchers that fall behind.
     pub(super) ring_bytes: u64,
     pub(super) disk: Arc<dyn Disk>,
-    /// Whether a stop waits for running calls.
+    /// Whether a shutdown gives running calls time to finish.
     pub(super) drains: bool,
     pub(super) certificates: OwnCertificates,
     /// Requests of other members that are not raft messages. The first net thread takes the receiver.
     pub(super) asked: Mutex<Option<mpsc::Receiver<Question>>>,
     /// The other members of the initial cluster, if this member starts a new cluster.
     pub(super) founders: Vec<FounderName>,
-    /// Taken by the first net thread.
+    /// The task that monitors the other members. The first net thread takes it and runs it.
     pub(super) peer_monitor: Mutex<Option<PeerMonitor>>,
+    /// Called after a fatal error.
     pub(super) on_fatal: StopProcess,
+    /// Called when this member has been removed from the cluster.
     pub(super) on_removed: StopProcess,
 }
 
@@ -64,7 +74,8 @@ pub(super) struct Parts<'a> {
 /// prevented it.
 pub(super) type Publication = std_mpsc::Receiver<Result<(), Error>>;
 
-/// Starts the net threads. They publish the name and client URLs of this member as soon as there is a leader.
+/// Starts the net threads. The first one announces the name and client URLs of this member through Raft as soon as
+/// there is a leader. Returns the threads, the receiver for [`wait_published`], and the web console if it is enabled.
 pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publication, Option<Arc<Console>>)> {
     let Parts { config, published, raft, asked, peer_monitor, on_removed, certificates, .. } = parts;
     let net_threads = published.mailboxes.len();
@@ -227,6 +238,7 @@ async fn join_cluster(frontend: &Frontend, attributes: &MemberAttributes) -> Res
     }
 }
 
+/// Runs automatic compactions according to `plan`.
 async fn compact_by(plan: compactor::Plan, frontend: Rc<Frontend>) {
     let compact = async |revision| {
         let request = pb::CompactionRequest { revision, physical: false };

@@ -1,11 +1,16 @@
-//! Command batches of one net thread. Commands that arrive in the same turn of the thread share a log entry, and each
-//! caller gets its own answer. The batcher knows commands only as bytes, and never proposes one twice.
+//! Combines commands (encoded write requests) into batches, so that many writes share one Raft log entry. Each net
+//! thread, which serves client connections, has one [`Batcher`]. The thread's `Proposer` submits commands to it. The
+//! batcher proposes each batch at most once, and gives each caller its own result when the batch has been applied.
+//!
+//! Commands that arrive in the same turn join the same batch. A turn is one round of the thread's event loop: it ends
+//! when all tasks that were ready have run.
 //!
 //! ```text
 //! submit -> open batch -> (at the end of the turn, or when full) -> in flight, at most K batches -> answers -> callers
 //! ```
 //!
-//! While K batches are in flight, new commands join the open batch. So batches grow with the load, without a timer.
+//! K is `limits::COMMAND_BATCHES_IN_FLIGHT_MAX`. While K batches are in flight (proposed but not answered), new
+//! commands join the open batch. So batches grow with the load, without a timer.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -26,10 +31,10 @@ use crate::error::Error;
 use crate::limits;
 use crate::published::mailbox::{Answer, BatchReplies, CommandResult, Mailbox, ReplyTo};
 
-/// Passes a sealed batch to raft.
+/// The callback that passes a finished batch to Raft.
 pub type Propose = Box<dyn Fn(CommandBatch)>;
 
-/// The batches of one net thread.
+/// Collects the commands of one net thread into batches, proposes them, and hands out the results.
 pub struct Batcher {
     propose: Propose,
     mailbox: Arc<Mailbox>,
@@ -123,7 +128,8 @@ impl Batch {
 }
 
 impl Batcher {
-    /// `timeout` bounds the time from the first command of a batch to its answer.
+    /// Creates a batcher that proposes through `propose`. The results arrive in `mailbox`, and the owner must pass them
+    /// to [`Self::handle_replies`]. `timeout` bounds the time from the first command of a batch to its answer.
     pub fn new(mailbox: Arc<Mailbox>, timeout: Duration, propose: Propose) -> Self {
         Self {
             propose,
@@ -136,12 +142,14 @@ impl Batcher {
         }
     }
 
-    /// With `revokes_first`, commands that revoke leases have a higher limit on waiting bytes than others.
+    /// Sets whether lease revocations have priority under overload. If so, they are still accepted when so many bytes
+    /// are queued that other commands fail with `TooManyRequests`.
     pub fn with_revokes_first(self, revokes_first: bool) -> Self {
         Self { revokes_first, ..self }
     }
 
-    /// The commands of one batch write at most this many single keys.
+    /// The maximum number of single keys that the commands of one batch may write together. It bounds the memory that
+    /// applying the batch takes. A command that exceeds it gets a batch of its own.
     pub fn keys_max(&self) -> usize {
         self.keys_max.get()
     }
@@ -165,9 +173,12 @@ impl Batcher {
         }
     }
 
-    /// Adds a command to the open batch. It writes at most `keys` single keys. The result resolves to the answer of
-    /// apply. If the caller drops it, the command still takes effect, unless it waits for a leader. `reserved` is
-    /// dropped after the command is answered or removed.
+    /// Adds a command to the open batch, and returns a future for the result of applying it. Fails with
+    /// `TooManyRequests` if too many bytes are queued. If the caller drops the future, the command still takes effect,
+    /// unless it is waiting for a leader.
+    ///
+    /// `keys` is the maximum number of single keys that the command writes. `reserved` is a guard for resources that
+    /// the command needs, and is dropped when the command is answered or removed.
     pub fn submit(
         &self,
         kind: Kind,
@@ -230,8 +241,7 @@ impl Batcher {
         }
     }
 
-    /// Passes the answers of one batch to its callers. An unknown batch has timed out, and its callers have got that
-    /// error.
+    /// Passes the answers of one batch to its callers. Ignores the answers of a batch that has already timed out.
     pub fn handle_replies(&self, replies: BatchReplies) {
         let mut state = self.state.borrow_mut();
         let Some(place) = state.in_flight.iter().position(|batch| batch.number == replies.batch) else { return };
@@ -246,7 +256,7 @@ impl Batcher {
         self.notify_if_waiting(&state);
     }
 
-    /// Whether a command waits for its answer.
+    /// Whether any command is queued or in flight.
     pub fn has_commands(&self) -> bool {
         let state = self.state.borrow();
         state.waiting_bytes > 0 || !state.in_flight.is_empty()
@@ -326,14 +336,14 @@ impl Batches {
     }
 }
 
-/// A submitted command. Resolves to its answer.
+/// A future for the result of a submitted command.
 pub struct Submitted {
     result: oneshot::Receiver<Answer>,
     since: Instant,
 }
 
 impl Submitted {
-    /// When the batcher received the first command of the turn in which this command was submitted.
+    /// The approximate time of submission. All commands of one turn share the time of the first one.
     pub fn since(&self) -> Instant {
         self.since
     }

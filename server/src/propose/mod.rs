@@ -1,6 +1,9 @@
-//! Commands on one net thread, from a request to the answer of apply: what a write reserves before it is proposed
-//! ([`deletes`]), the command batch that it joins ([`batcher`]), and which error its caller gets if raft does not
-//! answer. It knows no permissions and no transport.
+//! Proposes writes to Raft and waits for their results. Each net thread (a thread that serves client connections) has
+//! one [`Proposer`]. A service passes it a write request, which is called a command from there on. The service gets the
+//! reply once this member has applied the command, or etcd's error if that does not happen in time.
+//!
+//! [`batcher`] combines commands into log entries. [`deletes`] reserves memory and disk space before a large delete is
+//! proposed. Callers must check permissions first.
 
 pub mod batcher;
 pub mod deletes;
@@ -20,8 +23,9 @@ use crate::published::Published;
 use crate::published::mailbox::CommandResult;
 use batcher::{Batcher, Submitted};
 
-/// Replicates commands.
+/// Proposes the commands of one net thread and returns their results.
 pub struct Proposer {
+    /// Collects the commands into batches, each of which becomes one log entry.
     pub batcher: Batcher,
     published: Arc<Published>,
     raft: Handle,
@@ -29,7 +33,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// The proposer of net thread number `thread`.
+    /// Creates the proposer of the net thread with the index `thread`.
     pub fn new(published: Arc<Published>, raft: Handle, settings: Arc<Settings>, thread: usize) -> Self {
         let (mailbox, to_raft, shared) = (published.mailboxes[thread].clone(), raft.clone(), published.clone());
         let propose = Box::new(move |batch| {
@@ -40,19 +44,24 @@ impl Proposer {
         Self { batcher: batcher.with_revokes_first(settings.revokes_first), published, raft, settings }
     }
 
-    /// Replicates a command for a client, and returns the answer of apply.
+    /// Proposes a client's request and waits for the result of applying it. `kind` says which type of request `message`
+    /// is. `identity` is the authenticated user, if there is one.
     pub async fn propose(&self, kind: Kind, identity: Option<Identity>, message: &impl Message) -> CommandResult {
         self.answer(self.submit(kind, 0, identity, message, None)?).await
     }
 
-    /// Replicates a command of this member itself, to which the size limit of clients does not apply.
+    /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
+    /// limit for client requests does not apply.
     pub async fn propose_own(&self, kind: Kind, message: &impl Message) -> CommandResult {
         let result = self.batcher.submit(kind, 0, None, message, None)?.await;
         result.inspect_err(|error| self.count_failed(error))
     }
 
-    /// Adds a command to the open batch. It writes at most `keys` single keys. `reserved` is dropped after the command
-    /// is done.
+    /// The first half of [`Self::propose`]: checks the size of the request and queues it. Pass the result to
+    /// [`Self::answer`].
+    ///
+    /// `keys` is the maximum number of single keys that the command writes; it counts towards [`Batcher::keys_max`].
+    /// `reserved` is a guard for resources that the command needs, and is dropped when the command is done.
     pub fn submit(
         &self,
         kind: Kind,
@@ -65,7 +74,8 @@ impl Proposer {
         self.batcher.submit(kind, keys, identity.as_ref(), message, reserved)
     }
 
-    /// The answer of apply, or the reason why the outcome is unknown.
+    /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The
+    /// command may then still take effect.
     pub async fn answer(&self, submitted: Submitted) -> CommandResult {
         let since = submitted.since();
         submitted.await.map_err(|error| {
@@ -80,7 +90,8 @@ impl Proposer {
         })
     }
 
-    /// Makes command batches wait while there is no leader. Never returns.
+    /// Keeps the batcher informed whether there is a leader, so that it holds commands back while there is none. Never
+    /// returns.
     pub async fn follow_leadership(&self) {
         let mut changed = self.raft.status_changed();
         loop {

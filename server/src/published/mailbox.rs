@@ -1,5 +1,9 @@
-//! The queues from apply to one net thread: replies to its commands, and applied batches for its watchers. They take no
-//! lock, so apply never waits. One wake announces all that a write batch has added.
+//! [`Mailbox`], the queues from the apply thread to one net thread. The apply thread executes committed Raft entries; a
+//! net thread serves client connections. Each net thread has one mailbox, in which it receives the replies to the
+//! writes that it has proposed, and the events for its watchers.
+//!
+//! The queues are lock-free, so the apply thread never waits. After each write to the database (a write batch), it adds
+//! all replies and events and then wakes the net thread once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -13,8 +17,8 @@ use crate::budget::Share;
 use crate::error::Error;
 use crate::request::Reply;
 
-/// The events of one write batch, which has made the revisions `first_revision..=last_revision`. Events are in order,
-/// and contain the previous pair if there was one.
+/// The events of one write batch, which has created the revisions `first_revision..=last_revision`. The events are in
+/// order, and include the previous key-value pair if there was one.
 #[derive(Debug)]
 pub struct AppliedBatch {
     pub first_revision: i64,
@@ -24,13 +28,15 @@ pub struct AppliedBatch {
     pub bytes: usize,
 }
 
-/// The reply to one command. Its header has only the revision; the net thread fills in the rest.
+/// The result of applying one command (a replicated write request). The header of the reply has only the revision; the
+/// net thread fills in the rest.
 pub type CommandResult = Result<Reply, Error>;
 
-/// The reply to one command, with its share of the memory for large replies.
+/// The result of one command, together with the memory that is reserved for it.
 pub struct Answer {
     pub result: CommandResult,
-    /// Held by a large reply until its caller takes it.
+    /// For a large reply, its reservation in the memory budget for replies. It is released when the caller takes the
+    /// reply.
     pub share: Option<Share>,
 }
 
@@ -40,18 +46,19 @@ impl From<CommandResult> for Answer {
     }
 }
 
-/// The replies to one command batch.
+/// The replies to one command batch, that is, to the commands that a net thread has proposed as one log entry.
 pub struct BatchReplies {
-    /// The net thread's number of the batch.
+    /// The sequence number that the net thread gave the batch.
     pub batch: u64,
     /// One reply for each command in order, or the error of the whole batch.
     pub results: Result<Vec<Answer>, Error>,
 }
 
-/// Where the replies to a command batch go.
+/// The return address of a command batch. Raft keeps it while the batch is replicated. It then passes it to the apply
+/// thread with the committed entry, or uses it to report a failure.
 pub struct ReplyTo {
     pub mailbox: Arc<Mailbox>,
-    /// The net thread's number of the batch.
+    /// The sequence number that the net thread gave the batch.
     pub batch: u64,
 }
 
@@ -67,7 +74,8 @@ impl Waiter for ReplyTo {
     }
 }
 
-/// The queues of one net thread. Apply adds to them, and so does raft for batches that fail.
+/// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the errors of batches
+/// that have failed.
 pub struct Mailbox {
     replies: SegQueue<BatchReplies>,
     applied: SegQueue<Arc<AppliedBatch>>,
@@ -86,7 +94,7 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
-    /// An empty mailbox for about `applied_bytes_max` bytes of applied batches.
+    /// Creates an empty mailbox that queues about `applied_bytes_max` bytes of events at most.
     pub fn new(applied_bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
             replies: SegQueue::new(),
@@ -106,8 +114,9 @@ impl Mailbox {
         self.replies.push(replies);
     }
 
-    /// Called by apply, after the revisions are published: adds a batch if the thread has watchers. Returns whether to
-    /// wake the thread. If the queue is full, the batch is left out, and the thread reads its events from history.
+    /// Called by apply, once readers can see the new revisions: queues the events if the net thread has watchers.
+    /// Returns whether to wake the thread. If the queue is full, the batch is skipped, and the thread reads its events
+    /// from the history on disk.
     pub fn push_applied(&self, batch: &Arc<AppliedBatch>) -> bool {
         // If apply does not see the flag of `want_events` yet, the thread sees the published revision afterwards.
         if !self.wants_events.load(Ordering::SeqCst) {
@@ -121,7 +130,7 @@ impl Mailbox {
         true
     }
 
-    /// Called by apply, after the revisions are published: records that the events up to `last_revision` were not
+    /// Called by apply, once readers can see the new revisions: records that the events up to `last_revision` were not
     /// queued, so the thread must read them from history. Returns true if the thread has watchers and must be woken.
     pub fn leave_out(&self, last_revision: i64) -> bool {
         if !self.wants_events.load(Ordering::SeqCst) {
@@ -136,7 +145,8 @@ impl Mailbox {
         self.wants_events.load(Ordering::SeqCst)
     }
 
-    /// Called by apply: whether reads of the thread wait for an applied index.
+    /// Called by apply: whether reads on the net thread are waiting for the applied index to advance. If so, the thread
+    /// must be woken after each write batch.
     pub fn wants_applied(&self) -> bool {
         self.wants_applied.load(Ordering::SeqCst)
     }
@@ -146,8 +156,8 @@ impl Mailbox {
         self.wake.notify_one();
     }
 
-    /// Called by the net thread: sets whether it has watchers. After setting it, the thread must load the published
-    /// revision, because earlier batches do not arrive.
+    /// Called by the net thread: sets whether it has watchers. After setting it, the thread must load the current
+    /// revision, because the events up to that revision may not have been queued.
     pub fn want_events(&self, want: bool) {
         self.wants_events.store(want, Ordering::SeqCst);
     }
@@ -158,7 +168,8 @@ impl Mailbox {
         self.wants_applied.store(want, Ordering::SeqCst);
     }
 
-    /// Called by the net thread: records that no caller waits any more for command batches with a number below `batch`.
+    /// Called by the net thread: records that the callers of all command batches with a number below `batch` have
+    /// stopped waiting. Raft then drops those batches if it has not proposed them yet.
     pub fn give_up_before(&self, batch: u64) {
         self.first_awaited.store(batch, Ordering::Relaxed);
     }
@@ -180,13 +191,14 @@ impl Mailbox {
         !self.applied.is_empty()
     }
 
-    /// Called by the net thread, after it has taken all applied batches: the last revision whose events were left out
-    /// of the queue, or 0. The thread must read history up to that revision.
+    /// Called by the net thread, after it has taken all applied batches. Returns the last revision whose events were
+    /// skipped instead of queued, or 0 if none were. The thread must read the history on disk up to that revision.
     pub fn left_out(&self) -> i64 {
         self.left_out.load(Ordering::Acquire)
     }
 
-    /// Called by the net thread: waits for a wake.
+    /// Called by the net thread: waits until [`Self::wake`] is called. Returns at once if it was called since the last
+    /// wait.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
