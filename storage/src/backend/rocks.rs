@@ -318,6 +318,7 @@ impl Backend for RocksBackend {
         let families = Family::ALL.map(|family| self.family(family));
         // RocksDB's memtable searches for each key from the place of the previous one, which is
         // faster if the keys are sorted.
+        batch.sort(Family::Next);
         batch.sort(Family::Current);
         batch.drain(|(family, key, value)| match value {
             Some(value) => native.put_cf(&families[family as usize], key, value),

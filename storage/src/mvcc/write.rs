@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use hashbrown::HashMap;
+use hashbrown::{DefaultHashBuilder, HashMap};
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
@@ -44,7 +44,7 @@ pub struct Writer {
     /// The newest records of keys that were changed more than once; new keys never enter, so that a
     /// stream of them does not evict keys that change often. A cached record is the newest one in
     /// the backend, or a tombstone that the backend may have dropped.
-    cache: Cache<Bytes, Bytes, ByBytes>,
+    cache: Cache<Bytes, Bytes, ByBytes, DefaultHashBuilder>,
     /// Records that [`Writer::read_ahead`] has read; none for a key that does not exist.
     ahead: HashMap<Bytes, Option<Bytes>>,
     overlay: Overlay,
@@ -124,7 +124,7 @@ impl Writer {
         Self {
             keyspace,
             shared,
-            cache: Cache::with_weighter(cache_bytes_max as u64, ByBytes),
+            cache: Cache::with(cache_bytes_max as u64, ByBytes, Default::default(), Default::default()),
             ahead: HashMap::new(),
             overlay: Overlay::default(),
             counted_changes: 0,
