@@ -228,14 +228,13 @@ impl Report {
         peers.find(|series| series.id("Remote") == Some(id)).map(|series| series.value > 0.0)
     }
 
-    /// Whether the alarm `name`, such as `NOSPACE`, is active in the cluster. An empty name matches any alarm in the
-    /// gRPC status, but none in the metrics.
+    /// Whether the alarm `name`, such as `NOSPACE`, is active in the cluster. An empty name matches any alarm.
     pub fn has_alarm(&self, name: &str) -> bool {
         match &self.status {
             Some(status) => status.errors.iter().any(|error| error.contains(&format!("alarm:{name}"))),
             None => {
                 let mut alarms = self.metrics.series("etcd_debugging_server_alarms");
-                alarms.any(|series| series.label("alarm_type") == name && series.value > 0.0)
+                alarms.any(|series| series.label("alarm_type").starts_with(name) && series.value > 0.0)
             }
         }
     }
@@ -266,4 +265,23 @@ pub async fn peer_certificate_expiry(connection: &Connection, url: &str) -> Opti
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
     timeout(connection.timeout, handshake::open(&dialer, Some(&tls))).await.ok()?.ok()?.1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_and_metrics_show_the_same_alarms() {
+        let found = |report: Report| ["", "NOSPACE", "CORRUPT"].map(|name| report.has_alarm(name));
+        let status = pb::StatusResponse { errors: vec!["memberID:10 alarm:NOSPACE".into()], ..Default::default() };
+        assert_eq!(found(Report { status: Some(status), ..Report::default() }), [true, true, false]);
+
+        let of_metrics = |value: u32| {
+            let page = format!("etcd_debugging_server_alarms{{alarm_type=\"NOSPACE\",server_id=\"a\"}} {value}\n");
+            Report { metrics: Metrics::parse(&page), ..Report::default() }
+        };
+        assert_eq!(found(of_metrics(1)), [true, true, false]);
+        assert_eq!(found(of_metrics(0)), [false; 3], "a disarmed alarm");
+    }
 }
