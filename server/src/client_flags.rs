@@ -89,6 +89,14 @@ impl ClientFlags {
         self.command_timeout
     }
 
+    /// Awaits `work`, and fails if `--command-timeout` passes first. Without that flag there is no limit. The timeout
+    /// takes effect only while `work` awaits something, so blocking work needs a thread of its own.
+    pub async fn within_timeout<T>(&self, work: impl Future<Output = T>) -> anyhow::Result<T> {
+        let Some(limit) = self.command_timeout else { return Ok(work.await) };
+        let output = tokio::time::timeout(limit, work).await.ok();
+        output.with_context(|| format!("the {limit:?} of --command-timeout have passed"))
+    }
+
     /// Fails unless the flags name exactly one member. `daymark snapshot save` requires that.
     pub fn check_one_member(&self) -> anyhow::Result<()> {
         if let Some(domain) = self.domain() {

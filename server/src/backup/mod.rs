@@ -23,6 +23,7 @@ mod s3;
 mod signature;
 
 use std::net::SocketAddr;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -36,6 +37,9 @@ use self::restore::RestoreArgs;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, duration};
 use crate::etcd_snapshot::status::size;
+
+/// How long the recorder may take to write its last changes after `--command-timeout` has passed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The sub-commands of `daymark backup`.
 #[derive(Subcommand, Clone, Debug)]
@@ -107,7 +111,36 @@ impl BackupCommand {
     }
 }
 
+/// Runs [`record`] on another thread, because it blocks. `--command-timeout` acts like an interrupt: it ends `--once`
+/// immediately, and lets a continuous backup write its last changes.
 fn run(args: &RunArgs, runtime: &Background) -> anyhow::Result<()> {
+    let (stop, stopped) = mpsc::channel();
+    let work = {
+        let (args, runtime, stop) = (args.clone(), runtime.clone(), stop.clone());
+        move || record(&args, &runtime, stop, stopped)
+    };
+    let ended = runtime.wait(async {
+        let mut recording = tokio::task::spawn_blocking(work);
+        let ended = args.reach.within_timeout(&mut recording).await;
+        if ended.is_err() && !args.once {
+            // Without a receiver, the recorder has just ended.
+            let _ = stop.send(());
+            if !matches!(tokio::time::timeout(STOP_TIMEOUT, recording).await, Ok(Ok(Ok(())))) {
+                eprintln!("the last changes may be missing from the backup");
+            }
+        }
+        ended
+    });
+    ended??
+}
+
+/// Backs up the cluster. `stop` and `stopped` are the channel that ends [`Recorder::run`].
+fn record(
+    args: &RunArgs,
+    runtime: &Background,
+    stop: mpsc::Sender<()>,
+    stopped: mpsc::Receiver<()>,
+) -> anyhow::Result<()> {
     ensure!(!args.every.is_zero() && !args.full_every.is_zero(), "--every and --full-every must be above 0");
     let place = Place::open(&args.to, &args.store, runtime)?;
     place.create()?;
@@ -116,7 +149,7 @@ fn run(args: &RunArgs, runtime: &Background) -> anyhow::Result<()> {
     if let Some(address) = args.listen_metrics {
         metrics::serve(runtime, address, recorder.last_success())?;
     }
-    if args.once { recorder.run_once() } else { recorder.run() }
+    if args.once { recorder.run_once() } else { recorder.run(stop, stopped) }
 }
 
 fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {

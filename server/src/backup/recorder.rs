@@ -67,7 +67,7 @@ pub struct Recorder {
     schedule: Schedule,
     /// Up to when a restore is possible, in seconds since 1970.
     last_success: Arc<AtomicI64>,
-    /// Receives SIGTERM and SIGINT.
+    /// Receives the order to stop: SIGTERM, SIGINT or the end of `--command-timeout`.
     stop: mpsc::Receiver<()>,
     full: Option<FullBackup>,
     /// Deletes expired files, which takes minutes in an object store.
@@ -138,9 +138,11 @@ impl Recorder {
         run().map_err(|error| self.explain(error))
     }
 
-    /// Records until the process receives SIGTERM or SIGINT. It retries after any failure of the cluster or the place.
-    pub fn run(mut self) -> anyhow::Result<()> {
-        self.stop = self.watch_signals()?;
+    /// Records until `stopped` receives a message. SIGTERM and SIGINT send one through `stop`, the other end of that
+    /// channel. It retries after any failure of the cluster or the place.
+    pub fn run(mut self, stop: mpsc::Sender<()>, stopped: mpsc::Receiver<()>) -> anyhow::Result<()> {
+        self.stop = stopped;
+        self.watch_signals(stop)?;
         eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
         self.begin_expiry();
         let outcome = loop {
@@ -375,13 +377,12 @@ impl Recorder {
         }
     }
 
-    fn watch_signals(&self) -> anyhow::Result<mpsc::Receiver<()>> {
-        let (sender, stop) = mpsc::channel();
+    fn watch_signals(&self, sender: mpsc::Sender<()>) -> anyhow::Result<()> {
         for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
             let (mut signals, sender) = (self.runtime.wait(async { signal(kind) })?, sender.clone());
             self.runtime.spawn(async move { while signals.recv().await.is_some() && sender.send(()).is_ok() {} });
         }
-        Ok(stop)
+        Ok(())
     }
 
     fn is_stopped_within(&self, pause: Duration) -> bool {

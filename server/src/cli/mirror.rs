@@ -32,14 +32,15 @@ pub struct MirrorArgs {
 }
 
 impl MirrorArgs {
-    /// Mirrors until the process is stopped. Returns only with an error, for example if a cluster refuses a request.
+    /// Mirrors until the process is stopped. Returns only with an error, for example if a cluster refuses a request or
+    /// `--command-timeout` has passed.
     pub fn run(&self) -> anyhow::Result<()> {
         let (config, token) = self.source.settings()?;
         let target = self.target.settings(&config)?;
         let (prefix, namespace) = (self.prefix.as_bytes(), self.to_namespace.as_bytes());
         // The client library logs outages and retries, so show its log lines.
         tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
-        Background::start()?.wait(async {
+        let mirror = async {
             let target_token = token.filter(|_| target.credentials.is_none());
             let (source, target) = (source::connect(config, token)?, source::connect(target, target_token)?);
             let copied = [namespace, prefix].concat();
@@ -56,8 +57,9 @@ impl MirrorArgs {
             );
             eprintln!("mirroring {} keys and their changes; stop it with Ctrl-C", original.count);
             let Err(error) = source.mirror(prefix, &target).await;
-            Err(error.into())
-        })
+            Err::<(), _>(anyhow::Error::from(error))
+        };
+        Background::start()?.wait(self.source.within_timeout(mirror))?
     }
 }
 

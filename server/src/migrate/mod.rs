@@ -78,9 +78,14 @@ struct Clusters {
 
 impl MigrateArgs {
     /// Runs the migration, and returns after the switch. Progress goes to stderr, and the final result to stdout.
+    ///
+    /// `--command-timeout` leaves both clusters as an interrupt does. It does not end the command of `--then`, because
+    /// the switch is complete by then, and the clients have to follow.
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = Background::start()?;
-        runtime.wait(self.migrate(&runtime))
+        runtime.wait(self.source.within_timeout(self.migrate(&runtime))).context(
+            "not switched; if the switch had begun, the old cluster refuses writes until daymark alarm disarm",
+        )?
     }
 
     async fn migrate(&self, runtime: &Background) -> anyhow::Result<()> {

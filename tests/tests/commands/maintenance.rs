@@ -1,9 +1,10 @@
-//! `daymark member`, `alarm`, `compact` and `defrag`, against Daymark and against etcd.
+//! `daymark member`, `alarm`, `compact` and `defrag`, against Daymark and against etcd. Also `--command-timeout` of the
+//! commands that run for long.
 
 use daymark_tests::{etcd, ports, process::Program};
 use rand::RngExt;
 
-use crate::fleet::{Fleet, runtime};
+use crate::fleet::{Fleet, daymark, runtime};
 
 /// The remedy that `daymark status` gives for the quota works as written.
 fn quota_is_found_and_cleared(program: &Program) {
@@ -95,4 +96,30 @@ fn health_checks_a_port_without_pages() {
     let fleet = fleet.started();
     assert_eq!(fleet.ask(0, "health -w json").expect(0, &[]).json()["healthy"], true);
     fleet.ask(0, "status").expect(0, &["leader ok"]);
+}
+
+#[test]
+fn the_timeout_ends_commands_that_wait_for_a_member() {
+    // It never answers.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = silent.local_addr().expect("an address").to_string();
+    let (address, dir) = (address.as_str(), tempfile::tempdir().expect("a directory"));
+    let place = dir.path().to_str().expect("UTF-8");
+    for (line, to) in [("backup run --once", place), ("migrate", address), ("mirror app/", address)] {
+        let flags = ["--to", to, "--endpoints", address, "--dial-timeout=1m", "--command-timeout=100ms"];
+        let arguments: Vec<&str> = line.split(' ').chain(flags).collect();
+        daymark(&arguments, &[]).expect(1, &["the 100ms of --command-timeout have passed"]);
+    }
+}
+
+#[test]
+fn a_backup_writes_its_changes_after_the_timeout() {
+    let fleet = Fleet::running(1);
+    let dir = fleet.home.path().join("backups");
+    let (place, endpoint) = (dir.to_str().expect("UTF-8"), fleet.nodes[0].client.as_str());
+    daymark(&["backup", "run", "--to", place, "--endpoints", endpoint, "--command-timeout=1ms"], &[])
+        .expect(1, &["the 1ms of --command-timeout have passed"]);
+    let names: Vec<_> =
+        std::fs::read_dir(&dir).expect("created").map(|file| file.expect("listed").file_name()).collect();
+    assert!(names.iter().any(|name| name.to_string_lossy().ends_with(".changes")), "{names:?}");
 }
