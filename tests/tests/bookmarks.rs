@@ -8,6 +8,7 @@ mod bookmarks {
 use std::{
     io::{Read, Write},
     net::TcpStream,
+    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -257,6 +258,23 @@ fn command(server: &Server, line: &str) -> Result<String, String> {
     let ended = command.arg("--command-timeout=1m").output().expect("it runs");
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
     if ended.status.success() { Ok(text(ended.stdout)) } else { Err(text(ended.stderr)) }
+}
+
+#[tokio::test]
+async fn the_timeout_ends_a_watch_whose_output_is_not_read() {
+    let (server, client) = start();
+    command(&server, "create scheduler jobs/ --prefix").expect("created");
+    // More than a pipe holds.
+    put(&client, "jobs/1", &"v".repeat(1_200_000)).await;
+    let mut watch = Program::daymark().command();
+    watch.args(["bookmark", "watch", "scheduler", "--command-timeout=2s"]).env("ETCDCTL_ENDPOINTS", server.endpoint());
+    let mut child = watch.stdout(Stdio::piped()).spawn().expect("it starts");
+    let begun = Instant::now();
+    while child.try_wait().expect("a child").is_none() && begun.elapsed() < WAIT_MAX {
+        sleep(Duration::from_millis(50)).await;
+    }
+    let _ = child.kill();
+    assert_eq!(child.wait().expect("it ends").code(), Some(1));
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use anyhow::Context;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -92,9 +91,10 @@ impl BookmarkArgs {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let done = runtime.block_on(async {
             let bookmarks = self.reach.client()?.bookmarks();
-            let limit = self.reach.command_timeout().unwrap_or(Duration::MAX);
-            tokio::time::timeout(limit, self.execute(&bookmarks)).await.context("--command-timeout has passed")?
+            self.reach.within_timeout(self.execute(&bookmarks)).await?
         });
+        // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.
+        runtime.shutdown_background();
         done.or_else(|error| match error.downcast::<ClientError>() {
             Ok(error) => Err(self.reach.explain(error, "a user needs to read the range, and to own the bookmark")),
             // A closed pipe, as after `| head`, is no failure.
