@@ -104,8 +104,6 @@ pub struct Config {
     pub corrupt_check_interval: Option<Duration>,
     /// The interval at which members compare their hashes if the feature gate `CompactHashCheck` is enabled.
     pub compact_hash_check_interval: Duration,
-    /// The value of `--downgrade-check-time`, which has no effect.
-    pub downgrade_check_interval: Duration,
     /// The maximum number of learners in the cluster.
     pub learners_max: usize,
     /// Whether membership changes that endanger the quorum are refused (`--strict-reconfig-check`).
@@ -291,7 +289,6 @@ impl Config {
             warning_apply: duration(given, "warning-apply-duration"),
             corrupt_check_interval: Some(duration(given, "corrupt-check-time")).filter(|interval| !interval.is_zero()),
             compact_hash_check_interval: compact_hash_check_interval(given)?,
-            downgrade_check_interval: duration(given, "downgrade-check-time"),
             learners_max: usize::try_from(signed(given, "max-learners")?).unwrap_or(0),
             strict_changes: truth(given, "strict-reconfig-check"),
             force_new_cluster: truth(given, "force-new-cluster"),
@@ -715,6 +712,14 @@ mod tests {
         let (_, warnings) = config("--snapshot-count 10000 --max-wals 7 --v=3").expect("accepted");
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(warnings[0].contains("--max-wals has no effect"));
+    }
+
+    #[test]
+    fn the_downgrade_check_time_is_checked_but_not_kept() {
+        let (changed, warnings) = config("--downgrade-check-time 7s").expect("accepted");
+        assert!(warnings.len() == 1 && warnings[0].contains("--downgrade-check-time has no effect"), "{warnings:?}");
+        assert_eq!(format!("{changed:?}"), format!("{:?}", config("").expect("defaults").0));
+        assert!(config("--downgrade-check-time soon").is_err());
     }
 
     #[test]
