@@ -116,7 +116,10 @@ impl Refusal {
             Self::OtherTarget => "give each member a peer URL of its own, and correct the URL with a member update",
             Self::Removed => "add it as a new member, with an empty data directory",
             Self::Protocol | Self::Kind => "run versions of daymark that are at most one release apart",
-            Self::Busy => "it is tried again; raise the limit of connections if it goes on",
+            Self::Busy => {
+                "the connection is tried again; if this goes on, see the log of the member that refuses, and check \
+                 what else connects to its peer port"
+            }
         }
     }
 }
@@ -129,7 +132,7 @@ impl fmt::Display for Refusal {
             Self::Removed => "this member was removed from the cluster",
             Self::Protocol => "the member does not speak this protocol version",
             Self::Kind => "the member does not know this kind of connection",
-            Self::Busy => "the member has too many connections",
+            Self::Busy => "the member is starting or stopping, or has too many connections",
         })
     }
 }
@@ -294,5 +297,13 @@ mod tests {
         }
         assert!(Hello::decode(&Frame { tag: 1, payload: Bytes::from_static(b"GET / HTTP/1.1") }).is_err());
         assert!(Answer::decode(&frame(&bytes)).is_err(), "a hello is no answer");
+    }
+
+    #[test]
+    fn a_busy_refusal_names_its_causes_and_no_setting() {
+        let refused = OpenError::Refused { refusal: Refusal::Busy, member_id: 9, cluster_id: 7, version: "0.1".into() };
+        let text = refused.to_string();
+        assert!(text.contains("starting or stopping") && text.contains("too many connections"), "{text}");
+        assert!(!text.contains("raise"), "no setting raises the limit: {text}");
     }
 }
