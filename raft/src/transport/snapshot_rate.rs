@@ -94,8 +94,8 @@ impl<'a> Pace<'a> {
         self.adjust();
         if self.logged.elapsed() >= PROGRESS_INTERVAL {
             self.logged = runtime::now();
-            let (peer, sent, of, bytes_per_sec) = (self.peer, self.sent, self.total, self.rate.now);
-            tracing::info!(peer, sent, of, bytes_per_sec, "sending a snapshot");
+            let (peer, sent, of, rate_limit_bytes_per_sec) = (self.peer, self.sent, self.total, self.rate.now);
+            tracing::info!(peer, sent, of, rate_limit_bytes_per_sec, "sending a snapshot");
         }
     }
 
@@ -149,6 +149,10 @@ impl Rate {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
+    use tracing::span::{Attributes, Id, Record};
+
     use super::*;
 
     const PIECE_BYTES: usize = 256 << 10;
@@ -219,5 +223,35 @@ mod tests {
             let took = begun.elapsed();
             assert!(took + lost >= least * 9 / 10, "{took:?} after a loss, {least:?} without");
         }
+    }
+
+    /// Sends the names of the fields of each log line.
+    struct FieldNames(mpsc::Sender<Vec<&'static str>>);
+
+    impl tracing::Subscriber for FieldNames {
+        fn event(&self, event: &tracing::Event<'_>) {
+            let _ = self.0.send(event.fields().map(|field| field.name()).collect());
+        }
+        fn enabled(&self, _: &tracing::Metadata<'_>) -> bool {
+            true
+        }
+        fn new_span(&self, _: &Attributes<'_>) -> Id {
+            Id::from_u64(1)
+        }
+        fn record(&self, _: &Id, _: &Record<'_>) {}
+        fn record_follows_from(&self, _: &Id, _: &Id) {}
+        fn enter(&self, _: &Id) {}
+        fn exit(&self, _: &Id) {}
+    }
+
+    #[tokio::test]
+    async fn the_progress_line_calls_the_rate_a_limit() {
+        let (sender, lines) = mpsc::channel();
+        let _subscribed = tracing::subscriber::set_default(FieldNames(sender));
+        let mut pace = Pace::new(1 << 30, "7", None);
+        pace.logged -= PROGRESS_INTERVAL;
+        pace.wait(PIECE_BYTES).await;
+        let names: Vec<_> = lines.try_iter().flatten().collect();
+        assert!(names.contains(&"rate_limit_bytes_per_sec"), "{names:?}");
     }
 }
