@@ -300,11 +300,10 @@ pub fn with_environment(
 ) -> Vec<OsString> {
     let mut added = Vec::new();
     for (variable, value) in variables {
-        let Some(name) = variable.to_str().and_then(|name| name.strip_prefix("ETCDCTL_")) else { continue };
-        let flag = name.to_ascii_lowercase().replace('_', "-");
+        let Some(flag) = flag_of(&variable) else { continue };
         let Some(known) = command.get_arguments().find(|known| known.get_long() == Some(flag.as_str())) else {
             // `ETCDCTL_API` selected the version of etcdctl.
-            if name != "API" {
+            if variable != "ETCDCTL_API" {
                 eprintln!("{} is ignored: there is no --{flag}", variable.display());
             }
             continue;
@@ -324,6 +323,11 @@ pub fn with_environment(
     let at = arguments.len().min(1);
     arguments.splice(at..at, added);
     arguments
+}
+
+/// Returns the long name of the flag that an `ETCDCTL_*` variable sets, or `None` for any other variable.
+pub fn flag_of(variable: &OsStr) -> Option<String> {
+    Some(variable.to_str()?.strip_prefix("ETCDCTL_")?.to_ascii_lowercase().replace('_', "-"))
 }
 
 /// Whether `argument` is the flag with the long name `flag` or the short name `short`.

@@ -30,6 +30,10 @@ use crate::config::flags::{self, Given, ParseError, Parsed};
 use crate::config::values::lookalike;
 use crate::{backup, etcd_snapshot, migrate, version};
 
+/// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
+/// single requests of etcdctl: it would stop a continuous backup, or interrupt a migration during its switch.
+const LONG_RUNNING: [&[&str]; 3] = [&["backup", "run"], &["migrate"], &["mirror"]];
+
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
 pub enum Command {
@@ -197,6 +201,10 @@ fn with_environment(
     for depth in 0..arguments.len() {
         let Some(inner) = command.find_subcommand(&arguments[depth]) else { break };
         if connects(inner) {
+            let is_long_running = LONG_RUNNING.iter().any(|names| arguments[..=depth] == **names);
+            let variables = variables.into_iter().filter(|(variable, _)| {
+                !is_long_running || client_flags::flag_of(variable).as_deref() != Some("command-timeout")
+            });
             let rest = arguments.split_off(depth);
             arguments.extend(client_flags::with_environment(inner, rest, variables));
             break;
@@ -268,6 +276,23 @@ mod tests {
         assert_eq!(first("--user=a --debug bookmark list"), Some(words("bookmark list --user=a --debug")));
         for of_a_member in ["", "--name health", "--discovery-srv health", "--max-request-bytes 5 --name man"] {
             assert_eq!(first(of_a_member), None, "{of_a_member}");
+        }
+    }
+
+    #[test]
+    fn long_running_commands_ignore_the_timeout_variable() {
+        let completed = |line: &str| {
+            let variables = [("ETCDCTL_COMMAND_TIMEOUT", "5s"), ("ETCDCTL_USER", "a")];
+            let variables = variables.map(|(name, value)| (OsString::from(name), OsString::from(value)));
+            with_environment(&tree(), words(line), variables)
+        };
+        for name in ["backup run", "migrate", "mirror"] {
+            assert_eq!(completed(name), words(&format!("{name} --user=a")));
+            let with_flag = completed(&format!("{name} --command-timeout=1h"));
+            assert_eq!(with_flag, words(&format!("{name} --user=a --command-timeout=1h")));
+        }
+        for name in ["status", "bookmark"] {
+            assert_eq!(completed(name), words(&format!("{name} --command-timeout=5s --user=a")));
         }
     }
 }

@@ -309,6 +309,19 @@ fn changes_outlast_a_failing_place_and_a_compaction() {
 }
 
 #[test]
+fn the_timeout_variable_does_not_end_a_backup() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let mut command = backups.command(&["run", "--every=100ms", "--endpoints", &server.endpoint()]);
+        let mut recorder = Running::start(command.env("ETCDCTL_COMMAND_TIMEOUT", "1ms"));
+        recorder.says("saved the full backup", 1).await;
+        backups.wait_for(change(&client(&server), 0).await).await;
+        recorder.terminate();
+        assert!(recorder.end().await.success());
+    });
+}
+
+#[test]
 fn a_restore_does_not_guess_what_no_run_has_seen() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
