@@ -32,7 +32,7 @@ use serde_json::json;
 
 use self::catalog::{Catalog, Time};
 use self::place::Place;
-use self::recorder::{Recorder, Schedule};
+use self::recorder::{INCOMPLETE, Recorder, Schedule};
 use self::restore::RestoreArgs;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, duration};
@@ -125,8 +125,10 @@ fn run(args: &RunArgs, runtime: &Background) -> anyhow::Result<()> {
         if ended.is_err() && !args.once {
             // Without a receiver, the recorder has just ended.
             let _ = stop.send(());
-            if !matches!(tokio::time::timeout(STOP_TIMEOUT, recording).await, Ok(Ok(Ok(())))) {
-                eprintln!("the last changes may be missing from the backup");
+            match tokio::time::timeout(STOP_TIMEOUT, recording).await {
+                Ok(Ok(Ok(()))) => {}
+                Ok(Ok(Err(error))) => eprintln!("{error:#}"),
+                Ok(Err(_)) | Err(_) => eprintln!("{INCOMPLETE}"),
             }
         }
         ended

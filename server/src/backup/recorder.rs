@@ -46,6 +46,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// The message for a backup that ends before it has saved everything.
+pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
+
 /// When files are written and deleted.
 #[derive(Copy, Clone, Debug)]
 pub struct Schedule {
@@ -69,6 +72,8 @@ pub struct Recorder {
     last_success: Arc<AtomicI64>,
     /// Receives the order to stop: SIGTERM, SIGINT or the end of `--command-timeout`.
     stop: mpsc::Receiver<()>,
+    /// Whether that order has arrived. The channel delivers it only once, but it also has to end the retries.
+    is_stopped: bool,
     full: Option<FullBackup>,
     /// Deletes expired files, which takes minutes in an object store.
     expiry: Option<JoinHandle<()>>,
@@ -109,7 +114,19 @@ impl Recorder {
         let endpoints = config.endpoints.clone();
         let client = runtime.wait(async { source::connect(config, token) })?;
         let (runtime, reach, stop) = (runtime.clone(), reach.clone(), mpsc::channel().1);
-        Ok(Self { runtime, reach, endpoints, client, place, schedule, last_success, stop, full: None, expiry: None })
+        Ok(Self {
+            runtime,
+            reach,
+            endpoints,
+            client,
+            place,
+            schedule,
+            last_success,
+            stop,
+            is_stopped: false,
+            full: None,
+            expiry: None,
+        })
     }
 
     /// Returns the time up to which a restore is possible, in seconds since 1970, or 0 if there is no backup. The
@@ -139,7 +156,8 @@ impl Recorder {
     }
 
     /// Records until `stopped` receives a message. SIGTERM and SIGINT send one through `stop`, the other end of that
-    /// channel. It retries after any failure of the cluster or the place.
+    /// channel. Until then, it retries after any failure of the cluster or the place. It fails if it cannot save the
+    /// last changes.
     pub fn run(mut self, stop: mpsc::Sender<()>, stopped: mpsc::Receiver<()>) -> anyhow::Result<()> {
         self.stop = stopped;
         self.watch_signals(stop)?;
@@ -148,9 +166,11 @@ impl Recorder {
         let outcome = loop {
             let Err(error) = self.open_series().and_then(|series| self.record(series)) else { break Ok(()) };
             let error = self.explain(error);
-            eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            if !self.is_stopped_within(Duration::ZERO) {
+                eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            }
             if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
-                break Err(error);
+                break Err(error.context(INCOMPLETE));
             }
         };
         if let Some(full) = &self.full {
@@ -385,8 +405,10 @@ impl Recorder {
         Ok(())
     }
 
-    fn is_stopped_within(&self, pause: Duration) -> bool {
-        self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout)
+    /// Waits up to `pause` for the order to stop. Returns immediately if it has arrived before.
+    fn is_stopped_within(&mut self, pause: Duration) -> bool {
+        self.is_stopped = self.is_stopped || self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        self.is_stopped
     }
 
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {

@@ -322,6 +322,20 @@ fn the_timeout_variable_does_not_end_a_backup() {
 }
 
 #[test]
+fn a_stopped_backup_fails_if_its_last_write_fails() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let mut recorder = Running::start(&mut backups.command(&["run", "--endpoints", &server.endpoint()]));
+        recorder.says("saved the full backup", 1).await;
+        fs::rename(&backups.place, backups.dir.path().join("away")).expect("moved");
+        recorder.terminate();
+        assert_eq!(recorder.end().await.code(), Some(1));
+        let said = recorder.said();
+        assert!(said.contains("may be missing from the backup: could not write") && !said.contains("tries again"));
+    });
+}
+
+#[test]
 fn a_restore_does_not_guess_what_no_run_has_seen() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
