@@ -21,6 +21,9 @@ use crate::client_flags::ClientFlags;
 
 const CHECKSUM_BYTES: usize = 32;
 
+/// How long the download may take to remove its incomplete file after `--command-timeout` has passed.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The hint that is added to "permission denied" when a snapshot is refused.
 pub const NEEDS_ROOT: &str = "only a user with the role root may save the state";
 
@@ -35,23 +38,38 @@ pub struct SaveArgs {
     write_out: Form,
 }
 
-/// Runs `daymark snapshot save`.
+/// Runs `daymark snapshot save`. The download has a thread of its own, because it cannot notice `--command-timeout`
+/// while it is blocked on its output, such as a pipe that nobody reads.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     args.reach.check_one_member()?;
     let runtime = Background::start()?;
     let client = runtime.wait(async { args.reach.client() })?;
+    let limit = args.reach.command_timeout().unwrap_or(Duration::MAX);
+    let work = {
+        let (args, runtime) = (args.clone(), runtime.clone());
+        move || download(&args, &runtime, &client, limit)
+    };
+    let ended = runtime.wait(async {
+        tokio::time::timeout(limit.saturating_add(DISCARD_TIMEOUT), tokio::task::spawn_blocking(work)).await
+    });
+    ended.with_context(|| timeout_message(limit))??
+}
+
+fn timeout_message(limit: Duration) -> String {
+    format!("no snapshot within the {limit:?} of --command-timeout")
+}
+
+/// Saves the snapshot and prints the result. Removes the incomplete file if the member needs longer than `limit`.
+fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Duration) -> anyhow::Result<()> {
     let output = Output::open(&args.file)?;
     // The snapshot itself may go to standard output.
     let is_file = output.dir().is_some();
     let version = save_to(output, |writer| {
-        let answer = receive(&client, args.reach.endpoint()?, writer);
-        let limit = args.reach.command_timeout().unwrap_or(Duration::MAX);
+        let answer = receive(client, args.reach.endpoint()?, writer);
         let answer = runtime.wait(async { tokio::time::timeout(limit, answer).await });
-        answer.with_context(|| format!("no snapshot within the {limit:?} of --command-timeout"))?.map_err(|error| {
-            match error.downcast() {
-                Ok(error) => args.reach.explain(error, NEEDS_ROOT),
-                Err(error) => error,
-            }
+        answer.with_context(|| timeout_message(limit))?.map_err(|error| match error.downcast() {
+            Ok(error) => args.reach.explain(error, NEEDS_ROOT),
+            Err(error) => error,
         })
     })?;
     let tell = |line: String| if is_file { println!("{line}") } else { eprintln!("{line}") };

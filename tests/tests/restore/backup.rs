@@ -368,3 +368,22 @@ fn a_snapshot_is_restored_from_a_pipe() {
         assert_eq!(keys(&client(&restored), last).await, keys(&client(&server), last).await);
     });
 }
+
+#[test]
+fn the_timeout_ends_a_save_into_a_stalled_pipe() {
+    let (dir, server) = (tempfile::tempdir().expect("a directory"), Server::start(&Program::daymark(), &[]));
+    let pipe = dir.path().join("pipe");
+    rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).expect("a pipe");
+    runtime().block_on(async {
+        // More than a pipe holds.
+        client(&server).kv().put("large", vec![1_u8; 1_200_000]).await.expect("put");
+        let mut save = daymark(&["snapshot", "save", path(&pipe), "--command-timeout=1s"]);
+        save.args(["--endpoints", &server.endpoint()]);
+        // Without a reader, opening the pipe blocks. With an idle reader, writing blocks.
+        for has_reader in [false, true] {
+            let _reader = has_reader.then(|| fs::File::options().read(true).write(true).open(&pipe).expect("opened"));
+            let said = run(&mut save).await.expect_err("timed out");
+            assert!(said.contains("no snapshot within the 1s of --command-timeout"), "{said}");
+        }
+    });
+}
