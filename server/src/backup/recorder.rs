@@ -46,6 +46,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// The message for a backup that ends before it has saved everything.
+pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
+
 /// When files are written and deleted.
 #[derive(Copy, Clone, Debug)]
 pub struct Schedule {
@@ -67,8 +70,10 @@ pub struct Recorder {
     schedule: Schedule,
     /// Up to when a restore is possible, in seconds since 1970.
     last_success: Arc<AtomicI64>,
-    /// Receives SIGTERM and SIGINT.
+    /// Receives the order to stop: SIGTERM, SIGINT or the end of `--command-timeout`.
     stop: mpsc::Receiver<()>,
+    /// Whether that order has arrived. The channel delivers it only once, but it also has to end the retries.
+    is_stopped: bool,
     full: Option<FullBackup>,
     /// Deletes expired files, which takes minutes in an object store.
     expiry: Option<JoinHandle<()>>,
@@ -109,7 +114,19 @@ impl Recorder {
         let endpoints = config.endpoints.clone();
         let client = runtime.wait(async { source::connect(config, token) })?;
         let (runtime, reach, stop) = (runtime.clone(), reach.clone(), mpsc::channel().1);
-        Ok(Self { runtime, reach, endpoints, client, place, schedule, last_success, stop, full: None, expiry: None })
+        Ok(Self {
+            runtime,
+            reach,
+            endpoints,
+            client,
+            place,
+            schedule,
+            last_success,
+            stop,
+            is_stopped: false,
+            full: None,
+            expiry: None,
+        })
     }
 
     /// Returns the time up to which a restore is possible, in seconds since 1970, or 0 if there is no backup. The
@@ -138,17 +155,22 @@ impl Recorder {
         run().map_err(|error| self.explain(error))
     }
 
-    /// Records until the process receives SIGTERM or SIGINT. It retries after any failure of the cluster or the place.
-    pub fn run(mut self) -> anyhow::Result<()> {
-        self.stop = self.watch_signals()?;
+    /// Records until `stopped` receives a message. SIGTERM and SIGINT send one through `stop`, the other end of that
+    /// channel. Until then, it retries after any failure of the cluster or the place. It fails if it cannot save the
+    /// last changes.
+    pub fn run(mut self, stop: mpsc::Sender<()>, stopped: mpsc::Receiver<()>) -> anyhow::Result<()> {
+        self.stop = stopped;
+        self.watch_signals(stop)?;
         eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
         self.begin_expiry();
         let outcome = loop {
             let Err(error) = self.open_series().and_then(|series| self.record(series)) else { break Ok(()) };
             let error = self.explain(error);
-            eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            if !self.is_stopped_within(Duration::ZERO) {
+                eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            }
             if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
-                break Err(error);
+                break Err(error.context(INCOMPLETE));
             }
         };
         if let Some(full) = &self.full {
@@ -375,17 +397,18 @@ impl Recorder {
         }
     }
 
-    fn watch_signals(&self) -> anyhow::Result<mpsc::Receiver<()>> {
-        let (sender, stop) = mpsc::channel();
+    fn watch_signals(&self, sender: mpsc::Sender<()>) -> anyhow::Result<()> {
         for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
             let (mut signals, sender) = (self.runtime.wait(async { signal(kind) })?, sender.clone());
             self.runtime.spawn(async move { while signals.recv().await.is_some() && sender.send(()).is_ok() {} });
         }
-        Ok(stop)
+        Ok(())
     }
 
-    fn is_stopped_within(&self, pause: Duration) -> bool {
-        self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout)
+    /// Waits up to `pause` for the order to stop. Returns immediately if it has arrived before.
+    fn is_stopped_within(&mut self, pause: Duration) -> bool {
+        self.is_stopped = self.is_stopped || self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        self.is_stopped
     }
 
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {

@@ -309,6 +309,33 @@ fn changes_outlast_a_failing_place_and_a_compaction() {
 }
 
 #[test]
+fn the_timeout_variable_does_not_end_a_backup() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let mut command = backups.command(&["run", "--every=100ms", "--endpoints", &server.endpoint()]);
+        let mut recorder = Running::start(command.env("ETCDCTL_COMMAND_TIMEOUT", "1ms"));
+        recorder.says("saved the full backup", 1).await;
+        backups.wait_for(change(&client(&server), 0).await).await;
+        recorder.terminate();
+        assert!(recorder.end().await.success());
+    });
+}
+
+#[test]
+fn a_stopped_backup_fails_if_its_last_write_fails() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let mut recorder = Running::start(&mut backups.command(&["run", "--endpoints", &server.endpoint()]));
+        recorder.says("saved the full backup", 1).await;
+        fs::rename(&backups.place, backups.dir.path().join("away")).expect("moved");
+        recorder.terminate();
+        assert_eq!(recorder.end().await.code(), Some(1));
+        let said = recorder.said();
+        assert!(said.contains("may be missing from the backup: could not write") && !said.contains("tries again"));
+    });
+}
+
+#[test]
 fn a_restore_does_not_guess_what_no_run_has_seen() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
@@ -339,5 +366,24 @@ fn a_snapshot_is_restored_from_a_pipe() {
         run(&mut shell).await.expect("restored");
         let restored = Server::start_on(&Program::daymark(), &dir.path().join("data"), &[]);
         assert_eq!(keys(&client(&restored), last).await, keys(&client(&server), last).await);
+    });
+}
+
+#[test]
+fn the_timeout_ends_a_save_into_a_stalled_pipe() {
+    let (dir, server) = (tempfile::tempdir().expect("a directory"), Server::start(&Program::daymark(), &[]));
+    let pipe = dir.path().join("pipe");
+    rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).expect("a pipe");
+    runtime().block_on(async {
+        // More than a pipe holds.
+        client(&server).kv().put("large", vec![1_u8; 1_200_000]).await.expect("put");
+        let mut save = daymark(&["snapshot", "save", path(&pipe), "--command-timeout=1s"]);
+        save.args(["--endpoints", &server.endpoint()]);
+        // Without a reader, opening the pipe blocks. With an idle reader, writing blocks.
+        for has_reader in [false, true] {
+            let _reader = has_reader.then(|| fs::File::options().read(true).write(true).open(&pipe).expect("opened"));
+            let said = run(&mut save).await.expect_err("timed out");
+            assert!(said.contains("no snapshot within the 1s of --command-timeout"), "{said}");
+        }
     });
 }
