@@ -1,5 +1,6 @@
 //! The messages and clients of all gRPC services that Daymark serves, with one module for each protobuf package. The
-//! code has no transport. `tests/generated.rs` generates it from `proto/`.
+//! server, the client library and the load generator share these types. The crate opens no connections: its clients
+//! take a channel from the caller. `tests/generated.rs` generates the code from the files in `proto/`.
 //!
 //! Field names are those of the `.proto` files, converted to snake case: `peerURLs` becomes `peer_ur_ls`, `dbSize`
 //! becomes `db_size`, `grantedTTL` becomes `granted_ttl`, and `ID` becomes `id`.
@@ -35,7 +36,8 @@ pub mod v3electionpb {
 
 /// Daymark's own services.
 pub mod daymark {
-    /// Named bookmarks.
+    /// The Bookmarks service. A bookmark is a named position in the events of a key range. The cluster stores it, so
+    /// that a watch can resume from there.
     pub mod v1 {
         include!("generated/daymark.v1.rs");
     }
@@ -48,7 +50,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 pub mod grpc {
     /// The standard reflection service.
     pub mod reflection {
-        /// Version 1 of it; `v1alpha` has the same messages.
+        /// Version 1 of the reflection service. Version `v1alpha` has the same messages.
         pub mod v1 {
             include!("generated/grpc.reflection.v1.rs");
         }
@@ -56,7 +58,7 @@ pub mod grpc {
 
     /// The standard health service.
     pub mod health {
-        /// Version 1 of it.
+        /// Version 1 of the health service.
         pub mod v1 {
             include!("generated/grpc.health.v1.rs");
         }

@@ -1,5 +1,5 @@
-//! `Debug` for messages with secrets. It omits the secrets, so that no log line or error can hold a password or a
-//! token.
+//! Hand-written `Debug` implementations for the generated messages that contain a password or a token. They omit those
+//! fields, so that no log line or error text can reveal a secret.
 
 use std::fmt::{Debug, Formatter, Result};
 

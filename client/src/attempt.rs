@@ -1,5 +1,8 @@
-//! Sends the calls of a [`Namespace`](crate::Namespace), and repeats them at other members as long as that is safe. It
-//! does not know what they contain.
+//! Sends the unary calls of the high-level API ([`Namespace`](crate::Namespace) and the types built on it), and retries
+//! them at other members as long as that is safe.
+//!
+//! The calling code gives [`Caller`] a request and says whether it reads or writes. It gets back the response or an
+//! [`Error`]. The low-level clients, such as `Kv`, use the simpler rules in `retry` instead.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -18,7 +21,8 @@ use crate::{
     retry,
 };
 
-/// Time without an answer after which a read also asks another member, and a write probes its member.
+/// How long a member may stay silent. After that, a read is also sent to another member, and a write checks on a new
+/// connection whether its member still responds.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// A finished call, for metrics. See [`Namespace::on_call`](crate::Namespace::on_call) for an example.
@@ -35,6 +39,7 @@ pub struct CallReport<'a> {
     pub error: Option<&'a Error>,
 }
 
+/// The callback that [`Namespace::on_call`](crate::Namespace::on_call) has installed. It gets every finished call.
 #[derive(Clone)]
 pub(crate) struct Hook(pub(crate) Arc<dyn Fn(&CallReport<'_>) + Send + Sync>);
 
@@ -44,19 +49,23 @@ impl fmt::Debug for Hook {
     }
 }
 
-/// Whether a call may change something.
+/// Whether a call may change something, which decides when it is safe to send the call again.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
+    /// The call may be executed twice, and at several members at once.
     Read,
+    /// The call is sent again only if it was certainly not executed.
     Write,
 }
 
-/// Makes calls. All of them require a leader, so a member that has lost its peers refuses them at once.
+/// Makes the calls of a namespace. All calls require a leader, so a member that has lost its peers refuses them at
+/// once.
 ///
 /// A call is repeated while its error [is transient](Error::is_transient), until the request timeout has passed. Each
 /// attempt gets the whole timeout: an attempt that was cut short would have an unknown outcome for no reason.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
+    /// The client's connections to the members.
     pub(crate) pool: Pool,
     pub(crate) hook: Option<Hook>,
 }
@@ -66,14 +75,18 @@ impl Caller {
         Self { pool: pool.requiring_leader(), hook: None }
     }
 
+    /// Sends a `Range` request, with the retries of a read.
     pub(crate) async fn range(&self, message: RangeRequest) -> Result<RangeResponse, Error> {
         self.call("Range", Effect::Read, message, |channel, request| async { kv(channel).range(request).await }).await
     }
 
+    /// Sends a `Txn` request. `effect` says whether the transaction may write.
     pub(crate) async fn txn(&self, effect: Effect, message: TxnRequest) -> Result<TxnResponse, Error> {
         self.call("Txn", effect, message, |channel, request| async { kv(channel).txn(request).await }).await
     }
 
+    /// Makes one call with all its retries, and reports it to the hook. `send` makes a single attempt on the connection
+    /// that it is given. `method` names the call in traces and in the [`CallReport`].
     pub(crate) async fn call<M: Clone, T, Fut>(
         &self,
         method: &'static str,
@@ -129,7 +142,8 @@ impl Caller {
         error
     }
 
-    /// Repeats a call that may be executed twice, until a member answers it.
+    /// Repeats `call`, without a time limit, until it succeeds or fails with an error that a retry cannot fix. It also
+    /// retries after an unknown outcome, so `call` must be safe to execute twice.
     pub(crate) async fn persist<T, Fut>(&self, mut call: impl FnMut() -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
@@ -143,7 +157,7 @@ impl Caller {
         }
     }
 
-    /// Counts a failure, and waits before the next attempt.
+    /// Logs `error`, increments `failures`, and sleeps for a backoff that grows with `failures`.
     pub(crate) async fn pause(&self, failures: &mut u32, error: &Error) {
         tracing::warn!(%error, "trying again");
         *failures = failures.saturating_add(1);
@@ -151,7 +165,7 @@ impl Caller {
     }
 }
 
-/// Waits for an answer, and ranks the member by it.
+/// Waits for an answer. Later calls prefer the member if it has served this call, and avoid it if it has no leader.
 async fn answer_of<T>(
     member: Arc<Member>,
     call: impl Future<Output = Result<Response<T>, Status>>,

@@ -1,5 +1,5 @@
-//! etcd's Auth service: enables authentication, and manages users, roles and permissions. A client's own credentials
-//! are part of its configuration.
+//! The client of etcd's Auth service, which enables authentication and manages users, roles and permissions.
+//! `Client::auth` returns it. To log in as a user, see `Config::with_user` instead.
 
 use daymark_api::{
     authpb::{Permission, UserAddOptions, permission::Type},
@@ -34,11 +34,11 @@ pub enum Access {
     Read,
     /// Putting and deleting.
     Write,
-    /// Both.
+    /// Reading, watching, putting and deleting.
     ReadWrite,
 }
 
-/// Users, roles and permissions.
+/// Manages users, roles and permissions. While authentication is enabled, most calls need the role `root`.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, KeyRange, Result, auth::Access};
@@ -89,7 +89,8 @@ impl Auth {
         self.write(AuthDisableRequest {}, |mut client, request| async move { client.auth_disable(request).await }).await
     }
 
-    /// Whether authentication is enabled, and its revision, which grows with every change of users and roles.
+    /// Returns whether authentication is enabled, and the auth revision, which grows with every change of users and
+    /// roles.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, auth::Auth};
@@ -152,7 +153,7 @@ impl Auth {
         Ok(answer.users)
     }
 
-    /// Removes a user. Their simple tokens become invalid.
+    /// Removes a user. The user's simple tokens (`--auth-token=simple`) become invalid.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, auth::Auth};
@@ -165,7 +166,7 @@ impl Auth {
         self.write(delete, |mut client, request| async move { client.user_delete(request).await }).await
     }
 
-    /// Sets the password of a user. Their simple tokens become invalid.
+    /// Sets the password of a user. The user's simple tokens (`--auth-token=simple`) become invalid.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, auth::Auth};
@@ -209,7 +210,7 @@ impl Auth {
         self.write(grant, |mut client, request| async move { client.user_grant_role(request).await }).await
     }
 
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, auth::Auth};
@@ -259,7 +260,7 @@ impl Auth {
         Ok(answer.roles)
     }
 
-    /// Removes a role, also from all users.
+    /// Deletes a role, and revokes it from all users.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, auth::Auth};

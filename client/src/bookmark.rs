@@ -1,5 +1,9 @@
-//! Named bookmarks, which only Daymark has. The cluster keeps the events that a consumer has not acknowledged, so the
-//! consumer resumes by name after a restart or a compaction.
+//! The client of the Bookmarks service, which Daymark has and etcd does not.
+//!
+//! A bookmark is a named position in the events of a key range, stored in the cluster. The program that handles these
+//! events, the consumer, acknowledges them and so advances the bookmark. The cluster keeps all unacknowledged events,
+//! even through compactions, so the consumer can resume by name after a restart. If the consumer lags too far behind,
+//! the bookmark is *lost*: the cluster drops its events.
 
 use daymark_api::{
     daymark::v1::{
@@ -22,7 +26,7 @@ use crate::{
     watch::{Update, end_of_stream},
 };
 
-/// Named bookmarks.
+/// Creates, advances, watches and deletes bookmarks. `Client::bookmarks` returns it.
 ///
 /// ```no_run
 /// # async fn example(client: daymark_client::Client) -> daymark_client::Result<()> {
@@ -59,7 +63,8 @@ pub struct BookmarkOptions {
     pub prev_kv: bool,
     /// The bookmark is deleted when this lease ends; 0 for no lease.
     pub lease: i64,
-    /// The bookmark is lost when it exceeds one of these bounds. 0 means no bound, and 256 MiB for bytes.
+    /// Bounds on the unacknowledged events. The bookmark is lost when it exceeds one of them. A field of 0 sets no
+    /// bound, except for `bytes`, where 0 means 256 MiB.
     pub max_lag: Lag,
 }
 
@@ -68,8 +73,9 @@ impl Bookmarks {
         Self { pool }
     }
 
-    /// Creates a bookmark at the current revision, or returns the existing one with these options. A lost bookmark is
-    /// replaced. If the state is [`State::New`], a consumer lists the range and then advances the bookmark.
+    /// Creates a bookmark at the current revision, or returns the existing one with this name and these options. A lost
+    /// bookmark is replaced. If the returned state is [`State::New`], the bookmark has never been advanced: a consumer
+    /// that needs the existing keys reads the range first, and then calls [`advance`](Self::advance).
     pub async fn create(&self, name: &str, range: impl Into<KeyRange>, options: BookmarkOptions) -> Result<Bookmark> {
         let ((key, range_end), BookmarkOptions { prev_kv, lease, max_lag }) = (range.into().into_wire(), options);
         let message = CreateRequest { name: name.to_owned(), key, range_end, prev_kv, lease, max_lag: Some(max_lag) };
@@ -81,7 +87,8 @@ impl Bookmarks {
         answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
     }
 
-    /// Acknowledges the events up to `revision`. The cluster has stored that when this returns.
+    /// Acknowledges the events up to and including `revision`, and returns the updated bookmark. The cluster has stored
+    /// the new position when this returns.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, KeyRange, Result, bookmark::Bookmark};
@@ -101,7 +108,7 @@ impl Bookmarks {
         answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
     }
 
-    /// The bookmark with this name. It is an error if there is none.
+    /// Returns the bookmark with this name, or an error if there is none.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, bookmark::{Bookmarks, State}};
@@ -173,8 +180,8 @@ impl Bookmarks {
     }
 }
 
-/// Whether an error says that the events which the consumer needs are gone: the bookmark is lost, deleted, or ahead of
-/// the consumer. The consumer then creates the bookmark again and lists the range.
+/// Whether `error` says that events which the consumer needs are gone: the bookmark is lost, was deleted, or has
+/// advanced past the consumer's position. The consumer must then create the bookmark again and read the whole range.
 ///
 /// ```no_run
 /// # use daymark_client::{Result, bookmark::{BookmarkWatcher, must_list_again}};
@@ -189,7 +196,8 @@ pub fn must_list_again(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { code: Code::NotFound | Code::OutOfRange, .. })
 }
 
-/// The events of one bookmark. If its stream breaks, it continues at any member, without a gap or a repetition.
+/// A watch of the events of one bookmark. If its stream breaks, it resumes at any member, without missing or repeating
+/// an event.
 ///
 /// ```no_run
 /// # use daymark_client::{Result, bookmark::BookmarkWatcher, watch::Update};
@@ -218,7 +226,7 @@ impl BookmarkWatcher {
     /// caught up. The future may be dropped: the next call continues without loss.
     ///
     /// # Errors
-    /// The server's refusal, see [`must_list_again`].
+    /// The error with which the server refuses the watch. [`must_list_again`] tells whether events are missing.
     pub async fn next(&mut self) -> Result<Update> {
         loop {
             match self.receive().await {
@@ -262,8 +270,8 @@ impl BookmarkWatcher {
         (self.start.start_revision - 1).max(0)
     }
 
-    /// Acknowledges all events that have been returned. It does not wait, so a consumer that stops right afterwards may
-    /// get these events again. [`Bookmarks::advance`] waits.
+    /// Acknowledges all events that [`next`](Self::next) has returned. It does not wait for the cluster, so a consumer
+    /// that stops right afterwards may get these events again. Use [`Bookmarks::advance`] to wait.
     pub fn acknowledge(&self) {
         self.acknowledged.send_replace(self.revision());
     }

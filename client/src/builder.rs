@@ -1,5 +1,5 @@
-//! Builds a client from a configuration and from secrets that the program holds in memory. It reads no certificate:
-//! `dial` does.
+//! [`ClientBuilder`] creates a [`Client`] from a [`Config`] and from certificates or a token that the program holds in
+//! memory. [`Client::new`] uses it, too. The builder only collects the PEM texts; the `dial` module parses them.
 
 use std::fmt;
 
@@ -11,10 +11,10 @@ use crate::{
     login::Login,
 };
 
-/// The settings of a [`Client`] whose certificates or token are in memory. Debug output shows neither.
+/// Builds a [`Client`] whose certificates or token are in memory. Debug output shows neither.
 ///
-/// A certificate turns on TLS, and takes the place of the same file in [`Config::tls`]. The other settings there still
-/// apply, such as [`Tls::system_roots`](crate::config::Tls::system_roots).
+/// Setting a certificate turns on TLS, and overrides the corresponding file in [`Config::tls`]. The other settings
+/// there still apply, such as [`Tls::system_roots`](crate::config::Tls::system_roots).
 ///
 /// ```no_run
 /// # use std::env;
@@ -46,8 +46,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Shows the servers this client certificate, which intermediate certificates may follow. `key` is its private key,
-    /// without a passphrase.
+    /// Presents this client certificate to the servers. Intermediate certificates may follow it in `certificate`. `key`
+    /// is its private key, without a passphrase.
     pub fn identity_pem(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
         self.config.tls.get_or_insert_default();
         self.pem.identity = Some((certificate.as_ref().into(), key.as_ref().into()));
@@ -68,7 +68,7 @@ impl ClientBuilder {
         self
     }
 
-    /// A client that connects when it is first used.
+    /// Creates the client, which connects when it is first used.
     ///
     /// # Errors
     /// As [`Client::new`], or for a certificate, a key or a token that cannot be used.

@@ -1,5 +1,6 @@
-//! The connections of a client. Calls use them in turn, as far as their members can be reached. `retry` decides which
-//! calls are repeated on another one.
+//! The connection pool of a client. `Pool` holds the gRPC channels to all configured endpoints, and picks one for each
+//! attempt of a call: round robin among the members that can be reached. It also adds the auth token to requests. The
+//! modules `retry` and `attempt` decide whether a failed call gets another attempt.
 
 use std::{
     sync::{
@@ -37,7 +38,7 @@ pub(crate) struct Route {
     pub(crate) member: Arc<Member>,
 }
 
-/// The connections of one client.
+/// The connections of one client, with its configuration and its login. Clones share all of them.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     shared: Arc<Shared>,
@@ -59,6 +60,8 @@ struct Shared {
 }
 
 impl Pool {
+    /// Creates the pool without connecting. Fails if there is no endpoint, or if an endpoint or its TLS settings are
+    /// invalid. Must be called inside a tokio runtime.
     pub(crate) fn new(config: Config, pem: &Pem, login: Option<Login>) -> Result<Self> {
         if config.endpoints.is_empty() {
             return Err(ClientError::Config("no endpoint given".to_owned()));
@@ -85,7 +88,8 @@ impl Pool {
         self.config().endpoints.iter().zip(&self.shared.members)
     }
 
-    /// A connection to the member whose turn it is, or to another one if that has a better rank.
+    /// Picks the connection for the next attempt, round robin. A member that is unreachable or still connecting is
+    /// skipped if another one is in a better state (see [`Member::rank`]).
     pub(crate) fn next(&self) -> Route {
         let Shared { members, connections, .. } = &*self.shared;
         let turn = self.shared.next.fetch_add(1, Ordering::Relaxed);
@@ -102,19 +106,20 @@ impl Pool {
         Route { channel, member: members[member].clone() }
     }
 
-    /// The first connection to one endpoint, which must be written as in the configuration.
+    /// The first connection to `endpoint`, for calls to one specific member. Fails unless `endpoint` is spelled exactly
+    /// as in the configuration.
     pub(crate) fn to(&self, endpoint: &str) -> Result<Channel> {
         let position = self.config().endpoints.iter().position(|e| e == endpoint);
         let position = position.ok_or_else(|| ClientError::Config(format!("{endpoint} is not an endpoint")))?;
         Ok(self.shared.connections[position].clone())
     }
 
-    /// Number of members, at least 1.
+    /// The number of configured endpoints, at least 1.
     pub(crate) fn members(&self) -> usize {
         self.shared.members.len()
     }
 
-    /// Whether no member could be reached the last time.
+    /// Whether all members count as unreachable at the moment.
     pub(crate) fn is_lost(&self) -> bool {
         self.shared.members.iter().all(|member| member.is_lost())
     }
@@ -123,12 +128,13 @@ impl Pool {
         &self.shared.config
     }
 
-    /// How this client logs in.
+    /// The client's token and credentials; `None` if it has neither a user nor a token.
     pub(crate) fn login(&self) -> Option<&Arc<Login>> {
         self.shared.login.as_ref()
     }
 
-    /// Adds the metadata that every call carries, such as the current token.
+    /// Wraps `message` in a request with the metadata that every call carries: the current token and, if a leader is
+    /// required, `hasleader`.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if self.requires_leader {
@@ -140,7 +146,7 @@ impl Pool {
         request
     }
 
-    /// Pause before repetition `attempt`, which counts from 1.
+    /// The pause before retry number `attempt`, which counts from 1. It doubles from `backoff_min` to `backoff_max`.
     pub(crate) fn backoff(&self, attempt: u32) -> Duration {
         let Config { backoff_min, backoff_max, .. } = self.shared.config;
         backoff_min.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(backoff_max)

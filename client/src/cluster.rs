@@ -1,4 +1,5 @@
-//! The members of the cluster, as one of them knows them.
+//! The client of etcd's Cluster service, which lists, adds, removes, promotes and updates members. `Client::cluster`
+//! returns it.
 
 use daymark_api::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
@@ -13,7 +14,7 @@ use crate::{
     retry,
 };
 
-/// The members of the cluster.
+/// Lists and changes the members of the cluster.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Result};
@@ -43,7 +44,7 @@ impl Cluster {
         .await
     }
 
-    /// Adds a voter or a learner, which is started afterwards.
+    /// Adds a voter, or a learner if `is_learner` is set. Start the new member's process after this call.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, cluster::Cluster};
@@ -60,7 +61,7 @@ impl Cluster {
         .await
     }
 
-    /// Removes a member for good.
+    /// Removes a member permanently.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, cluster::Cluster};

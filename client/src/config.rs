@@ -1,4 +1,5 @@
-//! How a client reaches its cluster. Plain values; nothing here connects.
+//! The settings of a client: endpoints, timeouts, retries, credentials and TLS. Fill in a [`Config`] and pass it to
+//! `Client::new`, which checks it.
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
@@ -23,25 +24,29 @@ pub struct Config {
     pub connections_per_endpoint: usize,
     /// How long opening a connection may take.
     pub connect_timeout: Duration,
-    /// How long one attempt of a unary call may take. With `None` only logins have a limit, which is the default. The
-    /// outcome of a write that times out is unknown.
+    /// How long one attempt of a unary call may take; 10 seconds by default. With `None` attempts have no limit, except
+    /// that logins keep the default. The outcome of a write that times out is unknown.
     pub request_timeout: Option<Duration>,
-    /// Further attempts of a read that no member could serve, and, within `request_timeout`, of any call that could not
-    /// be sent. A write that a member may have executed is never repeated.
+    /// How often the clients of etcd's services retry a read that no member could serve. Within `request_timeout`, they
+    /// retry any call that could not be sent just as often. A write that a member may have executed is never retried.
+    /// The calls of a `Namespace` are retried until `request_timeout` has passed.
     pub read_retries: u32,
     /// Pause before the first repeated attempt and before a watch reconnects; doubles up to `backoff_max`.
     pub backoff_min: Duration,
-    /// Maximum pause between attempts, and the pause before the client tries again to reach a lost member.
+    /// Maximum pause between attempts. It is also the pause before the client checks whether an unreachable member
+    /// answers again.
     pub backoff_max: Duration,
     /// Idle time after which a connection sends an HTTP/2 ping, to detect a silent failure of the network. etcd refuses
     /// pings more often than every 5 s.
     pub keepalive_interval: Duration,
     /// How long a ping may stay unanswered until the connection counts as broken.
     pub keepalive_timeout: Duration,
-    /// Time without a response after which a watch requests its progress. If the connection breaks, a watch without
-    /// events resumes from the last progress response but one, because older revisions may be compacted.
+    /// Time without a response after which a watch sends a progress request. The answers move the revision forward at
+    /// which an idle watch resumes after a broken connection, so that a compaction does not end the watch. It resumes
+    /// from the second-to-last answer, because etcd before 3.5.8 may send an answer ahead of older events.
     pub watch_progress_interval: Duration,
-    /// Calls and watch streams end when their member loses its leader, so that they move on to another one.
+    /// Whether calls and watch streams fail when their member has no leader, so that they move on to another member.
+    /// The calls of a `Namespace` always require a leader.
     pub require_leader: bool,
     /// The user that the client logs in as, before its first call. `None` for calls without a login.
     pub credentials: Option<Credentials>,
@@ -98,12 +103,13 @@ impl Tls {
     }
 }
 
-/// PEM texts that take the place of the files of [`Tls`]. They are no fields of it, because programs that name all of
-/// its fields would stop compiling.
+/// Certificates and keys in memory, which override the files of [`Tls`]. They are not fields of `Tls`, because a new
+/// field would break programs that construct it with all fields named.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Pem {
+    /// The CA certificates that verify the servers.
     pub(crate) cacert: Option<PemText>,
-    /// A certificate and its key.
+    /// The client certificate and its private key.
     pub(crate) identity: Option<(PemText, PemText)>,
 }
 
@@ -124,9 +130,9 @@ impl fmt::Debug for Pem {
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// Name.
+    /// The name of the user.
     pub user: String,
-    /// Password. It is sent with each login and never shown.
+    /// The password. It is sent with each login, and left out of debug output.
     pub password: String,
 }
 

@@ -1,4 +1,6 @@
-//! Joins stores, a work queue and an election into a controller. It knows nothing of what is reconciled.
+//! [`Controller`] runs a reconcile loop in the style of Kubernetes. It follows one or more caches of keys ([`Store`]),
+//! puts the changed keys into a [`WorkQueue`], and calls the user's function for each. An optional leader election lets
+//! only one copy of the program work at a time.
 
 use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
@@ -18,28 +20,29 @@ use crate::{
     store::{Change, Store},
 };
 
-/// The outcome of one reconciliation. After an error the key is reconciled again, with growing pauses. See
-/// [`Controller`] for an example.
+/// What the reconcile function returns for one key. After an error the key is reconciled again, with growing pauses.
+/// See [`Controller`] for an example.
 pub type Reconciled = Result<Next, Box<dyn std::error::Error + Send + Sync>>;
 
 /// When a key is reconciled again. See [`Controller`] for an example.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Next {
-    /// When it changes.
+    /// When the key changes.
     OnChange,
-    /// After this time, or earlier if it changes.
+    /// After this time, or earlier if the key changes.
     After(Duration),
 }
 
 /// Calls a function for each entry of a [`Store`], at the start and after each change.
 ///
 /// The function gets the newest entry in the store, and never runs twice at a time for one key. It is not called for a
-/// deleted key, because a controller that was not running would miss the call. To clean up, mark the entry, and let the
-/// function delete it.
+/// deleted key, because a controller that was not running would miss the call. If a key needs cleanup, mark its value
+/// as deleted instead, and let the function clean up and delete the key.
 ///
-/// With [`elect`](Self::elect), only one copy of the program works. The namespace that the function gets is then
-/// [fenced](Namespace::fenced). When the term ends, running calls are dropped, and the copy is a candidate again.
+/// With [`elect`](Self::elect), only one copy of the program works at a time. The namespace that the function gets is
+/// then [fenced](Namespace::fenced): its writes fail once this copy no longer leads. When the copy loses the
+/// leadership, running calls of the function are dropped, and the copy campaigns again.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -91,8 +94,8 @@ impl<T: Send + Sync + 'static> Controller<T> {
         controller.also(store, |entry| [entry.key.clone()])
     }
 
-    /// Also reconciles when an entry of another store changes or is deleted. `owners` gets the old and the new entry,
-    /// and returns keys of the controller's own store.
+    /// Also reconciles when an entry of another store changes or is deleted. `owners` maps an entry of that store to
+    /// the keys in the controller's own store that need reconciling. It is called for both the old and the new entry.
     pub fn also<U, I>(mut self, store: &Store<U>, owners: impl Fn(&Entry<U>) -> I + Send + Sync + 'static) -> Self
     where
         U: Send + Sync + 'static,
@@ -102,8 +105,8 @@ impl<T: Send + Sync + 'static> Controller<T> {
         self
     }
 
-    /// Works only while it leads the election `name` in the namespace of the store. `identity` is the value that
-    /// [`Namespace::leader`] returns. If this copy dies, the next one leads after `ttl`.
+    /// Makes the controller work only while it leads the election `name` in the namespace of the store. `identity` is
+    /// the value that [`Namespace::leader`] returns. If this copy of the program dies, the next one leads after `ttl`.
     pub fn elect(mut self, name: impl AsRef<[u8]>, identity: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.election = Some(Candidacy { name: Key::new(name), identity: Key::new(identity), ttl });
         self
@@ -115,14 +118,15 @@ impl<T: Send + Sync + 'static> Controller<T> {
         self
     }
 
-    /// Ends when `shutdown` is ready: it begins no more calls, waits for the running ones, and hands the leadership
-    /// over at once.
+    /// Stops the controller when `shutdown` is ready. The controller then begins no more reconciliations, waits for the
+    /// running ones, and gives up its leadership at once.
     pub fn until(mut self, shutdown: impl Future + Send + 'static) -> Self {
         self.shutdown = shutdown.map(drop).boxed();
         self
     }
 
-    /// Runs the controller, through all outages, until it is shut down.
+    /// Runs the controller, through all outages, until it is shut down. `reconcile` gets an entry, and the namespace to
+    /// write through.
     ///
     /// # Errors
     /// An error that no new attempt can fix, such as [`Error::Denied`] for a store or the election.

@@ -1,4 +1,5 @@
-//! Opens connections to TCP addresses and Unix sockets, with or without TLS. This module does not know what they carry.
+//! Parses endpoints and opens connections to them: TCP or Unix sockets, with or without TLS. A [`Dialer`] returns a
+//! plain byte stream. The client runs gRPC over it, and other programs may use it for any protocol.
 
 use std::{
     fmt, io,
@@ -49,7 +50,7 @@ mod tls {
 /// ```
 pub type Stream = Box<dyn Socket>;
 
-/// The stream of a connection, of any kind.
+/// A byte stream in both directions, such as a TCP, Unix or TLS connection.
 ///
 /// ```
 /// # use tokio::io::AsyncReadExt;
@@ -90,8 +91,8 @@ enum Address {
 }
 
 impl Dialer {
-    /// Reads an address: `http://host:port`, `https://host:port`, `host:port` (encrypted if `tls` is given),
-    /// `unix:path` and `unixs:path`, which may have two slashes after the colon.
+    /// Parses an endpoint: `http://host:port`, `https://host:port`, `host:port` (encrypted if `tls` is given),
+    /// `unix:path` or `unixs:path`. The last two may have two slashes after the colon.
     ///
     /// # Errors
     /// An address of another form, or an encrypted one without `tls`.
@@ -99,6 +100,7 @@ impl Dialer {
         Self::with_pem(endpoint, tls, &Pem::default())
     }
 
+    /// As [`Dialer::new`], with certificates in memory that override the files of `tls`.
     pub(crate) fn with_pem(endpoint: &str, tls: Option<&Tls>, pem: &Pem) -> Result<Self> {
         let refused = |why: &str| ClientError::Config(format!("endpoint {endpoint:?}: {why}"));
         let (scheme, rest) = match endpoint.split_once(':') {

@@ -1,4 +1,6 @@
-//! Elections that the server holds. Candidates queue up under a name; the first one leads and publishes a value.
+//! The client of etcd's Election service, which `Client::election` returns. Candidates queue up under a name; the first
+//! one leads and publishes a value. The server runs the election. `Session::lead` is an alternative that keeps waiting
+//! when a member fails.
 
 use bytes::Bytes;
 use daymark_api::v3electionpb::{
@@ -13,7 +15,7 @@ use crate::{
     retry,
 };
 
-/// Elections.
+/// Campaigns in elections, and observes their leaders.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Result};
@@ -34,8 +36,9 @@ impl Election {
         Self { pool }
     }
 
-    /// Waits for leadership of `name`, without a timeout. Dropping the call gives up the place in the queue. Leadership
-    /// ends with `lease`. If that is 0, the server grants a lease of 60 seconds, which nobody renews.
+    /// Waits, without a timeout, to lead the election `name`, and publishes `value`. Dropping the future gives up the
+    /// place in the queue. The leadership ends when `lease` does. If `lease` is 0, the server grants a lease of 60
+    /// seconds, which nobody renews.
     pub async fn campaign(
         &self,
         name: impl Into<Bytes>,
@@ -50,7 +53,8 @@ impl Election {
         .await
     }
 
-    /// Publishes another value, if `leader`, which [`Election::campaign`] returned, still leads.
+    /// Replaces the leader's value. `leader` is the key that [`Election::campaign`] returned. The call fails if that
+    /// key no longer leads.
     pub async fn proclaim(&self, leader: LeaderKey, value: impl Into<Bytes>) -> Result<ProclaimResponse> {
         let message = ProclaimRequest { leader: Some(leader), value: value.into() };
         retry::write(&self.pool, |channel| {
@@ -114,7 +118,7 @@ impl Election {
     }
 }
 
-/// Follows one election; ends when dropped.
+/// A stream of the leaders of one election, from [`Election::observe`]. Dropping it ends the stream.
 ///
 /// ```no_run
 /// # use daymark_client::{Result, election::Election};

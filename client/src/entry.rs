@@ -1,4 +1,6 @@
-//! Keys and entries as callers get them, and how values are decoded. Nothing here calls a server.
+//! [`Key`] and [`Entry`], the types in which the high-level API (`Namespace`) returns keys and values. An entry is
+//! etcd's `KeyValue` with the namespace's prefix removed from the key, and optionally with a decoded value. This file
+//! also has the JSON encoding of values.
 
 use std::{borrow::Borrow, fmt, ops::Deref};
 
@@ -20,7 +22,7 @@ use crate::failure::Error;
 pub struct Key(Bytes);
 
 impl Key {
-    /// Copies any text or bytes.
+    /// Creates a key from a copy of any text or bytes.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
         Self(Bytes::copy_from_slice(key.as_ref()))
     }
@@ -87,16 +89,17 @@ pub struct Entry<T = Bytes> {
     pub value: T,
     /// The revision that created the key.
     pub create_revision: i64,
-    /// The revision of its last change.
+    /// The revision of the key's last change.
     pub mod_revision: i64,
-    /// The number of its changes; 1 after its creation.
+    /// The number of changes of the key; 1 after its creation.
     pub version: i64,
-    /// The id of the lease that it is attached to.
+    /// The id of the lease that the key is attached to, if any.
     pub lease: Option<i64>,
 }
 
 impl Entry {
-    /// Copies key and value, because a slice would keep the whole message in memory.
+    /// Converts a pair from a response, and removes the namespace's prefix, the first `prefix_bytes` bytes, from its
+    /// key. Key and value are copied, because a slice would keep the whole response in memory.
     pub(crate) fn from_wire(pair: &KeyValue, prefix_bytes: usize) -> Self {
         Self {
             key: Key::new(pair.key.get(prefix_bytes..).unwrap_or_default()),
@@ -123,6 +126,7 @@ impl Entry {
         self.decode(from_json)
     }
 
+    /// Decodes the value with `decoder`. Fails with [`Error::InvalidValue`].
     pub(crate) fn decode<T>(self, decoder: Decoder<T>) -> Result<Entry<T>, Error> {
         let Self { key, value, create_revision, mod_revision, version, lease } = self;
         match decoder(value) {
@@ -139,6 +143,7 @@ pub(crate) fn from_json<T: DeserializeOwned>(value: Bytes) -> Result<T, String> 
     serde_json::from_slice(&value).map_err(|error| error.to_string())
 }
 
+/// Encodes a value as JSON. `key` is only for the error.
 pub(crate) fn to_json(key: &[u8], value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, Error> {
     serde_json::to_vec(value).map_err(|error| Error::InvalidValue { key: Key::new(key), reason: error.to_string() })
 }

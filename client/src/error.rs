@@ -1,5 +1,5 @@
-//! The errors of calls. They tell whether the server refused, whether the outcome is unknown, and whether another
-//! attempt may help.
+//! [`ClientError`], the error of the low-level clients of etcd's services, and its conversion from a gRPC status. It
+//! tells whether the server refused a call, whether the outcome is unknown, and whether another attempt may help.
 
 use std::time::Duration;
 
@@ -87,7 +87,8 @@ impl ClientError {
         }
     }
 
-    /// Whether another attempt may succeed, because no server has refused.
+    /// Whether the failure is temporary, so that another attempt may succeed. For a write, this does not mean that a
+    /// retry is safe: see [`outcome_unknown`](Self::outcome_unknown).
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable(_) | Self::Unavailable(_) | Self::TimedOut(_))
     }

@@ -1,4 +1,9 @@
-//! A watch that notices when its member stops delivering. `watch` resumes its stream; this file checks it.
+//! [`Events`], the watch of the high-level API, which [`Namespace::events`] returns. Caches, locks and mirrors are
+//! built on it.
+//!
+//! It wraps a [`Watcher`], which already resumes a broken stream. This file adds a periodic *check*, which detects a
+//! member that keeps the stream open but no longer delivers events: it reads the revision of the cluster, and moves the
+//! watch to another member if the watch does not reach that revision.
 
 use std::time::Duration;
 
@@ -27,8 +32,8 @@ const STALL_TICKS_MIN: u32 = 10;
 const STALL_TICKS_MAX: u32 = 640;
 
 impl Namespace {
-    /// Follows all changes of the keys with a prefix after a revision, such as that of a [`Listing`](crate::Listing) or
-    /// of a write. See [`Events`] for an example.
+    /// Watches the keys with `prefix`, and returns every change after `after_revision`. That is usually the revision of
+    /// a [`Listing`](crate::Listing) or of a write. See [`Events`] for an example.
     pub fn events(&self, prefix: impl AsRef<[u8]>, after_revision: i64) -> Events {
         Events::new(self, KeyRange::Prefix(self.full_key(prefix)), after_revision)
     }
@@ -47,6 +52,8 @@ pub struct Event {
 }
 
 impl Event {
+    /// Converts an event from a watch response, and removes the prefix of `namespace` from its key. Returns `None` if
+    /// the event has no key-value pair.
     pub(crate) fn from_wire(event: &mvccpb::Event, namespace: &Namespace) -> Option<Self> {
         let entry = namespace.entry(event.kv.as_ref()?);
         let (key, revision) = (entry.key.clone(), entry.mod_revision);
@@ -54,7 +61,7 @@ impl Event {
     }
 }
 
-/// Every change of a range, once and in order, whatever happens to members and connections.
+/// A watch that returns every change of a key range once and in order, even if members or connections fail.
 ///
 /// A member that is frozen or has lost its peers sends nothing, which looks the same as a range without changes. So
 /// each second a linearizable read gets the revision of the cluster. If the watch does not reach that revision, it
@@ -93,7 +100,7 @@ pub struct Events {
     failure: Option<Error>,
 }
 
-/// The cluster had at most `revision` at `begun`.
+/// The result of a check's read: at the time `begun`, the revision of the cluster was at most `revision`.
 #[derive(Copy, Clone, Debug)]
 struct Check {
     begun: Instant,
@@ -101,7 +108,8 @@ struct Check {
 }
 
 impl Events {
-    /// `range` has full keys.
+    /// Watches `range` for changes after `after_revision`. The keys of `range` must already include the prefix of
+    /// `namespace`.
     pub(crate) fn new(namespace: &Namespace, range: KeyRange, after_revision: i64) -> Self {
         Self {
             namespace: namespace.clone(),
@@ -145,18 +153,20 @@ impl Events {
         self.watcher.next_revision() - 1
     }
 
+    /// When the last passed check began. Every change that the cluster had acknowledged by then has been returned.
+    /// `None` until the first check has passed.
     pub(crate) fn complete_at(&self) -> Option<Instant> {
         self.complete_at
     }
 
-    /// Begins a check now, unless one is under way.
+    /// Begins a check of whether the watch is up to date, unless one is under way.
     pub(crate) fn check_now(&mut self) {
         if self.target.is_none() && self.reading.is_empty() {
             self.begin_check();
         }
     }
 
-    /// As [`next`](Self::next), but also returns, without events, when a check has passed.
+    /// As [`next`](Self::next), but also returns an empty list when a check has found the watch up to date.
     pub(crate) async fn advance(&mut self) -> Result<Vec<Event>, Error> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());

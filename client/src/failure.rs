@@ -1,5 +1,6 @@
-//! The errors of the calls of a [`Namespace`](crate::Namespace), by what the caller can do about them. `attempt`
-//! decides what is repeated.
+//! [`Error`], the error of the high-level API ([`Namespace`](crate::Namespace) and the types built on it). Its variants
+//! are divided by what the caller can do about them. This file derives them from the low-level [`ClientError`], mostly
+//! by etcd's error texts. The module `attempt` uses them to decide which calls are retried.
 
 use tonic::Code;
 
@@ -8,6 +9,7 @@ use crate::{
     error::ClientError,
 };
 
+/// The text with which a member without a leader refuses a call that requires one.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
 /// Texts with which a member refuses a call before it executes anything, although another attempt may succeed.
@@ -60,7 +62,8 @@ pub enum Error {
     /// A write was sent, and its answer is missing. It may have been executed, and it may still be executed later.
     #[error("the outcome of the write is unknown: {0}")]
     OutcomeUnknown(String),
-    /// A condition of the write does not hold. Has the current entry of that key, or `None` if it does not exist.
+    /// A condition of the write does not hold. The variant contains the current entry of the condition's key, or `None`
+    /// if that key does not exist.
     #[error("the key has changed")]
     Conflict(Option<Entry>),
     /// The lease has expired or was revoked.
@@ -112,12 +115,14 @@ impl Error {
         matches!(self, Self::OutcomeUnknown(_) | Self::NoSpace)
     }
 
-    /// Whether to repeat a call that may be executed twice.
+    /// Whether a member or the network has failed: the error is transient, or the answer to a write is missing. A call
+    /// that is safe to execute twice should then be retried.
     pub(crate) fn is_fault(&self) -> bool {
         self.is_transient() || matches!(self, Self::OutcomeUnknown(_))
     }
 
-    /// The error of a call that changes nothing, and so has no outcome.
+    /// Converts the error of a read. A read changes nothing, so a missing answer becomes [`Error::Unavailable`] instead
+    /// of [`Error::OutcomeUnknown`].
     pub(crate) fn of_read(error: ClientError) -> Self {
         match error.into() {
             Self::OutcomeUnknown(reason) => Self::Unavailable(reason),

@@ -1,4 +1,8 @@
-//! Events of a named bookmark, whose effects in the store happen exactly once. `bookmark` has the calls themselves.
+//! [`Feed`], a durable consumer of the changes under a prefix, which [`Namespace::feed`] opens. The consumer commits
+//! its own writes in one transaction with its new position, so they happen exactly once for each change.
+//!
+//! A feed is built on a bookmark: a named watch position, for which Daymark keeps the unacknowledged events even
+//! through compactions. The module `bookmark` has the calls of that service.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -25,22 +29,24 @@ use crate::{
 
 /// Where a namespace keeps the positions of its feeds. No feed returns their changes.
 const POSITIONS: &str = ".feed/";
-/// The most events in a batch. It leaves room for three writes each within the server's default of 128.
+/// The most events in a batch. Three writes for each event still fit into the server's default limit of 128 operations
+/// in a transaction.
 const BATCH_EVENTS_MAX: usize = 32;
 /// Time without events after which the feed opens another stream, because its member may be frozen.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// What the position key holds: the id of the bookmark, and the [`EventId`] of the last handled event.
 type Position = (i64, EventId);
-/// The revision of an event, and how many events of the feed that revision has up to it.
+/// The revision of an event, and its number among the feed's events of that revision, counted from 1.
 type EventId = (i64, u64);
 
 impl Namespace {
-    /// Opens the feed `name` of the keys with a prefix. A new feed begins with the next change. Only Daymark has this.
-    /// See [`Feed`] for an example.
+    /// Opens the feed `name`, which returns the changes of the keys with `prefix`. A feed that does not exist yet is
+    /// created, and begins with the next change. This needs a Daymark cluster; etcd has no bookmarks. See [`Feed`] for
+    /// an example.
     ///
     /// # Errors
-    /// As [`Feed::next`], or [`Error::Refused`] if the feed has another prefix.
+    /// As [`Feed::next`], or [`Error::Refused`] if the feed already exists with another prefix.
     pub fn feed<P: AsRef<[u8]>>(
         &self,
         name: &str,
@@ -74,7 +80,8 @@ impl Namespace {
 /// writes that the batch causes. [`next`](Self::next) always continues at the stored position. So after a crash, a lost
 /// answer or a conflict with a second copy, the consumer calls `next` again and gets what is still to do.
 ///
-/// A bookmark makes the cluster keep up to 256 MiB of unhandled events, whatever is compacted.
+/// The feed's [bookmark](crate::bookmark) makes the cluster keep up to 256 MiB of unhandled events, even if their
+/// revisions are compacted.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Error};
@@ -105,7 +112,7 @@ pub struct Feed {
     received: VecDeque<(EventId, Event)>,
 }
 
-/// The next events of a [`Feed`]. See there for an example.
+/// The events that one call of [`Feed::next`] returns. See [`Feed`] for an example.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Batch {
@@ -119,8 +126,8 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// The write that marks the batch as handled. Join the effects to it with [`Write::and`]. It fails with
-    /// [`Error::Conflict`] if the position has moved meanwhile.
+    /// Returns the write that marks the batch as handled. Add the consumer's own writes to it with [`Write::and`], and
+    /// await it. It fails with [`Error::Conflict`] if the feed's position has moved meanwhile.
     ///
     /// ```no_run
     /// # use daymark_client::{Batch, Client, Error};
@@ -157,8 +164,8 @@ impl Feed {
     /// without loss.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if events are missing, because the consumer lagged too far or the feed was deleted. That
-    /// stays so until [`Namespace::delete_feed`]. Or the error with which the server refuses the feed.
+    /// [`Error::Compacted`] if events are missing, because the consumer lagged too far or the feed was deleted. The
+    /// error persists until [`Namespace::delete_feed`] is called. Other errors mean that the server refuses the feed.
     pub async fn next(&mut self) -> Result<Batch, Error> {
         loop {
             let (guard, handled) = self.read_position().await?;

@@ -1,4 +1,5 @@
-//! The keys that a call refers to, and their form in etcd's API.
+//! [`KeyRange`] names the keys that a get, a delete, a watch or a permission refers to. It converts them into the `key`
+//! and `range_end` fields of etcd's API.
 
 use bytes::Bytes;
 
@@ -15,7 +16,7 @@ pub enum KeyRange {
     Key(Bytes),
     /// Every key with this prefix. The empty prefix means all keys.
     Prefix(Bytes),
-    /// Every key from the first one on and before the second one.
+    /// Every key from the first bound (inclusive) to the second (exclusive).
     Between(Bytes, Bytes),
     /// Every key from this one on.
     From(Bytes),
@@ -34,12 +35,12 @@ impl KeyRange {
         Self::Prefix(prefix.into())
     }
 
-    /// Every key from `start` on and before `end`.
+    /// Every key from `start` (inclusive) to `end` (exclusive).
     pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self::Between(start.into(), end.into())
     }
 
-    /// `key` and `range_end` as in etcd's API.
+    /// Returns `(key, range_end)`, the form that requests of etcd's API use.
     pub fn into_wire(self) -> (Bytes, Bytes) {
         const ZERO: Bytes = Bytes::from_static(&[0]);
         const ONE: Bytes = Bytes::from_static(&[1]);

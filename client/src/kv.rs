@@ -1,4 +1,5 @@
-//! Keys: put, get, delete, transactions, compaction. Answers are the wire messages.
+//! The client of etcd's KV service: get, put, delete, transactions and compaction. `Client::kv` returns it. Its calls
+//! return etcd's response messages unchanged; `Namespace` offers a higher-level API for the same operations.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{
@@ -40,13 +41,13 @@ pub struct GetOptions {
     pub keys_only: bool,
     /// Answer only with the number of keys.
     pub count_only: bool,
-    /// Pairs last changed before this revision are left out; 0: none.
+    /// Omits pairs last changed before this revision; 0 for no bound.
     pub min_mod_revision: i64,
-    /// Pairs last changed after this revision are left out; 0: none.
+    /// Omits pairs last changed after this revision; 0 for no bound.
     pub max_mod_revision: i64,
-    /// Pairs created before this revision are left out; 0: none.
+    /// Omits pairs created before this revision; 0 for no bound.
     pub min_create_revision: i64,
-    /// Pairs created after this revision are left out; 0: none.
+    /// Omits pairs created after this revision; 0 for no bound.
     pub max_create_revision: i64,
 }
 
@@ -85,7 +86,7 @@ pub struct DeleteOptions {
     pub prev_kv: bool,
 }
 
-/// Keys and transactions.
+/// Reads and writes keys, runs transactions, and compacts the history.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, KeyRange, Result};
@@ -203,7 +204,8 @@ impl Kv {
         .await
     }
 
-    /// Runs a transaction. A failed one is not repeated, even if it only reads.
+    /// Runs a transaction. It counts as a write even if it only reads, so it is not retried once a member may have
+    /// executed it.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, kv::{Kv, PutOptions}, txn::{Compare, Op, Txn}};
@@ -221,8 +223,8 @@ impl Kv {
         .await
     }
 
-    /// Gives up the history before `revision`. With `physical` the answer waits until its space is free, which may take
-    /// long and is not bounded by the request timeout.
+    /// Discards the history before `revision`. With `physical`, the call waits until the disk space of that history is
+    /// free, which may take long and is not bounded by the request timeout.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, kv::Kv};
@@ -240,8 +242,8 @@ impl Kv {
     }
 }
 
-/// The answer of [`Kv::range_stream`]; dropping it ends the call. An error also ends it. To get the rest, start again
-/// behind the last key, at the same revision.
+/// The streamed answer of [`Kv::range_stream`]. Dropping it ends the call, and so does an error. To get the remaining
+/// keys after an error, start a new call after the last received key, at the same revision.
 ///
 /// ```no_run
 /// # use daymark_client::{KeyRange, Result, kv::{GetOptions, Kv}};
@@ -260,7 +262,7 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// The next pairs; `None` after the last. Header, count and `more` come with the last piece only.
+    /// Returns the next piece, or `None` after the last one. Only the last piece has `header`, `count` and `more`.
     pub async fn next(&mut self) -> Result<Option<RangeResponse>> {
         let piece = match self.first.take() {
             None => self.answers.message().await?,

@@ -1,4 +1,5 @@
-//! Leases, and a keeper that renews one in the background until it is dropped.
+//! The client of etcd's Lease service, which `Client::lease` returns, and [`Keeper`], which renews one lease in the
+//! background. `Session` uses the same renewal loop, and also grants and revokes its lease.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::{
     retry,
 };
 
-/// Leases.
+/// Grants, renews, inspects and revokes leases.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Result, kv::PutOptions};
@@ -110,7 +111,8 @@ impl Lease {
         Ok(ttl_secs)
     }
 
-    /// Renews a lease at once, and then in the background at a third of its TTL until the keeper is dropped.
+    /// Renews a lease at once. The returned [`Keeper`] then renews it in the background, whenever a third of the TTL
+    /// has passed, until the keeper is dropped.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Result};
@@ -136,7 +138,7 @@ impl Lease {
     }
 }
 
-/// Keeps one lease alive while it exists. Dropping it stops the renewals, not the lease.
+/// Renews one lease in the background. Dropping the keeper stops the renewals, but does not revoke the lease.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Result};
@@ -161,8 +163,8 @@ impl Keeper {
         self.id
     }
 
-    /// Waits until the lease is lost: it does not exist any more, or it could not be renewed within its TTL. The caller
-    /// may drop the future and call this again.
+    /// Waits until the lease is lost, and returns the reason: the lease does not exist any more, or it could not be
+    /// renewed within its TTL. The caller may drop the future and call this again.
     pub async fn lost(&mut self) -> ClientError {
         if let Some(end) = &self.end {
             return end.clone();
@@ -224,7 +226,8 @@ impl Renewals {
     }
 }
 
-/// Renews until the lease is lost; returns why.
+/// Renews lease `id` until it is gone or a whole TTL has passed without a renewal, and returns the reason. `renewed` is
+/// the time at which the grant or the last renewal was sent.
 pub(crate) async fn keep(pool: Pool, id: i64, mut ttl_secs: i64, mut renewed: Instant) -> ClientError {
     let mut renewals: Option<Renewals> = None;
     let (mut failures, mut last_failure) = (0, None);

@@ -1,7 +1,8 @@
-//! Client library for Daymark and etcd, for controllers, schedulers and registries. It speaks etcd's gRPC API and knows
-//! nothing of how a server works.
+//! Client library for Daymark and etcd, made for controllers, schedulers and service registries. It uses etcd's v3 gRPC
+//! API, so it works with both servers. Only bookmarks and feeds need Daymark.
 //!
-//! This controller survives lost members, compactions and its own restart, and only one of its copies works:
+//! This controller survives failed members, compactions and its own restart. If several copies of it run, only the
+//! elected one does the work:
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -30,9 +31,10 @@
 //! # }
 //! ```
 //!
-//! Start at [`Namespace`], whose methods every [`Client`] has. They lead to [`Store`], [`Session`], [`Term`], [`Stm`]
-//! and [`Service`], and fail with [`Error`]. The modules have etcd's services call by call, with their wire messages
-//! and [`ClientError`].
+//! The library has two levels. The high-level API starts at [`Namespace`], whose methods every [`Client`] has. They
+//! lead to caches ([`Store`]), leases ([`Session`]), locks and elections ([`Term`]), transactions ([`Stm`]) and service
+//! discovery ([`Service`]), and fail with [`Error`]. The low-level API, in modules such as [`kv`] and [`lease`], offers
+//! etcd's services call by call. It returns their protobuf messages, and fails with [`ClientError`].
 //!
 //! The feature `tls`, which is on by default, allows encrypted endpoints. The library reports retries, silent members
 //! and lost sessions through `tracing`.
@@ -129,7 +131,7 @@ impl std::ops::Deref for Client {
 }
 
 impl Client {
-    /// A client that connects when it is first used.
+    /// Creates a client, which connects when it is first used.
     ///
     /// # Errors
     /// [`ClientError::Config`] for an endpoint that cannot be parsed, or when there is none.
@@ -156,7 +158,7 @@ impl Client {
         Self::builder(config).token(token).build()
     }
 
-    /// Begins a client whose certificates are in memory. See [`ClientBuilder`] for an example.
+    /// Returns a builder for a client whose certificates or token are in memory. See [`ClientBuilder`] for an example.
     pub fn builder(config: Config) -> ClientBuilder {
         ClientBuilder::new(config)
     }
@@ -165,47 +167,47 @@ impl Client {
         Self { root: Namespace::root(&pool), pool }
     }
 
-    /// Keys and transactions.
+    /// The client of etcd's KV service: get, put, delete, transactions and compaction.
     pub fn kv(&self) -> kv::Kv {
         kv::Kv::new(self.pool.clone())
     }
 
-    /// Watches.
+    /// The client of etcd's Watch service.
     pub fn watch(&self) -> watch::Watch {
         watch::Watch::new(self.pool.clone())
     }
 
-    /// Named bookmarks.
+    /// The client of Daymark's Bookmarks service: named watch positions that the cluster stores.
     pub fn bookmarks(&self) -> bookmark::Bookmarks {
         bookmark::Bookmarks::new(self.pool.clone())
     }
 
-    /// Leases.
+    /// The client of etcd's Lease service.
     pub fn lease(&self) -> lease::Lease {
         lease::Lease::new(self.pool.clone())
     }
 
-    /// Users, roles and permissions.
+    /// The client of etcd's Auth service: users, roles and permissions.
     pub fn auth(&self) -> auth::Auth {
         auth::Auth::new(self.pool.clone())
     }
 
-    /// Locks.
+    /// The client of etcd's Lock service.
     pub fn lock(&self) -> lock::Lock {
         lock::Lock::new(self.pool.clone())
     }
 
-    /// Elections.
+    /// The client of etcd's Election service.
     pub fn election(&self) -> election::Election {
         election::Election::new(self.pool.clone())
     }
 
-    /// The members of the cluster.
+    /// The client of etcd's Cluster service, which lists and changes the members.
     pub fn cluster(&self) -> cluster::Cluster {
         cluster::Cluster::new(self.pool.clone())
     }
 
-    /// State and alarms of single members.
+    /// The client of etcd's Maintenance service: status, alarms, snapshots, defragmentation and leader transfer.
     pub fn maintenance(&self) -> maintenance::Maintenance {
         maintenance::Maintenance::new(self.pool.clone())
     }

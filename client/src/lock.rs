@@ -1,4 +1,5 @@
-//! Locks that the server holds. Each holder has a key that exists as long as its lease.
+//! The client of etcd's Lock service, which `Client::lock` returns. The server queues the callers, and gives each a key
+//! that is attached to the caller's lease. `Session::lock` is an alternative that keeps waiting when a member fails.
 
 use bytes::Bytes;
 use daymark_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_client::LockClient};
@@ -10,7 +11,7 @@ use crate::{
     retry,
 };
 
-/// Locks.
+/// Acquires and releases distributed locks.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Result};
@@ -30,9 +31,9 @@ impl Lock {
         Self { pool }
     }
 
-    /// Waits for the lock `name`, without a timeout. Dropping the call gives up the place in the queue. The lock ends
-    /// with `lease`. If that is 0, the server grants a lease of 60 seconds, which nobody renews. A lease that already
-    /// holds the lock gets it again at once.
+    /// Waits for the lock `name`, without a timeout. Dropping the future gives up the place in the queue. The lock is
+    /// released when `lease` ends. If `lease` is 0, the server grants a lease of 60 seconds, which nobody renews. A
+    /// lease that already holds the lock gets it again at once.
     pub async fn lock(&self, name: impl Into<Bytes>, lease: i64) -> Result<LockResponse> {
         let message = LockRequest { name: name.into(), lease };
         retry::wait(&self.pool, |channel| {

@@ -1,5 +1,6 @@
-//! Logs a client in: gets a token before the first call, and a new one when the server refuses the old one. At most one
-//! login is in progress, and all calls wait for it. Debug output never shows the password or the token.
+//! Gets and renews the auth token of a client, with etcd's `Authenticate` call. `retry::with_token` asks for a token
+//! before the first call, and for a new one when the server refuses the old one. At most one login is in progress, and
+//! all calls that need it wait for it. Debug output never shows the password or the token.
 
 use std::{
     sync::{Arc, Mutex},
@@ -52,18 +53,20 @@ impl std::fmt::Debug for Token {
 }
 
 impl Login {
+    /// Creates a login that has no token yet, and gets one with `credentials` when it is first needed.
     pub(crate) fn new(credentials: Credentials) -> Self {
         Self { credentials: Some(credentials), token: Mutex::default(), under_way: Arc::default() }
     }
 
-    /// For a token that the client did not get by itself.
+    /// Uses a token that the program has supplied, and that cannot be renewed. Fails if the token is not a valid header
+    /// value.
     pub(crate) fn with_token(token: &str) -> Result<Self> {
         let value = token_value(token).map_err(|_| ClientError::Config("a token that is no header".to_owned()))?;
         let token = Mutex::new(Token { generation: 1, value: Some(value) });
         Ok(Self { credentials: None, token, under_way: Arc::default() })
     }
 
-    /// The current token, which calls carry.
+    /// The token to send with calls. `None` before the first login, and while authentication is off.
     pub(crate) fn token(&self) -> Option<MetadataValue<Ascii>> {
         self.now().value
     }
@@ -163,7 +166,8 @@ fn token_value(token: &str) -> Result<MetadataValue<Ascii>> {
     Ok(value)
 }
 
-/// Whether the server has refused a call before it did anything, because of its token: a new one may help.
+/// Whether the server has refused a call because its token is missing, invalid or outdated. Nothing was executed, so
+/// the call may be repeated after a new login.
 pub(crate) fn is_token_refused(error: &ClientError) -> bool {
     const TEXTS: [&str; 3] = [
         "etcdserver: invalid auth token",

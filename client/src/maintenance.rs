@@ -1,4 +1,5 @@
-//! Status, alarms, snapshots, defragmentation and leadership of members.
+//! The client of etcd's Maintenance service: status, alarms, snapshots, defragmentation and leader transfer.
+//! `Client::maintenance` returns it.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{
@@ -13,7 +14,8 @@ use crate::{
     retry,
 };
 
-/// State and alarms of single members.
+/// Inspects and maintains members. A method with an `endpoint` parameter calls exactly that member, and `endpoint` must
+/// be spelled as in `Config::endpoints`.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Result};
@@ -32,7 +34,7 @@ impl Maintenance {
         Self { pool }
     }
 
-    /// The state of the member behind one configured endpoint. The call is not repeated on other members.
+    /// Returns the status of the member at `endpoint`. The call is not retried at other members.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse> {
         let channel = self.pool.to(endpoint)?;
         let attempt = || async {
@@ -42,10 +44,12 @@ impl Maintenance {
         retry::with_token(&self.pool, attempt).await
     }
 
-    /// Gets a snapshot from the member behind one configured endpoint: a file in etcd's format, followed by its
-    /// checksum. `each` gets one piece after the other, with the number of bytes that follow. If it fails, the call
-    /// ends. Returns the storage version of the member, or an empty text if that is unknown. The call is not repeated,
-    /// and has no timeout, because the member makes the file before it sends the first piece.
+    /// Downloads a snapshot from the member at `endpoint`: a file in etcd's format, followed by its checksum. Returns
+    /// the storage version of the member, or an empty string if that is unknown.
+    ///
+    /// `each` is called with every piece of the file, in order, and with the number of bytes that remain. If `each`
+    /// fails, the download ends. The call is not retried. It has no timeout, because the member creates the whole file
+    /// before it sends the first piece.
     ///
     /// ```no_run
     /// # use std::io::Write;
@@ -91,7 +95,7 @@ impl Maintenance {
         .await
     }
 
-    /// Raises an alarm. NOSPACE refuses writes that add data, CORRUPT all writes.
+    /// Raises an alarm. The cluster refuses writes that add data during `NOSPACE`, and all writes during `CORRUPT`.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, maintenance::Maintenance, api::etcdserverpb::{AlarmMember, AlarmType}};
@@ -103,7 +107,7 @@ impl Maintenance {
         self.change_alarm(AlarmAction::Activate, alarm).await
     }
 
-    /// Ends an alarm.
+    /// Clears an alarm.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, maintenance::Maintenance};
@@ -127,8 +131,8 @@ impl Maintenance {
         .await
     }
 
-    /// Frees the unused space of the member behind one configured endpoint. The call has no timeout, because its time
-    /// grows with the data.
+    /// Frees the unused disk space of the member at `endpoint`. The call has no timeout, because its duration grows
+    /// with the data.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Config, Result};
@@ -146,7 +150,8 @@ impl Maintenance {
         retry::with_token(&self.pool, attempt).await.map(drop)
     }
 
-    /// Asks the leader, which is behind one configured endpoint, to hand the leadership to another voter.
+    /// Transfers the leadership to the voter with the member id `target_id`. `endpoint` must be that of the current
+    /// leader.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, maintenance::Maintenance};

@@ -1,5 +1,8 @@
-//! Connects to one member for tonic, and remembers whether the member can be reached. `channel` decides which member a
-//! call goes to.
+//! The client's view of one cluster member: how to connect to it, and whether it currently responds.
+//!
+//! The connection pool in `channel` has one [`Member`] for each endpoint, and sends calls to those with the best
+//! [rank](Member::rank). Tonic opens its connections through [`Connector`], so every attempt to connect updates the
+//! rank.
 
 use std::{
     future::Future,
@@ -38,16 +41,16 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The first bytes of an HTTP/2 client: the preface and empty settings. A server answers with its own settings.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// One member; all connections to it share this.
+/// The address and the health of one member. All connections to that member share this value.
 #[derive(Debug)]
 pub(crate) struct Member {
     dialer: Dialer,
     /// How long an attempt to connect may take. Tonic's own limit is not used, because its error does not say that
     /// nothing was sent.
     limit: Duration,
-    /// Pause before each search.
+    /// Pause before each background check; see [`Member::search`].
     pause: Duration,
-    /// Where the search runs.
+    /// The runtime on which the background check runs.
     runtime: Handle,
     rank: AtomicU8,
     /// When the last attempt ended, if it ran out of time.
@@ -59,7 +62,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Must be called inside a tokio runtime.
+    /// Creates a member that counts as healthy, without connecting to it. Must be called inside a tokio runtime.
     pub(crate) fn new(dialer: Dialer, config: &Config) -> Self {
         Self {
             dialer,
@@ -73,28 +76,32 @@ impl Member {
         }
     }
 
-    /// The lowest rank is the best.
+    /// The health of the member: 0 if it is healthy or untried, 1 while a connection is being opened, and 2 if it [is
+    /// lost](Self::is_lost). Calls prefer the members with the lowest rank.
     pub(crate) fn rank(&self) -> u8 {
         self.rank.load(Ordering::Relaxed)
     }
 
-    /// Whether the last attempt to connect has failed, or the member has been silent for long.
+    /// Whether calls should avoid the member, because the last attempt to connect has failed or a caller has
+    /// [suspected](Self::suspect) it since.
     pub(crate) fn is_lost(&self) -> bool {
         self.rank() == LOST
     }
 
-    /// The member has been silent for long. Calls prefer other members until it accepts a connection again.
+    /// Marks the member as lost, because it has been silent for too long or has no leader. Calls prefer other members
+    /// until it accepts a connection or serves a call again.
     pub(crate) fn suspect(&self) {
         self.rank.store(LOST, Ordering::Relaxed);
     }
 
-    /// The member has served a call.
+    /// Marks the member as healthy, because it has served a call.
     pub(crate) fn trust(&self) {
         self.rank.store(GOOD, Ordering::Relaxed);
     }
 
-    /// Whether the member answers on a new connection, which tells a slow member from a frozen one. Calls avoid it
-    /// meanwhile. A probe that has ended after `since` counts, so that many slow calls share one.
+    /// Returns whether the member answers on a new connection, which distinguishes a slow member from a frozen one.
+    /// Calls avoid the member during the probe. If another probe has ended after `since`, its result is reused, so that
+    /// many slow calls share one probe.
     pub(crate) async fn probe(&self, since: Instant) -> bool {
         let mut last = self.probe.lock().await;
         if let Some((_, has_answered)) = last.filter(|(ended, _)| *ended > since) {
@@ -106,11 +113,13 @@ impl Member {
         has_answered
     }
 
+    /// The member's address, for log lines and error texts.
     pub(crate) fn address(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// Checks in the background whether a member that calls avoid answers again. So no call has to wait for that.
+    /// Starts a background task that checks, after a pause, whether a member that calls avoid answers again. That way
+    /// no call has to wait for the check. Does nothing if such a task is already running.
     pub(crate) fn search(self: &Arc<Self>) {
         let mut search = self.search.lock().expect("nobody panics while holding it");
         if search.as_ref().is_some_and(|search| !search.is_finished()) {
@@ -163,7 +172,7 @@ impl Member {
     }
 }
 
-/// Connects one of tonic's channels.
+/// The connector that a tonic channel calls whenever it needs a new connection to the member.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector(pub(crate) Arc<Member>);
 

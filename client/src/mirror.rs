@@ -1,4 +1,6 @@
-//! Copies a prefix into another namespace or cluster, and keeps the copy current. It never writes to the source.
+//! [`Namespace::mirror`] copies the keys under a prefix into another namespace or cluster, and keeps the copy current,
+//! much like `etcdctl make-mirror`. It lists both sides, writes the difference, and then applies the events of a watch.
+//! It stores its position in the target, and never writes to the source.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -17,13 +19,14 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const POSITIONS: &[u8] = b".mirror/";
 
 impl Namespace {
-    /// Makes the keys with `prefix` in `target` equal to those here, and keeps them so through outages of both
-    /// clusters. It **deletes** other keys with that prefix in the target. Leases are not copied. The two ranges must
-    /// not overlap.
+    /// Makes the keys with `prefix` in `target` equal to those in this namespace, and keeps them equal through outages
+    /// of both clusters. It **deletes** other keys with that prefix in the target. Leases are not copied. The two
+    /// ranges must not overlap.
     ///
-    /// Revisions are applied in order. One with at most 120 changes and 1 MiB is applied atomically and once; a larger
-    /// one in parts. The key `.mirror/PREFIX` in the target holds the last applied revision, so a restarted mirror
-    /// continues there. If that history is gone, it compares both sides, and the key holds 0 until they are equal.
+    /// Revisions are applied in order. A revision with at most 120 changes and 1 MiB is applied atomically and exactly
+    /// once; a larger one is applied in parts. The key `.mirror/PREFIX` in the target holds the last applied revision,
+    /// so a restarted mirror continues there. If the source has compacted that revision, the mirror compares both sides
+    /// again, and the key holds 0 until they are equal.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Error};

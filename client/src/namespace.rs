@@ -1,4 +1,6 @@
-//! The keys below a prefix, which is where every call begins. The file of each feature adds its own methods.
+//! [`Namespace`], the entry point of the high-level API: a view of the keys below a prefix. This file has the type and
+//! its handling of prefixes. Most of its methods are in the file of their feature, such as `read.rs`, `write.rs` and
+//! `store.rs`.
 
 use std::sync::Arc;
 
@@ -29,8 +31,8 @@ use crate::{
 /// | own keys, lock, lead | [`session`](Self::session), [`fenced`](Self::fenced) |
 /// | find services | [`register`](Self::register), [`service`](Self::service) |
 ///
-/// A call that no member can serve is repeated for [`request_timeout`](crate::Config::request_timeout), at all members.
-/// A write that may have been executed is never repeated.
+/// A call that fails temporarily is retried, at any member, until [`request_timeout`](crate::Config::request_timeout)
+/// has passed. A write that may have been executed is never retried.
 ///
 /// ```no_run
 /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
@@ -41,27 +43,31 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct Namespace {
+    /// Sends and retries the calls.
     pub(crate) caller: Caller,
+    /// The prefix that is added to all keys; empty in the root namespace.
     pub(crate) prefix: Bytes,
-    /// The terms that every write depends on.
+    /// The locks and leaderships that must still be held for any write to succeed; see [`Namespace::fenced`].
     pub(crate) fences: Vec<Fence>,
-    /// Shared by all namespaces of a client.
+    /// The reusable keys in which [`Namespace::stm`] records whether a commit took effect. All namespaces of a client
+    /// share them.
     pub(crate) markers: Arc<Markers>,
 }
 
 impl Namespace {
+    /// The namespace of all keys.
     pub(crate) fn root(pool: &Pool) -> Self {
         Self { caller: Caller::new(pool), prefix: Bytes::new(), fences: Vec::new(), markers: Arc::default() }
     }
 
-    /// The keys of this namespace that begin with `prefix`. See [`Namespace`] for an example.
+    /// Returns the nested namespace of the keys that begin with `prefix`. See [`Namespace`] for an example.
     #[must_use]
     pub fn namespace(&self, prefix: impl AsRef<[u8]>) -> Self {
         Self { prefix: self.full_key(prefix), ..self.clone() }
     }
 
-    /// The same namespace, which reports each finished call to `hook` instead of an earlier hook. That includes the
-    /// calls of its stores and sessions, but not their streams. The hook must not block.
+    /// Returns a copy of this namespace that reports each finished call to `hook`, which replaces any earlier hook. The
+    /// calls of its stores and sessions are reported, too, but their streams are not. The hook must not block.
     ///
     /// ```no_run
     /// # fn example(client: daymark_client::Client) {
@@ -90,21 +96,24 @@ impl Namespace {
         lost.map(|(endpoint, _)| endpoint.clone()).collect()
     }
 
-    /// The key as the server knows it.
+    /// Prepends the namespace's prefix to `key`, which gives the key as the server stores it.
     pub(crate) fn full_key(&self, key: impl AsRef<[u8]>) -> Bytes {
         [&self.prefix, key.as_ref()].concat().into()
     }
 
+    /// Converts a pair from a response into an entry whose key lacks the namespace's prefix.
     pub(crate) fn entry(&self, pair: &KeyValue) -> Entry {
         Entry::from_wire(pair, self.prefix.len())
     }
 }
 
+/// The revision in a response header; 0 if the header is missing.
 pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// The first pair that one step of a transaction has read.
+/// The first pair that one operation of a transaction has read. `None` if the operation is missing, is not a read, or
+/// has found no key.
 pub(crate) fn pair_of(step: Option<&ResponseOp>) -> Option<&KeyValue> {
     match &step?.response {
         Some(Response::ResponseRange(range)) => range.kvs.first(),

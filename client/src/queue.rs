@@ -1,4 +1,6 @@
-//! A work queue. It knows nothing of the store; `controller` feeds it.
+//! [`WorkQueue`], an in-memory queue of keys with deduplication, delays and backoff after failures, like the work queue
+//! of Kubernetes' client-go. `Controller` fills one with changed keys, and programs may use it on its own. It makes no
+//! calls to the cluster.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -14,8 +16,9 @@ use crate::task::lock;
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Keys that need work. A key is queued once, however often it is added, and no two workers get it at the same time. A
-/// key that is added during its work is queued again after it. Clones share the queue.
+/// A queue of keys that need work. A key is queued once, however often it is added, and no two workers get it at the
+/// same time. A key that is added while a worker has it is queued again when that worker finishes. Clones share the
+/// queue.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
@@ -54,8 +57,8 @@ struct Schedule<K> {
     failures: HashMap<K, u32>,
 }
 
-/// The work on one key. Dropping it without [`done`](Self::done) counts as a failure: the key is queued again after a
-/// pause that doubles from 10 ms to a minute.
+/// A key that a worker has taken from a [`WorkQueue`]. Dropping it without [`done`](Self::done) counts as a failure:
+/// the key is queued again after a pause that doubles with each failure, from 10 ms to a minute.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, WorkQueue};
@@ -94,7 +97,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         self.change(|schedule| schedule.add(key));
     }
 
-    /// Queues a key after a pause. Of several pauses of a key, the one that ends first counts.
+    /// Queues a key after `pause`. If the key already has a delay pending, only the delay that ends first is kept.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -108,10 +111,10 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         self.change(|schedule| schedule.add_after(key, pause));
     }
 
-    /// Waits for a key. The future may be dropped without loss.
+    /// Waits for a key, and hands it to the caller to work on. Dropping the future loses no key.
     pub async fn next(&self) -> Work<K> {
         loop {
-            // Made before the look, so that a change in between wakes it.
+            // Created before the schedule is read, so that a change in between is not missed.
             let changed = self.shared.changed.notified();
             let taken = lock(&self.shared.schedule).take();
             match taken {
@@ -209,7 +212,7 @@ impl<K: Clone + Eq + Hash> Work<K> {
         &self.key
     }
 
-    /// Ends the work as a success, which resets the pause after failures.
+    /// Marks the work as successful, which resets the key's backoff.
     pub fn done(mut self) {
         self.is_done = true;
     }

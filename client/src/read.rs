@@ -1,4 +1,5 @@
-//! Reads of one key and of a prefix, as values that are futures.
+//! The reads of the high-level API: [`Namespace::get`] for one key, and [`Namespace::list`] for a prefix. Each returns
+//! a future ([`Get`], [`List`]) on which the caller can set a revision or JSON decoding before awaiting it.
 
 use std::{
     ops::Deref,

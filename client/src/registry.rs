@@ -1,4 +1,6 @@
-//! A service registry: instances under leases, and a channel that follows them. It does not check their health.
+//! Service discovery. A server announces its address with [`Namespace::register`], which writes a key with a lease. A
+//! client follows these keys with [`Namespace::service`], and gets the addresses or a gRPC channel that balances over
+//! them. There are no health checks: an instance is listed as long as its key exists.
 
 use std::time::Duration;
 
@@ -161,7 +163,8 @@ impl Instance {
     }
 }
 
-/// The instances of a service. While the cluster is unreachable, it keeps the last ones that it knew.
+/// The current instances of a service, kept up to date by a watch. While the cluster is unreachable, it keeps the
+/// instances that it last knew.
 ///
 /// ```no_run
 /// # use daymark_client::api::grpc::health::v1::health_client::HealthClient;
@@ -182,8 +185,8 @@ impl Service {
         self.instances.entries().iter().map(|instance| instance.value.clone()).collect()
     }
 
-    /// The store of the instances, for their [changes](Store::changes) and its [age](Store::age). Its values are the
-    /// addresses.
+    /// The cache of the instances, whose values are their addresses. Use it to follow [changes](Store::changes), or to
+    /// see how [old](Store::age) the list may be.
     ///
     /// ```no_run
     /// # use daymark_client::{Error, Service};
@@ -204,7 +207,8 @@ impl Service {
         self.channel_with(|address| Endpoint::from_shared(format!("http://{address}")).ok())
     }
 
-    /// As [`channel`](Self::channel), but `endpoint` says how to connect to an address, or leaves it out.
+    /// As [`channel`](Self::channel), but `endpoint` turns each address into the settings for its connection. If it
+    /// returns `None`, the channel does not use that instance.
     ///
     /// ```no_run
     /// # use std::time::Duration;

@@ -1,6 +1,10 @@
-//! Decides which calls are repeated: reads that no member could serve, calls that were certainly not sent, and calls
-//! whose token was refused. All other writes are attempted once, because only the caller knows whether a write may
-//! happen twice.
+//! Timeouts and retries for the low-level clients of etcd's services, such as `Kv` and `Lease`. They pass [`read`],
+//! [`write()`] or [`wait`] a closure that sends one request on a given channel, and get back the response message. The
+//! high-level API combines the smaller functions in its own way, in `attempt`.
+//!
+//! Three kinds of calls are retried: reads that no member could serve, calls that were certainly not sent, and calls
+//! whose auth token was refused. Any other write is attempted once, because only the caller knows whether it may happen
+//! twice.
 
 use std::{future::Future, pin::pin, time::Duration};
 
@@ -16,7 +20,8 @@ use crate::{
 /// A read asks a second member when the first has been silent for the request timeout divided by this.
 const SILENCE_DIVISOR: u32 = 4;
 
-/// Makes a call, and repeats it while the answer is "unavailable".
+/// Makes a call that is safe to execute twice. It is retried, up to `read_retries` times, while it fails as
+/// unavailable. If its member is silent, it is also sent to a second member.
 pub(crate) async fn read<T, F, Fut>(pool: &Pool, call: F) -> Result<T>
 where
     F: Fn(Channel) -> Fut,
@@ -25,7 +30,7 @@ where
     with_token(pool, || until_served(pool, &call)).await
 }
 
-/// Makes a call, and repeats it only if no member has executed it.
+/// Makes a call within the request timeout, and retries it only if it was certainly not executed.
 pub(crate) async fn write<T, F, Fut>(pool: &Pool, call: F) -> Result<T>
 where
     F: Fn(Channel) -> Fut,
@@ -45,7 +50,8 @@ where
     with_token(pool, || until_sent(pool, &attempt)).await
 }
 
-/// Makes one attempt, and another one with a new token if the first token was refused.
+/// Logs in if the client has a user but no token yet, and runs `attempt`. If the server refuses the token, logs in
+/// again and runs `attempt` once more.
 pub(crate) async fn with_token<T, F, Fut>(pool: &Pool, attempt: F) -> Result<T>
 where
     F: Fn() -> Fut,
@@ -109,7 +115,8 @@ where
     }
 }
 
-/// Tries the members until one can be reached. If none can, tries again while there is time.
+/// Runs [`reach`] until the call gets through to a member. If no member can be reached, it backs off and tries again,
+/// up to `read_retries` times and only while the request timeout leaves time.
 pub(crate) async fn until_sent<T, F, Fut>(pool: &Pool, attempt_with: &F) -> Result<T>
 where
     F: Fn(Route) -> Fut,
@@ -139,7 +146,8 @@ fn has_time(pool: &Pool, begun: Instant, pause: Duration) -> bool {
     pool.config().request_timeout.is_none_or(|limit| passed + pause + next < limit)
 }
 
-/// Makes an attempt with the next member, and with others if that one cannot be reached.
+/// Runs `attempt` with the next member, and without a pause with further members while they are unreachable. It makes
+/// at most as many attempts as there are members.
 pub(crate) async fn reach<T, F, Fut>(pool: &Pool, attempt: F) -> Result<T>
 where
     F: Fn(Route) -> Fut,
@@ -154,7 +162,7 @@ where
     }
 }
 
-/// One attempt of a unary call on a connection of the caller's choice, within the configured time.
+/// Awaits a single unary call within the request timeout, without a retry. The caller has chosen the connection.
 pub(crate) async fn once<T>(
     pool: &Pool,
     call: impl Future<Output = std::result::Result<Response<T>, Status>>,
@@ -162,11 +170,12 @@ pub(crate) async fn once<T>(
     in_time(pool, answer(call)).await
 }
 
+/// Awaits a tonic call, and returns its message, or its status as a [`ClientError`].
 pub(crate) async fn answer<T>(call: impl Future<Output = std::result::Result<Response<T>, Status>>) -> Result<T> {
     Ok(call.await?.into_inner())
 }
 
-/// Gives up after the configured time.
+/// Awaits `attempt`, and fails with [`ClientError::TimedOut`] after the request timeout, if one is configured.
 pub(crate) async fn in_time<T>(pool: &Pool, attempt: impl Future<Output = Result<T>>) -> Result<T> {
     match pool.config().request_timeout {
         Some(limit) => within(limit, attempt).await,
@@ -174,7 +183,7 @@ pub(crate) async fn in_time<T>(pool: &Pool, attempt: impl Future<Output = Result
     }
 }
 
-/// Gives up after `limit`.
+/// Awaits `attempt`, and fails with [`ClientError::TimedOut`] after `limit`.
 pub(crate) async fn within<T>(limit: Duration, attempt: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(limit, attempt).await.unwrap_or(Err(ClientError::TimedOut(limit)))
 }

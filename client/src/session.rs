@@ -1,4 +1,6 @@
-//! A lease that lives as long as its owner. `term` builds locks and elections on it.
+//! [`Session`], a lease that is renewed in the background and revoked when its owner drops it, like
+//! `concurrency.Session` in etcd's Go client. [`Namespace::session`] creates one. Writes can attach keys to it, and the
+//! module `term` builds locks and elections on it.
 
 use std::{
     sync::{
@@ -34,8 +36,9 @@ impl Namespace {
 /// A lease that a background task renews, at any member.
 ///
 /// The session ends when it is closed, when its lease is revoked, or when no renewal has succeeded for a whole TTL. The
-/// TTL counts from when a renewal was sent, so the session ends here before its lease expires in the cluster. Dropping
-/// the last clone and the last [`Term`](crate::Term) revokes the lease in the background.
+/// TTL counts from when a renewal was sent, so the session ends in this process before its lease expires in the
+/// cluster. Dropping the last clone, and the last lock or leadership ([`Term`](crate::Term)) of the session, revokes
+/// the lease in the background.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -116,31 +119,35 @@ impl Session {
         self.shared.end.clone().wait()
     }
 
-    /// Ends the session with all its clones and terms, and waits until its keys are deleted.
+    /// Ends the session, including all its clones, locks and leaderships. Waits until the lease is revoked, which
+    /// deletes its keys.
     ///
     /// # Errors
-    /// If no member confirms that within the TTL. The lease then expires by itself.
+    /// If no member confirms the revocation within the TTL. The lease then expires by itself.
     pub async fn close(self) -> Result<(), Error> {
         lock(&self.shared.renewals).take();
         self.ended().await;
         revoke(&self.shared.namespace.caller, self.shared.id, self.shared.ttl).await
     }
 
+    /// The namespace that created the session. The keys of its locks and elections are in this namespace.
     pub(crate) fn namespace(&self) -> &Namespace {
         &self.shared.namespace
     }
 
+    /// A signal that fires when the session ends.
     pub(crate) fn end(&self) -> End {
         self.shared.end.clone()
     }
 
-    /// A name that no other candidate has, in this session or in another.
+    /// Returns a new, unique name for a key in the queue of a lock or an election: the lease id and a counter.
     pub(crate) fn candidate_name(&self) -> String {
         format!("{:x}-{}", self.shared.id, self.shared.candidates.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// Grants a lease. Returns its id, its TTL in seconds, and a time before that TTL began.
+/// Grants a lease. Returns its id, its TTL in seconds, and the time at which the request was sent. The TTL began no
+/// earlier than that.
 pub(crate) async fn grant(caller: &Caller, ttl_secs: i64) -> Result<(i64, i64, Instant), Error> {
     let sent = Mutex::new(Instant::now());
     let send = |channel: Channel, request| {

@@ -1,4 +1,6 @@
-//! Software transactional memory: runs a function on a snapshot, and commits its writes if its reads are unchanged.
+//! Software transactional memory, like `concurrency.STM` in etcd's Go client. [`Namespace::stm`] runs a function that
+//! reads at one revision and buffers its writes. It commits the writes in one transaction if none of the keys that were
+//! read has changed, and otherwise runs the function again.
 
 use std::{
     collections::BTreeMap,
@@ -86,7 +88,7 @@ struct Access {
 }
 
 impl Stm {
-    /// Reads the value of a key.
+    /// Reads the value of a key; `None` if the key does not exist.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Error};
@@ -96,7 +98,8 @@ impl Stm {
     /// ```
     ///
     /// # Errors
-    /// As [`Namespace::get`]. Return the error from the function: it runs again if that can help.
+    /// As [`Namespace::get`]. Return the error from the transaction's function, which then runs again if a retry can
+    /// help.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Error> {
         let key = Key::new(key);
         if let Some(value) = lock(&self.access).value(&key) {
@@ -229,7 +232,9 @@ fn conflict_pause(conflicts: u32) -> Duration {
     Duration::from_millis(RandomState::new().hash_one(conflicts) % (1 << conflicts.min(6)))
 }
 
-/// The markers of a client that no commit is using: at most as many as there were commits at a time.
+/// A client's pool of idle markers. A [`Marker`] is a key in which a commit records its outcome, so that the outcome
+/// can be read if the answer is lost. Each commit takes a marker and puts it back, so the pool grows with the number of
+/// concurrent commits, not with their total.
 #[derive(Debug, Default)]
 pub(crate) struct Markers(Mutex<Vec<Marker>>);
 

@@ -1,4 +1,6 @@
-//! A cache of a prefix, and the task that keeps it current: list, watch, and list again if the history is gone.
+//! [`Store`], a local cache of the keys under a prefix, like an informer in Kubernetes. [`Namespace::store`] opens it.
+//! A background task lists the keys, watches them from that revision, and lists them again if the history is gone.
+//! Callers read the cache without a request to the cluster, or subscribe to its [`Changes`].
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque, hash_map},
@@ -32,7 +34,8 @@ impl Namespace {
     }
 }
 
-/// A future of a [`Store`], which is ready when the first list has arrived. See there for an example.
+/// The future that [`Namespace::store`] returns. It yields the [`Store`] once all keys have been listed. See [`Store`]
+/// for an example.
 #[derive(Debug)]
 #[must_use = "a call does nothing until it is awaited"]
 pub struct OpenStore<T = Bytes> {
@@ -55,7 +58,7 @@ impl<T> OpenStore<T> {
         self.decode(from_json)
     }
 
-    /// Decodes the values with a function, which says why if a value is invalid.
+    /// Decodes the values with `decoder`, which returns the reason as its error if a value is invalid.
     ///
     /// ```no_run
     /// # use bytes::Bytes;
@@ -124,7 +127,8 @@ pub enum Change<T = Bytes> {
     },
 }
 
-/// The entries that a [`Store`] had at the subscription, as puts, and then each of its changes once.
+/// A subscription to a [`Store`]. It first returns the entries that the store had when the subscription began, as puts,
+/// and then each later change once.
 ///
 /// The `old` entry of a change is always the last `new` one of its key. Several changes of a key become one in two
 /// cases: their history was compacted during an outage, or the subscriber is 65,536 changes behind.
@@ -174,7 +178,8 @@ impl<T: Send + Sync + 'static> Store<T> {
 }
 
 impl<T> Store<T> {
-    /// The entry of a key, which includes the prefix.
+    /// Returns the cached entry of `key`, which must include the store's prefix. `None` if the key does not exist, or
+    /// if its value cannot be decoded.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Arc<Entry<T>>> {
         lock(&self.reflector.cache).items.get(key.as_ref())?.entry.clone().ok()
     }
@@ -189,8 +194,8 @@ impl<T> Store<T> {
         lock(&self.reflector.cache).revision
     }
 
-    /// How old the cache can be: it has every write that was acknowledged earlier than this. The age stays near one
-    /// second while the cluster is reachable, and grows otherwise.
+    /// An upper bound on how stale the cache is: it contains every write that was acknowledged longer ago than this.
+    /// The age stays near one second while the cluster is reachable, and grows otherwise.
     pub fn age(&self) -> Duration {
         lock(&self.reflector.cache).complete_at.elapsed()
     }
@@ -228,7 +233,7 @@ impl<T> Store<T> {
 }
 
 impl<T> Changes<T> {
-    /// Waits for the next change. The store already has it. The future may be dropped without loss.
+    /// Waits for the next change, which the store has already applied. Dropping the future loses no change.
     ///
     /// # Errors
     /// The error that has stopped the store, such as [`Error::Denied`]. Outages and compactions do not stop it.
@@ -372,7 +377,7 @@ impl<T> Reflector<T> {
 
     async fn wait_for<R>(&self, mut find: impl FnMut(&Cache<T>) -> Option<R>) -> Result<R, Error> {
         loop {
-            // Made before the look, so that a change in between wakes it.
+            // Created before the cache is read, so that a change in between is not missed.
             let changed = self.changed.notified();
             {
                 let cache = lock(&self.cache);

@@ -1,4 +1,9 @@
-//! Locks and elections with fencing. They use keys, transactions and watches only, so a candidate is tied to no member.
+//! Locks and leader elections of the high-level API. [`Session::lock`] and [`Session::lead`] return a [`Term`]: the
+//! period for which the session holds the lock or leads. It is unrelated to a Raft term. Writes can be *fenced* with a
+//! term, so that the cluster refuses them once the term is over.
+//!
+//! The client runs the protocol itself, with keys, transactions and watches, instead of calling etcd's Lock and
+//! Election services. A waiting candidate therefore keeps its place when a member fails.
 
 use std::time::Duration;
 
@@ -44,7 +49,8 @@ impl Session {
         campaign(self.clone(), queue_of(self.namespace(), name.as_ref()), Bytes::copy_from_slice(value.as_ref()))
     }
 
-    /// Waits for the lock `name`, as [`lead`](Self::lead) does. Two calls exclude each other also in the same session.
+    /// Waits for the lock `name`, as [`lead`](Self::lead) does. The lock is not reentrant: two calls exclude each other
+    /// even in the same session.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Error, Session};
@@ -78,8 +84,9 @@ impl Namespace {
         async move { Ok(namespace.caller.range(request).await?.kvs.first().map(|pair| namespace.entry(pair))) }
     }
 
-    /// The same namespace, all of whose writes are [`only_while`](crate::Write::only_while) a term lasts. That includes
-    /// [`stm`](Self::stm). See [`Term`] for an example.
+    /// Returns a copy of this namespace whose writes succeed only while `term` lasts, as if each used
+    /// [`only_while`](crate::Write::only_while). That includes the commits of [`stm`](Self::stm). See [`Term`] for an
+    /// example.
     #[must_use]
     pub fn fenced(&self, term: &Term) -> Self {
         let mut namespace = self.clone();
@@ -87,7 +94,8 @@ impl Namespace {
         namespace
     }
 
-    /// The [token](Term::token) of the term that this namespace was last [fenced](Self::fenced) with.
+    /// The [fencing token](Term::token) of the term that this namespace was last [fenced](Self::fenced) with; `None` if
+    /// it is not fenced.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Term};
@@ -100,8 +108,8 @@ impl Namespace {
     }
 }
 
-/// The time for which a session leads an election or holds a lock. It ends with its session, when its key is deleted,
-/// or when it is dropped.
+/// The period for which a session leads an election or holds a lock. The term ends when its session ends, when its key
+/// is deleted, or when this value is dropped.
 ///
 /// No process can know that its term still lasts, because it may be paused after any check. So the cluster has to
 /// check: write with [`only_while`](crate::Write::only_while) or through [`Namespace::fenced`], and give
@@ -125,20 +133,25 @@ pub struct Term {
     fence: Fence,
     /// The task keeps the key while this exists.
     holder: Lifetime,
-    /// Comes when the task has deleted the key, or the session has ended.
+    /// Fires when the task has deleted the key, or the session has ended.
     released: End,
 }
 
-/// The condition that a term lasts: its key still has its creation revision.
+/// The condition that a fenced write adds to its transaction: the term's key still has its create revision, so the term
+/// still lasts.
 #[derive(Clone, Debug)]
 pub(crate) struct Fence {
+    /// The term's key, including the prefix of its namespace.
     pub(crate) key: Bytes,
+    /// The create revision of `key`, which is also the fencing token.
     pub(crate) revision: i64,
-    /// The ends of the holder, of the task's watch and of the session. The first one ends the term.
+    /// Signals that the `Term` was dropped, that the task has stopped watching the key, and that the session has ended.
+    /// The first one that fires ends the term.
     ends: [End; 3],
 }
 
 impl Fence {
+    /// Whether this process already knows that the term has ended.
     pub(crate) fn is_over(&self) -> bool {
         self.ends.iter().any(End::has_come)
     }
@@ -198,6 +211,7 @@ impl Term {
         self.released.wait().await;
     }
 
+    /// The condition with which a write checks that this term still lasts.
     pub(crate) fn fence(&self) -> &Fence {
         &self.fence
     }

@@ -1,4 +1,5 @@
-//! Transactions: comparisons, the operations if all of them hold, and the operations if one does not.
+//! Builders for etcd's transactions. A [`Txn`] has comparisons ([`Compare`]), the operations ([`Op`]) that run if all
+//! of them hold, and the operations that run otherwise. [`Kv::txn`](crate::kv::Kv::txn) sends it.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{
@@ -72,7 +73,7 @@ impl Compare {
         Self::new(range.into(), is, CompareTarget::Lease, TargetUnion::Lease(lease))
     }
 
-    /// Holds while the key does not exist.
+    /// A condition that holds if the key does not exist.
     pub fn missing(key: impl Into<Bytes>) -> Self {
         Self::create_revision(KeyRange::Key(key.into()), CompareResult::Equal, 0)
     }
@@ -83,7 +84,7 @@ impl Compare {
     }
 }
 
-/// One step of a branch.
+/// One operation in the `then` or `or_else` branch of a [`Txn`].
 ///
 /// ```
 /// # use daymark_client::{KeyRange, kv::{DeleteOptions, GetOptions, PutOptions}, txn::{Op, Txn}};
@@ -155,14 +156,14 @@ impl Txn {
         self
     }
 
-    /// Adds steps of the branch taken when all comparisons hold.
+    /// Adds operations that run if all comparisons hold.
     #[must_use]
     pub fn then(mut self, ops: impl IntoIterator<Item = Op>) -> Self {
         self.message.success.extend(ops.into_iter().map(wire_op));
         self
     }
 
-    /// Adds steps of the branch taken when a comparison does not hold.
+    /// Adds operations that run if any comparison fails.
     #[must_use]
     pub fn or_else(mut self, ops: impl IntoIterator<Item = Op>) -> Self {
         self.message.failure.extend(ops.into_iter().map(wire_op));

@@ -1,6 +1,8 @@
-//! Watches. A [`Watcher`] owns one stream. If the stream breaks, it opens a new one from the first revision that it has
-//! not yet returned, so no event is lost or repeated. It returns an error if a new stream does not help, for example
-//! after a compaction.
+//! The client of etcd's Watch service, which `Client::watch` returns.
+//!
+//! Each [`Watcher`] owns one gRPC stream. If the stream breaks, the watcher opens a new one from the first revision
+//! that it has not yet returned, so no event is lost or repeated. It returns an error if a new stream does not help,
+//! for example after a compaction.
 
 use std::{
     sync::{
@@ -188,14 +190,15 @@ impl Watcher {
         watcher
     }
 
-    /// Requests progress, unless the stream is broken or does not take requests.
+    /// Sends a progress request without waiting. Does nothing if no stream is open, or if its queue of requests is
+    /// full.
     pub(crate) fn try_request_progress(&self) {
         if let Some(open) = &self.open {
             let _ = open.requests.try_send(progress_request());
         }
     }
 
-    /// Closes the stream, so that the watcher continues at another member.
+    /// Closes the stream and marks its member as one to avoid, so that the watcher resumes at another member.
     pub(crate) fn leave_member(&mut self) {
         if let Some(open) = &self.open {
             open.member.suspect();
@@ -454,8 +457,8 @@ fn refusal(answer: &WatchResponse) -> Option<ClientError> {
     (!answer.cancel_reason.is_empty()).then(|| ClientError::WatchCanceled(answer.cancel_reason.clone()))
 }
 
-/// The error of a stream that ended. If a new stream may succeed, the error is a passing one, such as
-/// [`ClientError::Unavailable`]. Other errors end the watch.
+/// Converts the status with which a watch stream has ended. If a new stream may succeed, the result is a transient
+/// error, such as [`ClientError::Unavailable`]. Other errors end the watch.
 pub(crate) fn end_of_stream(status: Status) -> ClientError {
     const PASSING: [Code; 5] = [Code::Unknown, Code::Internal, Code::Cancelled, Code::DeadlineExceeded, Code::Aborted];
     match ClientError::from(status) {

@@ -1,4 +1,5 @@
-//! Puts and deletes with conditions, as values that are futures. Each is one transaction.
+//! The writes of the high-level API. [`Namespace::put`] and [`Namespace::delete`] return a [`Write`], a future to which
+//! the caller can add conditions, a lease and further writes. Awaiting it sends everything as one etcd transaction.
 
 use std::{
     pin::Pin,
@@ -51,8 +52,8 @@ impl Namespace {
     }
 }
 
-/// Puts and deletes that happen together or not at all: a future of [`Written`]. It borrows nothing, so it can be kept,
-/// joined, selected and spawned. If it is dropped after its first poll, its outcome is unknown.
+/// One or more puts and deletes that happen atomically, as a future that yields [`Written`]. It borrows nothing, so it
+/// can be kept, joined, selected and spawned. If it is dropped after its first poll, its outcome is unknown.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Error, Session, Term};
@@ -86,11 +87,12 @@ pub struct Write {
 pub struct Written {
     /// The revision of the cluster after the write.
     pub revision: i64,
-    /// The number of keys that it has deleted.
+    /// The number of keys that the write has deleted.
     pub deleted: i64,
 }
 
-/// What a read has returned: an [`Entry`], or an `Option` of one. See [`Write`] for an example.
+/// The result of an earlier read, as [`Write::if_unchanged`] accepts it: an [`Entry`], or an `Option` or `Arc` of one.
+/// See [`Write`] for an example.
 pub trait Observed {
     /// The key and its `mod_revision`, or `None` if the key did not exist.
     fn observed(&self) -> Option<(&Key, i64)>;
@@ -119,8 +121,9 @@ impl Write {
         Self { key, plan: Plan { steps: vec![step], ..Plan::new(namespace) }, future: Lazy::new() }
     }
 
-    /// Attaches the keys that this write puts to the lease of a session, so that they are deleted when it ends. The
-    /// call fails with [`Error::LeaseGone`] if it has ended. A put without this detaches its key from any lease.
+    /// Attaches the keys that this write puts to the lease of `session`, so that they are deleted when the session
+    /// ends. The call fails with [`Error::LeaseGone`] if the lease no longer exists. A put without this option detaches
+    /// its key from any lease.
     pub fn lease(mut self, session: &Session) -> Self {
         for step in &mut self.plan.steps {
             if let Step::Put { lease, .. } = step {
@@ -130,8 +133,9 @@ impl Write {
         self
     }
 
-    /// Writes only if the key of an entry, which was read in the same namespace, has not changed since. `None` means
-    /// [`if_absent`](Self::if_absent). Otherwise the call fails with [`Error::Conflict`].
+    /// Writes only if the key of `read` has not changed since it was read, and fails with [`Error::Conflict`]
+    /// otherwise. `read` must come from the same namespace. If it is `None`, this acts as
+    /// [`if_absent`](Self::if_absent).
     pub fn if_unchanged(mut self, read: &impl Observed) -> Self {
         let Some((key, mod_revision)) = read.observed() else { return self.if_absent() };
         let key = self.plan.namespace.full_key(key);
@@ -139,14 +143,15 @@ impl Write {
         self
     }
 
-    /// Writes only if the key with which this write began does not exist. Otherwise the call fails with
-    /// [`Error::Conflict`].
+    /// Writes only if the key does not exist, and fails with [`Error::Conflict`] otherwise. If writes were joined with
+    /// [`and`](Self::and), this refers to the key of the first one.
     pub fn if_absent(self) -> Self {
         self.if_mod_revision(0)
     }
 
-    /// Writes only if the key with which this write began was last changed at a revision, such as that of an earlier
-    /// [`Written`]. Otherwise the call fails with [`Error::Conflict`].
+    /// Writes only if the key was last changed at `mod_revision`, such as the revision of an earlier [`Written`], and
+    /// fails with [`Error::Conflict`] otherwise. If writes were joined with [`and`](Self::and), this refers to the key
+    /// of the first one.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, Error};
@@ -160,15 +165,16 @@ impl Write {
         self
     }
 
-    /// Writes only while a term lasts. The cluster checks that in the same transaction, so a former leader writes
-    /// nothing, however long it was paused. Otherwise the call fails with [`Error::TermOver`].
+    /// Writes only while `term`, a lock or a leadership, is still held, and fails with [`Error::TermOver`] otherwise.
+    /// The cluster checks that in the same transaction, so a former leader writes nothing, however long it was paused.
     pub fn only_while(mut self, term: &Term) -> Self {
         self.plan.fence(term.fence().clone());
         self
     }
 
-    /// Adds the steps and conditions of another write to the same cluster. A key may be written only once. The server
-    /// limits the number of steps and of conditions, by default to 128 each.
+    /// Adds the operations and conditions of `other`, which must be a write to the same cluster, to this transaction. A
+    /// key may be written only once. The server limits the number of operations and of conditions, by default to 128
+    /// each.
     pub fn and(mut self, other: Self) -> Self {
         self.plan.merge(other.plan);
         self
@@ -184,7 +190,7 @@ impl Future for Write {
     }
 }
 
-/// One change, with full keys.
+/// One put or delete. Its keys include the prefix of their namespace. A `lease` of 0 means no lease.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Put { key: Bytes, value: Bytes, lease: i64 },
@@ -200,7 +206,9 @@ struct Condition {
     prefix_bytes: usize,
 }
 
-/// A transaction with fences and conditions. If one does not hold, it reads their keys to tell which one.
+/// The transaction behind a [`Write`] or an STM commit. Its steps run only if all conditions on keys hold, and all
+/// fences, which check that a lock or a leadership is still held. Otherwise it reads their keys, to tell which one has
+/// failed.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     namespace: Namespace,
@@ -212,11 +220,14 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// An empty transaction with the fences of `namespace`.
     pub(crate) fn new(namespace: &Namespace) -> Self {
         let (namespace, fences) = (namespace.clone(), namespace.fences.clone());
         Self { namespace, fences, conditions: Vec::new(), steps: Vec::new(), failure: None }
     }
 
+    /// Adds the condition that `key`, which includes the namespace's prefix, has this `mod_revision`. With 0 the key
+    /// must not exist.
     pub(crate) fn expect(&mut self, key: Bytes, mod_revision: i64) {
         self.conditions.push(Condition { key, mod_revision, prefix_bytes: self.namespace.prefix.len() });
     }
@@ -238,6 +249,8 @@ impl Plan {
         self.try_commit().await?.map_err(|violation| Error::Conflict(violation.entry))
     }
 
+    /// Sends the transaction. The inner error is the first condition that does not hold. The outer error is any other
+    /// failure, including [`Error::TermOver`] for a fence.
     pub(crate) async fn try_commit(self) -> Result<Result<Written, Violation>, Error> {
         if let Some(failure) = self.failure {
             return Err(failure);
@@ -287,8 +300,9 @@ impl Plan {
     }
 }
 
-/// The first condition that does not hold.
+/// The first condition of a [`Plan`] that does not hold.
 pub(crate) struct Violation {
+    /// The index of the condition, in the order of the calls of [`Plan::expect`].
     pub(crate) position: usize,
     /// The current entry of its key.
     entry: Option<Entry>,

@@ -1,4 +1,5 @@
-//! The client's side of a TLS handshake. It does not know which kind of socket is below.
+//! The client's side of TLS. `Dialer` calls [`check`] when it is created, and [`handshake`] on each socket that it has
+//! opened. Both build a rustls configuration from the files in [`Tls`] and the in-memory certificates in [`Pem`].
 
 use std::{fmt, io, sync::Arc};
 
@@ -12,13 +13,16 @@ use crate::{
     error::{ClientError, Result},
 };
 
-/// Checks the certificates and the name of the server before anything connects.
+/// Checks, without connecting, that the certificates can be loaded and that `host` is a valid server name. `endpoint`
+/// is only for the error text.
 pub(super) fn check(tls: &Tls, pem: &Pem, endpoint: &str, host: &str) -> Result<()> {
     client_config(tls, pem)?;
     ServerName::try_from(host).map_err(|error| ClientError::Config(format!("endpoint {endpoint:?}: {error}")))?;
     Ok(())
 }
 
+/// Performs the TLS handshake on `stream`, and returns the encrypted stream. The server's certificate must be valid for
+/// `host`, unless verification is off. Certificate files are read again on each call.
 pub(super) async fn handshake(tls: Tls, pem: Pem, host: &str, stream: impl Socket + 'static) -> io::Result<Stream> {
     let read = tokio::task::spawn_blocking(move || client_config(&tls, &pem)).await;
     let config = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
