@@ -1,7 +1,8 @@
 //! A real Daymark server inside the process of a test, with faults on demand. It serves etcd's v3 API to any client.
 //!
-//! [`Server`] keeps its data in memory and listens on a free loopback port. A [`Link`] is a way to the server that the
-//! test can break. Give the code under test a client of a link, and check the outcome with a client of the server:
+//! [`Server`] keeps its data in memory and listens on a free loopback port. A [`Link`] is a proxy in front of the
+//! server, whose connections the test can cut or freeze. Give the code under test a client of a link, and check the
+//! outcome with a client of the server:
 //!
 //! ```
 //! use daymark_testing::Server;

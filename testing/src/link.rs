@@ -1,6 +1,9 @@
-//! A proxy on the loopback interface that cuts and freezes its connections. `relay` passes their contents on.
+//! [`Link`], a proxy on the loopback interface with which a test injects network faults between a client and a server.
+//! It can cut or freeze connections, lose the answer to a write, or delay a write. This file accepts the connections
+//! and controls the faults; the module `relay` forwards the traffic.
 //!
-//! The tests of `daymark-client` compile both files, too, for servers in other processes. So neither names the server.
+//! The tests of `daymark-client` also compile this file and `relay.rs`, to put links in front of servers in other
+//! processes. So neither file may depend on the server crate.
 
 use std::{
     io,
@@ -20,7 +23,8 @@ use tokio::{
 
 use crate::relay::{Relay, Trap};
 
-/// A way to a server that a test can break. It has a port of its own, so it works with any client.
+/// A proxy in front of a server, whose connections a test can break. It has a port of its own, so it works with any
+/// client.
 ///
 /// Each fault is in effect when its method returns. Dropping the link closes its connections and its port.
 ///
@@ -61,6 +65,7 @@ struct Order {
 }
 
 impl Link {
+    /// Starts a link to the server at `target`, a `host:port`, on a free port and a thread of its own.
     pub(crate) fn to(target: &str) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
@@ -85,7 +90,7 @@ impl Link {
         }
     }
 
-    /// The address, as `127.0.0.1:PORT`.
+    /// The address at which clients connect to the link, as `127.0.0.1:PORT`.
     ///
     /// ```
     /// # use daymark_client::{Client, Config};
@@ -117,8 +122,9 @@ impl Link {
         client_of(&self.endpoint)
     }
 
-    /// Closes all connections, and each new one until [`restore`](Self::restore). The server gets no call that begins
-    /// and fails meanwhile, but the client may report the outcome of a write as unknown.
+    /// Closes all connections, and closes each new one at once until [`restore`](Self::restore). A call that begins and
+    /// fails during the cut never reaches the server, but the client may still report the outcome of a write as
+    /// unknown.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -134,7 +140,7 @@ impl Link {
         self.cut_if(|_| true);
     }
 
-    /// As [`cut`](Self::cut), for the connections from some addresses.
+    /// As [`cut`](Self::cut), but only for the connections whose source address `filter` accepts.
     pub(crate) fn cut_if(&self, filter: impl Fn(SocketAddr) -> bool + Send + 'static) {
         self.order(Fault::Cut(Box::new(filter)));
     }
@@ -158,7 +164,7 @@ impl Link {
         self.order(Fault::Freeze);
     }
 
-    /// Ends a [`cut`](Self::cut) and a [`freeze`](Self::freeze). Clients connect again after their own pause.
+    /// Ends a [`cut`](Self::cut) and a [`freeze`](Self::freeze). Clients reconnect after their own backoff.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -195,8 +201,8 @@ impl Link {
     }
 
     /// Holds back the next write whose request contains `text`, and breaks its connection. The server gets the write
-    /// only at [`DelayedWrite::deliver`], when the client has long moved on. A member that was paused has this effect.
-    /// The same writes match as for [`lose_answer`](Self::lose_answer).
+    /// only when the test calls [`DelayedWrite::deliver`]. This simulates a paused member that executes a write long
+    /// after the client has given up on it. The same writes match as for [`lose_answer`](Self::lose_answer).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -309,6 +315,7 @@ impl DelayedWrite {
     }
 }
 
+/// Creates a client of `endpoint` with the default settings. Panics outside a tokio runtime.
 pub(crate) fn client_of(endpoint: &str) -> Client {
     Client::new(Config::new([endpoint])).expect("the address of a socket is a valid endpoint")
 }

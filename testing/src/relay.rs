@@ -1,5 +1,6 @@
-//! Passes one connection on to a server. It passes gRPC on call by call, so that it can catch single writes, and all
-//! other protocols as bytes.
+//! Forwards the traffic of a `Link`, the test proxy in `link.rs`, to the server. The link hands each accepted
+//! connection to [`Relay::serve`]. HTTP/2 is forwarded call by call, so that a [`Trap`] can intercept a single gRPC
+//! write. All other protocols are copied as bytes.
 
 use std::{
     convert::Infallible,
@@ -39,35 +40,40 @@ type Body = Either<Incoming, Full<Bytes>>;
 /// The relay reports no failure. It closes the connection, which is what the client would see without a relay.
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Catches one write, and breaks its connection.
+/// An instruction to intercept the next matching write and to break its connection. The write is either delayed or
+/// loses its answer.
 #[derive(Debug)]
 pub(crate) struct Trap {
-    /// What the request has to contain.
+    /// The bytes that the request must contain to match. An empty text matches every write.
     pub(crate) text: Vec<u8>,
-    /// If present, the connection breaks first and the server gets the write when this comes. Otherwise the connection
-    /// breaks after the server has answered.
+    /// `Some` delays the write: the connection breaks first, and the server gets the write when this receiver is
+    /// signaled. `None` loses the answer: the connection breaks after the server has answered.
     pub(crate) released: Option<oneshot::Receiver<()>>,
+    /// Signaled when the server has answered the intercepted write.
     pub(crate) answered: oneshot::Sender<()>,
 }
 
-/// What the connections of one link share.
+/// The server's address and the pending traps, which all connections of one link share.
 #[derive(Debug)]
 pub(crate) struct Relay {
     target: String,
-    /// The oldest one that matches catches a write.
+    /// In the order in which they were set. The oldest trap that matches a write intercepts it.
     traps: Mutex<Vec<Trap>>,
 }
 
 impl Relay {
+    /// Creates a relay to the server at `target`, a `host:port`.
     pub(crate) fn to(target: &str) -> Self {
         Self { target: target.to_owned(), traps: Mutex::default() }
     }
 
+    /// Adds a trap, which waits for a matching write on any connection.
     pub(crate) fn set(&self, trap: Trap) {
         self.traps.lock().unwrap_or_else(PoisonError::into_inner).push(trap);
     }
 
-    /// Returns when the connection is to be closed.
+    /// Connects to the server, and forwards traffic between it and `client`. Returns, and so closes the connection,
+    /// when either side ends it or a trap breaks it.
     pub(crate) async fn serve(self: Arc<Self>, mut client: TcpStream) -> Outcome<()> {
         let (mut server, mut first) = (self.connect().await?, [0; PREFACE.len()]);
         client.set_nodelay(true)?;

@@ -1,4 +1,6 @@
-//! One member in memory, and the faults that happen inside it. `link` has the faults of the network.
+//! [`Server`] runs a real Daymark member on a thread of the test process, with its data in memory. It can also cause
+//! the faults that arise inside a server: a compaction, and the end of a lease. For network faults, [`Server::link`]
+//! puts a proxy in front of it.
 
 use std::{
     io,
@@ -127,7 +129,8 @@ impl Server {
         client_of(&self.endpoint)
     }
 
-    /// A new way to this server, with faults of its own. Give each copy of a program its own link.
+    /// Starts a new proxy in front of this server, whose faults affect only the clients that use it. Give each copy of
+    /// the program under test its own link.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -145,8 +148,8 @@ impl Server {
         Link::to(&self.endpoint)
     }
 
-    /// Drops all history before the current revision, and returns that revision. The revision itself stays. So a watch
-    /// fails only if it has missed at least two revisions.
+    /// Compacts the history at the current revision, and returns that revision. The events of that revision are kept,
+    /// so a watch fails only if it has missed at least two revisions.
     ///
     /// ```
     /// # use daymark_client::Error;
