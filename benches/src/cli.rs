@@ -1,4 +1,6 @@
-//! The flags of `daymark bench`, named like those of etcd's benchmark tool where that has them.
+//! The command line of `daymark bench`: its sub-commands, and the flags that they share. The `daymark` program parses
+//! [`BenchArgs`] and calls [`run`], which starts the chosen benchmark. Flags have the names of etcd's `benchmark` tool
+//! where that tool has them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -154,7 +156,7 @@ pub struct KeyArgs {
     pub sequential_keys: bool,
 }
 
-/// Runs the load that the flags describe.
+/// Runs the sub-command that `args` selects, and prints its report.
 ///
 /// # Errors
 /// Bad flags, no connection, a server that stopped answering, or failed operations without --allow-errors.
@@ -181,7 +183,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
     }
 }
 
-/// A time in seconds, more than 0.
+/// Parses the value of a flag as a number of seconds, which may have a fraction and must be greater than 0.
 pub fn seconds(text: &str) -> Result<Duration, String> {
     let seconds: f64 = text.parse().map_err(|_| format!("{text:?} is not a number of seconds"))?;
     match Duration::try_from_secs_f64(seconds) {

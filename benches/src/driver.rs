@@ -1,8 +1,9 @@
-//! Runs one kind of operation many times: threads, connections, clients, in closed or open loop. Knows neither what the
-//! operations mean nor how results are shown.
+//! The engine of `daymark bench`. A sub-command describes its operation as a [`Load`] and calls [`run`], which performs
+//! the operation many times and returns the measurements as an [`Outcome`]. In a closed loop, each client begins its
+//! next operation when the last one is answered. In an open loop (`--rate`), operations follow a fixed schedule.
 //!
-//! A client is one task that does one operation after the other. Each thread has a runtime of its own with its share of
-//! the connections and clients; all draw operation numbers from one counter.
+//! A client is one task that performs one operation at a time. Each thread has its own runtime, and a part of the
+//! connections and clients. All clients draw operation numbers from one counter.
 
 use std::{
     sync::{
@@ -33,12 +34,13 @@ use crate::{
     target,
 };
 
-/// One kind of operation, of any number of calls.
+/// A workload: the operation that a benchmark repeats. One operation may consist of several gRPC calls.
 pub trait Load: Send + Sync + 'static {
     /// The state that a client keeps between its operations.
     type ClientData: Default + Send;
 
-    /// Prepares client number `number`; before the run, and again after its connection broke.
+    /// Prepares the client with the given number, and returns its state. Called before the run, and again after the
+    /// client's connection has broken.
     fn open(
         &self,
         _number: u32,
@@ -47,7 +49,7 @@ pub trait Load: Send + Sync + 'static {
         async { Ok(Self::ClientData::default()) }
     }
 
-    /// Does operation number `op`.
+    /// Performs one operation. `op` counts the operations of all clients from 0; loads derive keys and values from it.
     fn perform(
         &self,
         state: &mut Self::ClientData,
@@ -55,33 +57,39 @@ pub trait Load: Send + Sync + 'static {
         op: u64,
     ) -> impl Future<Output = Result<OpResult, CallError>> + Send;
 
-    /// Whether the run ends before it reaches its total or its duration.
+    /// Whether the load wants to end the run now, before `--total` or `--duration` is reached.
     fn is_over(&self) -> bool {
         false
     }
 
-    /// Waits after the last answer for what still belongs to the run, such as events.
+    /// Called once after the last operation. Blocks until outstanding effects, such as watch events, have arrived, so
+    /// that their cost is measured, too.
     fn settle(&self) {}
 }
 
 /// The result of a successful operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpResult {
-    /// Keys in its answers.
+    /// The number of keys in the operation's answers.
     pub keys: u64,
-    /// How often it was retried before it succeeded.
+    /// How often the operation was retried before it succeeded.
     pub retries: u64,
-    /// Its kind, if the load has several. The report has the latencies of each kind.
+    /// A label such as "read" or "write", if the load mixes several kinds of operations. The report shows the latencies
+    /// of each kind.
     pub kind: Option<&'static str>,
 }
 
 /// The results of a run.
 pub struct Outcome {
+    /// The latencies, counts and errors of the operations.
     pub recorder: Recorder,
+    /// When the run began, after all clients had connected.
     pub start: Instant,
+    /// The time from `start` until the last client ended.
     pub elapsed: Duration,
+    /// The CPU time, memory and disk writes of the servers and of the load generator.
     pub cost: Cost,
-    /// What the servers had used at the end of each second.
+    /// The resource usage of the servers at the end of each second; empty without `--pid`.
     pub samples: Vec<Sample>,
 }
 
@@ -118,7 +126,8 @@ struct LoadClient<L: Load> {
     state: L::ClientData,
 }
 
-/// Runs a load.
+/// Connects the clients, and runs `load` until `--total` or `--duration` is reached, the load ends the run, or the
+/// servers stall. Failed operations are counted in the outcome; they do not make this function fail.
 pub fn run<L: Load>(args: &CommonArgs, load: Arc<L>) -> Result<Outcome> {
     ensure!(args.total > 0 || args.duration.is_some(), "--total 0 needs --duration");
     ensure!(args.rate >= 0.0 && args.rate.is_finite(), "--rate must not be negative");

@@ -1,5 +1,7 @@
-//! `daymark bench floor`: what the syncs, packets and events of `bench updates` cost with nothing else done. No server
-//! that syncs each update and sends each event at once can be much cheaper. It knows no gRPC, no raft and no keys.
+//! `daymark bench floor` measures a lower bound for the CPU time of an update in `bench updates`. It needs no server.
+//! It imitates a cluster inside this process, which does only the unavoidable work: it syncs a log file, and sends
+//! messages of realistic sizes over loopback TCP, without gRPC, Raft or keys. No server that syncs each update and
+//! sends each event at once can be much cheaper.
 //!
 //! Each member is one thread. It reads all messages that have arrived, writes and syncs their entries once, and then
 //! writes to each of its connections once:
@@ -282,6 +284,7 @@ fn spawn<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'stat
     thread::spawn(move || runtime::Builder::new_current_thread().enable_io().build()?.block_on(work))
 }
 
+/// Runs the imitated cluster for `--total` updates, and prints the CPU time of its members for each update.
 pub fn run(args: &FloorArgs) -> Result<()> {
     let (common, members) = (&args.put.common, usize::from(args.members));
     let (rate, total) = (if common.rate > 0.0 { common.rate } else { RATE_DEFAULT }, common.total);

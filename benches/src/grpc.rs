@@ -1,5 +1,8 @@
-//! A gRPC client for etcd's methods that needs little CPU, because it shares the machine with the server that it
-//! measures. `h2` speaks HTTP/2; this file adds gRPC's framing, without a task for each call. Knows nothing of loads.
+//! The gRPC client with which the benchmarks call etcd's methods. It is written to need little CPU time, because it
+//! shares the machine with the server that it measures. The `h2` crate speaks HTTP/2; this file adds gRPC's framing,
+//! without a task for each call.
+//!
+//! Open a [`Connection`], and get a [`Client`] from it for each task that makes calls.
 
 use std::{
     collections::HashMap,
@@ -32,7 +35,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a broken connection is opened again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// How often a call is sent if the server refuses to process it.
+/// The most attempts of a call that the server refuses to process.
 const ATTEMPTS_MAX: u32 = 10;
 
 /// Bytes before each gRPC message: a compression flag and the length.
@@ -43,10 +46,12 @@ const ALLOCATED_BYTES_MAX: usize = 256 << 20;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// A request message, with its method and its response.
+/// A request message of etcd's API, which determines the gRPC method and the type of the response.
 pub trait Call: Message {
+    /// The HTTP/2 path of the method, such as `/etcdserverpb.KV/Put`.
     const PATH: &'static str;
     type Response: Message + Default;
+    /// Whether `response` has etcd's `ResponseHeader`. A response without one counts as a protocol error.
     fn has_header(response: &Self::Response) -> bool;
 }
 
@@ -74,13 +79,14 @@ calls! {
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallError {
-    /// The server answered with an error.
+    /// The server answered with a gRPC error code and its message.
     Status { code: u32, message: String },
     /// The connection or the stream broke.
     Broken(String),
     /// The server has not processed the call, so even a write may be sent again (RFC 9113, 8.7).
     Unprocessed {
-        /// The server has sent GOAWAY: it accepts no more calls on this connection.
+        /// `true` if the server has sent GOAWAY, and so accepts no more calls on this connection. `false` if it has
+        /// refused only this stream.
         leaves: bool,
     },
     /// The response is not what the protocol or the load expects.
@@ -111,7 +117,7 @@ impl From<h2::Error> for CallError {
     }
 }
 
-/// One HTTP/2 connection, opened again when it breaks.
+/// One HTTP/2 connection, which several clients may share. [`Client::reconnect`] replaces it after it has broken.
 pub struct Connection {
     dialer: Dialer,
     window_bytes: u32,
@@ -127,17 +133,19 @@ struct Sender {
 }
 
 impl Connection {
+    /// Connects to the server that `dialer` names.
     pub async fn open(dialer: &Dialer) -> Result<Arc<Self>, CallError> {
         Self::open_with_window(dialer, STREAM_WINDOW_BYTES).await
     }
 
-    /// As [`Connection::open`], with another number of bytes that a stream receives before they are read.
+    /// As [`Connection::open`], with `window_bytes` as the flow-control window of each stream.
     pub async fn open_with_window(dialer: &Dialer, window_bytes: u32) -> Result<Arc<Self>, CallError> {
         let current = Mutex::new(Sender { requests: connect(dialer, window_bytes).await?, generation: 0 });
         Ok(Arc::new(Self { dialer: dialer.clone(), window_bytes, current }))
     }
 
-    /// A client of this connection. Each of its unary calls has a deadline if there is a `timeout`.
+    /// Creates a client that uses this connection. If `timeout` is given, its unary calls send it as `grpc-timeout`;
+    /// only the server enforces it.
     pub async fn client(self: &Arc<Self>, timeout: Option<Duration>) -> Client {
         let sender = self.current.lock().await.clone();
         Client { connection: self.clone(), sender, heads: HashMap::new(), timeout, received_bytes: 0 }
@@ -195,19 +203,20 @@ async fn connect(dialer: &Dialer, window_bytes: u32) -> Result<client::SendReque
     outcome.unwrap_or_else(|_| Err(CallError::Broken(format!("no connection within {CONNECT_TIMEOUT:?}"))))
 }
 
-/// One client of a connection that others may use, too.
+/// Makes calls on a [`Connection`], which other clients may use at the same time.
 pub struct Client {
     connection: Arc<Connection>,
     sender: Sender,
     /// HTTP headers by the path of the method.
     heads: HashMap<&'static str, Request<()>>,
     timeout: Option<Duration>,
-    /// Message bytes of the answers to all unary calls.
+    /// The total size of the response messages of this client's unary calls.
     pub received_bytes: u64,
 }
 
 impl Client {
-    /// Sends a request and returns its response.
+    /// Makes a unary call, and returns its response. The request is sent again only if the server reports that it has
+    /// not processed it.
     pub async fn call<C: Call>(&mut self, request: &C) -> Result<C::Response, CallError> {
         let framed = frame(request);
         let mut attempts = 1;
@@ -239,7 +248,7 @@ impl Client {
         }
     }
 
-    /// Opens a stream in both directions.
+    /// Opens a bidirectional stream, and sends `first` as its first request.
     pub async fn stream<C: Call>(&mut self, first: &C) -> Result<Duplex<C>, CallError> {
         let head = self.head(C::PATH);
         let (upload, messages) = self.start(head, frame(first), false).await?;
@@ -294,7 +303,7 @@ fn deadline(timeout: Duration) -> HeaderValue {
     text.try_into().expect("digits and a letter")
 }
 
-/// An open stream.
+/// An open bidirectional stream, such as a watch, whose requests have the type `C`.
 pub struct Duplex<C> {
     upload: SendStream<Bytes>,
     messages: Messages,
@@ -302,11 +311,12 @@ pub struct Duplex<C> {
 }
 
 impl<C: Call> Duplex<C> {
+    /// Queues a request on the stream, without waiting.
     pub fn send(&mut self, request: &C) -> Result<(), CallError> {
         Ok(self.upload.send_data(frame(request), false)?)
     }
 
-    /// The next response. A stream that the server ends is broken.
+    /// Waits for the next response. Fails with [`CallError::Broken`] if the server ends the stream without an error.
     pub async fn next(&mut self) -> Result<C::Response, CallError> {
         let message = self.messages.next().await?;
         decode::<C>(message.ok_or_else(|| CallError::Broken("the server ended the stream".to_owned()))?)

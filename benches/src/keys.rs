@@ -1,5 +1,5 @@
-//! Chooses the keys and values of operations. They depend only on the seed and the operation's number, so runs can be
-//! repeated, and one sub-command can read what another has written.
+//! Generates the keys, values and other pseudo-random choices of the benchmarks. They depend only on `--seed` and on
+//! the number of the operation, so runs can be repeated, and one sub-command can read what another has written.
 
 use bytes::{Bytes, BytesMut};
 
@@ -9,7 +9,8 @@ use crate::cli::KeyArgs;
 /// overlapping values would otherwise be compressible, and small enough for the processor's cache.
 const VALUE_POOL_BYTES: usize = 1 << 20;
 
-/// The keys of a run.
+/// Maps operation numbers to keys, as the flags in [`KeyArgs`] describe. The key space is the numbered set of keys that
+/// a run may use.
 #[derive(Clone, Debug)]
 pub struct Keys {
     seed: u64,
@@ -35,12 +36,14 @@ impl Keys {
         self.at(index)
     }
 
-    /// The keys of the space in turn, so consecutive numbers give different keys.
+    /// Key number `number`, wrapping around at the end of the key space. Unlike [`Keys::for_op`] it never picks at
+    /// random, so consecutive numbers give different keys.
     pub fn in_turn(&self, number: u64) -> Bytes {
         self.at(if self.space == 0 { number } else { number % self.space })
     }
 
-    /// Key number `index` of the key space. Different numbers give different keys while they fit into the key size.
+    /// Key number `index` of the key space. Different numbers give different keys, provided that the key size is large
+    /// enough.
     pub fn at(&self, index: u64) -> Bytes {
         if self.sequential {
             return fit(&index.to_be_bytes(), self.size);
@@ -66,7 +69,7 @@ fn fit(number: &[u8; 8], size: usize) -> Bytes {
     key.into()
 }
 
-/// Values of one size that cannot be compressed.
+/// Generates random, incompressible values of one size.
 #[derive(Clone, Debug)]
 pub struct Values {
     seed: u64,
@@ -75,6 +78,7 @@ pub struct Values {
 }
 
 impl Values {
+    /// Creates a generator of values of `size` bytes.
     pub fn new(size: u32, seed: u64) -> Self {
         let size = size as usize;
         let mut pool = BytesMut::with_capacity(VALUE_POOL_BYTES + size);
@@ -93,12 +97,12 @@ impl Values {
     }
 }
 
-/// A number from 0 to below 1 for each operation, evenly spread.
+/// A pseudo-random number for operation `op`, uniformly distributed from 0 (inclusive) to 1 (exclusive).
 pub fn fraction(seed: u64, op: u64) -> f64 {
     (mix(seed.wrapping_add(3), op) >> 11) as f64 / (1_u64 << 53) as f64
 }
 
-/// `count` different numbers below `space`, for operation number `op`; in no order.
+/// Picks `count` distinct pseudo-random numbers below `space` for operation `op`, in no particular order.
 ///
 /// # Panics
 /// If `count` is greater than `space`.

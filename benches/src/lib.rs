@@ -1,6 +1,9 @@
-//! The load generator behind `daymark bench`. It drives Daymark or etcd over gRPC and reports what clients saw and what
-//! that cost the server. It shares its processors with the server that it measures, so its own cost is part of the
-//! report.
+//! The load generator behind `daymark bench`. It sends requests to Daymark or etcd over gRPC, and reports throughput,
+//! latency, and the CPU time and memory that the servers used. It often shares a machine with those servers, so it
+//! reports its own cost, too.
+//!
+//! The `daymark` program calls [`cli::run`]. Each sub-command in `loads` defines an operation, `driver` runs that
+//! operation many times, and `report` prints the results.
 
 pub mod cli;
 mod driver;

@@ -1,5 +1,6 @@
-//! The schedule of an open loop. It does not depend on answers, so a slow answer cannot hide the operations that had to
-//! wait for it (no coordinated omission).
+//! Paces a benchmark that runs at a fixed `--rate` (an open loop). [`Schedule`] says when each operation is due, and
+//! [`Timer`] lets the driver sleep until then. The schedule does not depend on answers, so a slow answer cannot hide
+//! the operations that had to wait for it (no coordinated omission).
 
 use std::{
     io,
@@ -22,6 +23,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
+    /// Creates a schedule of `per_second` operations a second. Panics unless that is greater than 0.
     pub fn new(per_second: f64) -> Self {
         assert!(per_second > 0.0, "a schedule needs a rate");
         Self { per_second }
@@ -33,18 +35,20 @@ impl Schedule {
         Duration::from_nanos(nanos - nanos % TICK_NANOS)
     }
 
-    /// How many operations are due after `elapsed`, if `known` of them were due before.
+    /// The total number of operations that are due `elapsed` after the start. `known` is an earlier result, or 0, from
+    /// which the count continues.
     pub fn count_due(&self, known: u64, elapsed: Duration) -> u64 {
         (known..).find(|op| self.due(*op) > elapsed).expect("there is always another")
     }
 }
 
-/// A timer with the resolution that schedules need: tokio's own counts in milliseconds.
+/// A timer based on Linux's `timerfd`. Tokio's own timer has a resolution of a millisecond, which is too coarse.
 pub struct Timer {
     fd: AsyncFd<rustix::fd::OwnedFd>,
 }
 
 impl Timer {
+    /// Creates a timer. Must be called inside a tokio runtime.
     pub fn new() -> io::Result<Self> {
         let fd = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         // SAFETY: the OwnedFd is the only owner of the descriptor and lives, unchanged, as long as the AsyncFd around

@@ -1,4 +1,5 @@
-//! The CPU time, memory and disk writes of a process, as Linux reports them in /proc.
+//! Reads the CPU time, memory and disk writes of a process from Linux's `/proc`. A benchmark reads the [`Usage`] of the
+//! servers (`--pid`) and of itself before and after a run, and takes a [`Sample`] of the servers each second.
 
 use std::{fs, time::Duration};
 
@@ -11,8 +12,11 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// What a process has used since it began.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
+    /// CPU time in user mode.
     pub user_seconds: f64,
+    /// CPU time in the kernel.
     pub system_seconds: f64,
+    /// The current resident memory (RSS).
     pub resident_bytes: u64,
     /// Largest resident memory since the process began.
     pub resident_bytes_peak: u64,
@@ -64,17 +68,18 @@ impl Usage {
 /// The usage of all servers together at one moment of a run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Sample {
-    /// Since the start of the run.
+    /// The time of the sample, since the start of the run.
     pub at_seconds: f64,
-    /// Since the processes began.
+    /// User and system CPU time since the processes began.
     pub cpu_seconds: f64,
+    /// The current resident memory (RSS).
     pub resident_bytes: u64,
-    /// Since the processes began.
+    /// Bytes written to disk since the processes began.
     pub written_bytes: u64,
 }
 
 impl Sample {
-    /// Reads the usage of the processes `pids`, `at` after the start.
+    /// Reads and sums the usage of the processes `pids`. `at` is the time since the start of the run.
     pub fn take(pids: &[u32], at: Duration) -> Result<Self> {
         let mut sample = Self { at_seconds: at.as_secs_f64(), ..Self::default() };
         for &pid in pids {

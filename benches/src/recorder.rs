@@ -1,4 +1,5 @@
-//! The results of operations: latencies, throughput by second, errors by text.
+//! Collects the measurements of a benchmark. The driver adds each finished operation to a [`Recorder`], and the report
+//! reads latency percentiles, throughput for each second, and error counts from it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,20 +10,24 @@ use serde::Serialize;
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 3_600_000_000_000;
 
+/// The latencies, counts and errors of the operations of one run.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     latency: Histogram<u64>,
-    /// Successful operations by the second in which they ended.
+    /// The number of successful operations that ended in each second of the run.
     pub seconds: Vec<u64>,
+    /// The number of successful operations.
     pub succeeded: u64,
+    /// The number of failures for each error text.
     pub errors: BTreeMap<String, u64>,
-    /// Message bytes of the answers.
+    /// The total size of the response messages of successful unary calls.
     pub answer_bytes: u64,
-    /// Keys in the answers, as far as the load looks at them.
+    /// The number of keys in the responses, for the loads that count them.
     pub answer_keys: u64,
     /// Number of retries of all operations.
     pub retries: u64,
-    /// Operations that were due in open loop and had not begun when the run ended. They count in the latency.
+    /// The number of operations that were due under `--rate`, but had not begun when the run ended. The time that they
+    /// had waited counts as their latency.
     pub never_begun: u64,
     /// The longest latency, in nanoseconds, by the second in which the operation ended.
     pub slowest: Vec<u64>,
@@ -30,7 +35,7 @@ pub struct Recorder {
     kinds: BTreeMap<&'static str, Histogram<u64>>,
 }
 
-/// Latencies in microseconds.
+/// The mean, percentiles and maximum of latencies, in microseconds. `p999` is the 99.9th percentile.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Latency {
     pub mean: f64,
@@ -41,7 +46,7 @@ pub struct Latency {
     pub max: f64,
 }
 
-/// Operations of one kind.
+/// The number and the latencies of the successful operations of one kind, such as the reads of a mixed load.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct KindLatency {
     pub succeeded: u64,
@@ -85,7 +90,7 @@ impl Recorder {
         self.never_begun += 1;
     }
 
-    /// Also records a latency under its kind.
+    /// Records a latency under a kind of operation, such as "read". Call it in addition to [`Recorder::succeed`].
     pub fn note_kind(&mut self, kind: &'static str, latency: Duration) {
         let nanos = latency.as_nanos().try_into().unwrap_or(u64::MAX);
         self.kinds.entry(kind).or_insert_with(histogram).saturating_record(nanos);
@@ -98,14 +103,17 @@ impl Recorder {
         self.kinds.iter().map(|(kind, histogram)| (*kind, of(histogram))).collect()
     }
 
+    /// Counts a failure with this error text.
     pub fn fail(&mut self, text: impl Into<String>) {
         *self.errors.entry(text.into()).or_default() += 1;
     }
 
+    /// The total number of failures.
     pub fn failed(&self) -> u64 {
         self.errors.values().sum()
     }
 
+    /// The latencies of all successful operations, and of those that never began.
     pub fn latency(&self) -> Latency {
         read(&self.latency)
     }

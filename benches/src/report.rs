@@ -1,4 +1,6 @@
-//! The report of a run, as text and as JSON, with the resource use of the servers and of the load generator.
+//! The report at the end of a benchmark. A sub-command builds a [`Report`] from the driver's [`Outcome`], and publishes
+//! it as text and, with `--json`, as a file. The names of the fields are the keys in that file. The report includes the
+//! resource use ([`Cost`]) of the servers and of the load generator, which it calls the harness.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, time::SystemTime};
 
@@ -14,14 +16,16 @@ use crate::{
     target::{self, Member},
 };
 
-/// Use of processors and memory over a run.
+/// The CPU time, memory and disk writes that a run has cost.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Cost {
+    /// One entry for each process of `--pid`.
     pub servers: Vec<ProcessCost>,
+    /// The cost of the load generator itself.
     pub harness: ProcessCost,
 }
 
-/// Use of one process over a run.
+/// The resources that one process has used during a run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct ProcessCost {
     pub pid: u32,
@@ -29,17 +33,18 @@ pub struct ProcessCost {
     pub system_seconds: f64,
     /// CPU time in microseconds for each successful operation.
     pub cpu_micros_per_op: f64,
+    /// How often a thread of the process gave up its processor to wait.
     pub voluntary_switches: u64,
     pub voluntary_switches_per_op: f64,
     /// Bytes that the process wrote to disk.
     pub written_bytes: u64,
     pub resident_bytes_before: u64,
     pub resident_bytes_after: u64,
-    /// The largest value since the process began.
+    /// The largest resident memory since the process began, which may have been before the run.
     pub resident_bytes_peak: u64,
 }
 
-/// Usage at the start of a run.
+/// The resource usage at the start of a run, from which [`Before::after`] computes the [`Cost`].
 pub struct Before {
     servers: Vec<(u32, Usage)>,
     harness: Usage,
@@ -51,6 +56,7 @@ impl Cost {
         self.servers.iter().map(|server| server.user_seconds + server.system_seconds).sum()
     }
 
+    /// Begins a measurement: reads the current usage of the servers `pids` and of this process.
     pub fn before(pids: &[u32]) -> Result<Before> {
         let servers = pids.iter().map(|&pid| Ok((pid, Usage::of(pid)?))).collect::<Result<_>>()?;
         Ok(Before { servers, harness: Usage::of_self()? })
@@ -58,7 +64,7 @@ impl Cost {
 }
 
 impl Before {
-    /// What the run has cost, after `ops` successful operations.
+    /// Ends the measurement, and returns what was used since it began. `ops` is the number of successful operations.
     pub fn after(self, ops: u64) -> Result<Cost> {
         let harness = ProcessCost::between(std::process::id(), self.harness, Usage::of_self()?, ops);
         let server = |(pid, before)| Ok(ProcessCost::between(pid, before, Usage::of(pid)?, ops));
@@ -89,13 +95,16 @@ impl ProcessCost {
 /// The settings and results of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
+    /// The name of the sub-command, such as "put".
     pub command: &'static str,
+    /// When the report was made.
     pub unix_seconds: u64,
     pub endpoints: Vec<String>,
     pub conns: u32,
     pub clients: u32,
     pub threads: u32,
-    /// Scheduled operations per second; 0: closed loop.
+    /// The `--rate` in operations per second (open loop); 0 if each client sent as fast as it was answered (closed
+    /// loop).
     pub rate: f64,
     pub seed: u64,
     /// The flags that only this sub-command has.
@@ -103,16 +112,21 @@ pub struct Report {
     pub elapsed_seconds: f64,
     pub succeeded: u64,
     pub failed: u64,
+    /// The throughput: successful operations per second.
     pub per_second: f64,
     pub latency_micros: Latency,
+    /// The number of failures for each error text.
     pub errors: BTreeMap<String, u64>,
+    /// The total size of the response messages of successful unary calls.
     pub answer_bytes: u64,
+    /// The number of keys in the responses, for the loads that count them.
     pub answer_keys: u64,
     /// How often operations were repeated before they succeeded.
     pub retries: u64,
     /// Operations of an open loop that were due but had not begun at the end. `latency_micros` includes the time that
     /// they waited.
     pub never_begun: u64,
+    /// The number of successful operations that ended in each second.
     pub succeeded_by_second: Vec<u64>,
     /// The longest latency among the operations that ended in each second.
     pub slowest_micros_by_second: Vec<f64>,
@@ -123,18 +137,20 @@ pub struct Report {
     pub samples: Vec<Sample>,
     #[serde(flatten)]
     pub cost: Cost,
+    /// The results of the watchers, for loads that have some.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub watch: Option<WatchReport>,
     /// The servers after the run; empty if they could not be asked.
     pub members: Vec<Member>,
 }
 
-/// What watchers saw while puts ran.
+/// The results of the watchers that a benchmark runs beside its operations.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct WatchReport {
     pub watchers: u32,
     pub streams: u32,
     pub connections: u32,
+    /// The number of different key prefixes that were watched.
     pub prefixes: u32,
     /// How long it took to create the watchers, if that was done before the load.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -142,9 +158,11 @@ pub struct WatchReport {
     /// The time from their creation to the last event, if they started at an old revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caught_up_in_seconds: Option<f64>,
+    /// The events that all watchers together have received, without repetitions.
     pub events: u64,
     pub events_expected: u64,
     pub events_missing: u64,
+    /// Events that a watcher received twice or out of order.
     pub events_repeated: u64,
     pub events_per_second: f64,
     /// CPU time of the servers for each event received, including the CPU time of the puts; 0 without --pid.
@@ -155,6 +173,8 @@ pub struct WatchReport {
 }
 
 impl Report {
+    /// Builds the report of the sub-command `command`, whose own flags are `settings`. This also asks the servers for
+    /// their status.
     pub fn new(command: &'static str, args: &CommonArgs, settings: &impl Serialize, outcome: Outcome) -> Self {
         let Outcome { recorder, elapsed, cost, samples, .. } = outcome;
         Self {
@@ -187,7 +207,8 @@ impl Report {
         }
     }
 
-    /// Prints the report, writes the JSON file, and fails if operations failed.
+    /// Prints the report, and writes it to the file of `--json`. Fails if operations have failed, unless
+    /// `--allow-errors` is set.
     pub fn publish(&self, args: &CommonArgs) -> Result<()> {
         print!("{}", self.text());
         if let Some(path) = &args.json {

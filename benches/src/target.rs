@@ -1,4 +1,5 @@
-//! The servers under load: their addresses, and their status after a run.
+//! The servers that a benchmark runs against. This file turns `--endpoints` and the TLS flags into addresses to connect
+//! to, and fetches each server's status for the report.
 
 use anyhow::{Context, Result};
 use daymark_client::{Client, Config, dial::Dialer};
@@ -6,13 +7,13 @@ use serde::Serialize;
 
 use crate::cli::CommonArgs;
 
-/// The servers' addresses, and how to connect to them.
+/// Returns a dialer for each of `--endpoints`, in order. Fails if an endpoint or a TLS setting is invalid.
 pub fn addresses(args: &CommonArgs) -> Result<Vec<Dialer>> {
     let tls = args.tls();
     args.endpoints.iter().map(|endpoint| Ok(Dialer::new(endpoint, tls.as_ref())?)).collect()
 }
 
-/// The status of one member.
+/// The status of one server after a run, from etcd's `Status` call.
 #[derive(Clone, Debug, Serialize)]
 pub struct Member {
     pub endpoint: String,
@@ -22,7 +23,8 @@ pub struct Member {
     pub db_size_in_use_bytes: i64,
 }
 
-/// Asks every server for its status.
+/// Asks every server for its status, and fails if one does not answer. It blocks, so it must not be called inside a
+/// tokio runtime.
 pub fn status(args: &CommonArgs) -> Result<Vec<Member>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

@@ -1,5 +1,8 @@
-//! Watchers that run beside a load, on their own thread. They measure how late events arrive and check that each
-//! watcher gets every event once and in order. This module does not know the load that causes the events.
+//! The watchers of the benchmarks that measure events, such as `bench watch` and `bench updates`. They run on a thread
+//! of their own, measure how late events arrive, and check that each watcher gets every event once and in order.
+//!
+//! A benchmark calls [`Watchers::start`], waits for the events with [`Watchers::settle`], and gets the results from
+//! [`Watchers::report`]. It can put [`MarkedValues`], so that each event tells when its put was sent.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -44,6 +47,7 @@ pub struct Watchers {
 /// What all watchers have received.
 pub struct Received {
     watchers: Vec<Watcher>,
+    /// The number of events of all watchers together, without repetitions.
     pub events: u64,
     /// When the last event arrived.
     pub last: Instant,
@@ -59,14 +63,16 @@ struct Watcher {
     last_revision: i64,
 }
 
-/// Returns the latency of an event, or `None` if it is not recorded. Gets the number of the watcher, the event, and how
-/// many events the watcher has received with it.
+/// A function that computes the latency of an event. Its arguments are the index of the watcher, the event, and the
+/// number of events that the watcher has received, including this one. It returns `None` to record no latency, or an
+/// error text if the event is wrong.
 pub trait Latency: Fn(usize, &Event, u64) -> Result<Option<Duration>, &'static str> + Send + Sync + 'static {}
 
 impl<F: Fn(usize, &Event, u64) -> Result<Option<Duration>, &'static str> + Send + Sync + 'static> Latency for F {}
 
 impl Watchers {
-    /// Creates a watcher for each of `watches`, spread over `streams`, which are spread over `connections`.
+    /// Creates a watcher for each of `watches`, and returns when the server has confirmed all of them. The watchers are
+    /// spread over `streams` watch streams, and the streams over `connections` connections.
     pub fn start(
         args: &CommonArgs,
         connections: u32,
@@ -116,15 +122,17 @@ impl Watchers {
         Ok(Self { connections, streams, created_in, received, _stop: stop })
     }
 
+    /// The number of watchers.
     pub fn count(&self) -> usize {
         self.received().watchers.len()
     }
 
+    /// Locks and returns what has arrived so far. The watchers are blocked while the guard is held.
     pub fn received(&self) -> MutexGuard<'_, Received> {
         self.received.lock().expect("no watcher panicked")
     }
 
-    /// Waits until `events` have arrived, or none has for `timeout`.
+    /// Blocks until the watchers together have received `events` events, or until none has arrived for `timeout`.
     pub fn settle(&self, events: u64, timeout: Duration) {
         let begin = Instant::now();
         while {
@@ -135,8 +143,8 @@ impl Watchers {
         }
     }
 
-    /// Reports what the watchers have received. `expected` gives the number of events for each watcher. Missing and
-    /// repeated events become errors of the run.
+    /// Reports what the watchers have received. `expected` maps the index of a watcher to the number of events that it
+    /// should have. Missing and repeated events are added to the errors in `outcome`.
     pub fn report(&self, outcome: &mut Outcome, expected: impl Fn(usize) -> u64) -> WatchReport {
         let received = self.received();
         let watchers = || received.watchers.iter().enumerate();
@@ -170,7 +178,8 @@ impl Watchers {
         }
     }
 
-    /// As [`Watchers::report`], for watchers that began at an old revision at the time `begin` and need `events` each.
+    /// As [`Watchers::report`], for watchers that had to catch up from an old revision. `begin` is when they were
+    /// started, and `events` is the number of events that each should have.
     pub fn report_catch_up(&self, outcome: &mut Outcome, begin: Instant, events: u64) -> WatchReport {
         let caught_up_in = (self.received().last - begin).as_secs_f64();
         let watch = self.report(outcome, |_| events);
@@ -184,7 +193,8 @@ impl Watchers {
     }
 }
 
-/// Opens `count` connections with one watch each, whose events nobody reads. They end when the result is dropped.
+/// Simulates stuck clients: opens `count` connections, each with the watch `create`, and never reads their events. The
+/// connections close when the returned sender is dropped.
 pub fn never_read(args: &CommonArgs, count: u32, create: WatchCreateRequest) -> Result<oneshot::Sender<()>> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -282,7 +292,8 @@ impl<F: Latency> Stream<F> {
     }
 }
 
-/// Values that begin with the time at which they were sent, and with a number.
+/// Generates values that begin with a mark: the time at which they were sent, and a number such as that of the
+/// operation. A watcher computes the latency of an event from the mark.
 pub struct MarkedValues {
     /// The times in the values count from here.
     origin: Instant,
@@ -290,14 +301,15 @@ pub struct MarkedValues {
 }
 
 impl MarkedValues {
-    /// Size of what a value begins with: nanoseconds since the origin, and the number.
+    /// The size of the mark: 8 bytes for the time in nanoseconds, and 8 for the number.
     pub const MARK_BYTES: u32 = 16;
 
+    /// Creates a generator of values of `size` bytes, which must be at least [`Self::MARK_BYTES`].
     pub fn new(size: u32, seed: u64) -> Self {
         Self { origin: Instant::now(), filler: Values::new(size - Self::MARK_BYTES, seed) }
     }
 
-    /// A value that is sent now.
+    /// Returns a value that is marked with the current time and with `number`.
     pub fn mark(&self, number: u64) -> Bytes {
         let filler = self.filler.for_op(number);
         let mut value = BytesMut::with_capacity(Self::MARK_BYTES as usize + filler.len());
@@ -307,7 +319,8 @@ impl MarkedValues {
         value.freeze()
     }
 
-    /// How long ago the value of an event was sent, and its number.
+    /// Reads the mark in the value of `event`. Returns how long ago the value was sent, and its number. Fails if the
+    /// value is too short to have a mark.
     pub fn read(&self, event: &Event) -> Result<(Duration, u64), &'static str> {
         match event.kv.as_ref().map(|kv| &kv.value[..]) {
             Some(mut value) if value.len() >= Self::MARK_BYTES as usize => {

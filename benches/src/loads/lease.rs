@@ -1,4 +1,5 @@
-//! `daymark bench lease-grant` and `lease-keepalive`: making leases, and renewing them over streams that stay open.
+//! `daymark bench lease-grant` and `lease-keepalive`. The first measures grants of leases. The second measures
+//! renewals, which each client sends over one keep-alive stream that stays open.
 
 use std::sync::Arc;
 
@@ -61,15 +62,18 @@ impl Load for Grants {
     }
 }
 
-/// Renewals of leases.
+/// The workload of `lease-keepalive`: each operation renews one lease. `bench updates` uses it, too.
 pub struct Keepalives {
-    /// Number of leases to renew at random; 0: each client renews its own.
+    /// The number of existing leases from which each operation picks one at random. With 0, each client grants a lease
+    /// of its own and renews that.
     pub leases: u64,
+    /// The TTL, in seconds, of the leases that clients grant for themselves.
     pub ttl: i64,
+    /// The seed from which lease ids and random choices are derived.
     pub seed: u64,
 }
 
-/// One client's open stream.
+/// The state of one client: its keep-alive stream, and the id of its own lease.
 #[derive(Default)]
 pub struct Renewing {
     stream: Option<Duplex<LeaseKeepAliveRequest>>,
@@ -118,12 +122,14 @@ async fn check_renewal(stream: &mut Duplex<LeaseKeepAliveRequest>, id: i64) -> R
     Ok(OpResult::default())
 }
 
+/// Runs `bench lease-grant`, and prints its report.
 pub fn grant(args: &GrantArgs) -> Result<()> {
     let GrantArgs { common, ttl } = args;
     let outcome = driver::run(common, Arc::new(Grants { ttl: *ttl, seed: common.seed }))?;
     Report::new("lease-grant", common, args, outcome).publish(common)
 }
 
+/// Runs `bench lease-keepalive`, and prints its report.
 pub fn keepalive(args: &KeepaliveArgs) -> Result<()> {
     let KeepaliveArgs { common, leases, ttl } = args;
     let outcome = driver::run(common, Arc::new(Keepalives { leases: *leases, ttl: *ttl, seed: common.seed }))?;

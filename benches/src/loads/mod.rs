@@ -1,4 +1,5 @@
-//! The loads: a file for each sub-command, with its flags and its operation.
+//! The workloads of `daymark bench`. Each file has the flags of a sub-command and the function that `cli::run` calls
+//! for it. Most define their operation as a `driver::Load`, let the driver repeat it, and print a `Report`.
 
 pub mod lease;
 pub mod put;

@@ -1,4 +1,5 @@
-//! `daymark bench put`: puts of single keys.
+//! `daymark bench put` measures the throughput and latency of puts. Each operation puts one generated key with a random
+//! value.
 
 use std::sync::Arc;
 
@@ -48,6 +49,7 @@ impl Load for Puts {
     }
 }
 
+/// Runs `bench put`, and prints its report.
 pub fn run(args: &PutArgs) -> Result<()> {
     let PutArgs { common, keys, val_size, lease } = args;
     let (keys, values) = (Keys::new(keys, common.seed), Values::new(*val_size, common.seed));

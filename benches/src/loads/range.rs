@@ -1,5 +1,5 @@
-//! `daymark bench range`: reads of single keys that an earlier `bench put` wrote, or of one given range, at once or
-//! page by page.
+//! `daymark bench range` measures reads. Without a key on the command line, each operation reads one of the keys that
+//! an earlier `bench put` wrote. Otherwise each operation reads the given key or range, in one call or page by page.
 
 use std::sync::Arc;
 
@@ -145,6 +145,7 @@ impl Load for Lists {
     }
 }
 
+/// Runs `bench range`, and prints its report.
 pub fn run(args: &RangeArgs) -> Result<()> {
     let mut args = args.clone();
     if args.key.is_none() && args.keys.key_space_size == 0 {

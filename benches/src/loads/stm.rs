@@ -167,11 +167,12 @@ impl Stm {
     }
 }
 
-/// The mod revision of the only key in an answer; 0 if it does not exist.
+/// The mod revision of the key that a read of one key has returned in `kvs`; 0 if the key does not exist.
 pub fn mod_revision(kvs: &[KeyValue]) -> i64 {
     kvs.first().map_or(0, |kv| kv.mod_revision)
 }
 
+/// Runs `bench stm`, and prints its report.
 pub fn run(args: &StmArgs) -> Result<()> {
     let common = &args.common;
     ensure!(u64::from(args.keys_per_txn) <= args.keys, "--keys-per-txn must be at most --keys");

@@ -82,6 +82,7 @@ impl Load for MixedTxns {
     }
 }
 
+/// Runs `bench txn-mixed`, and prints its report.
 pub fn run(args: &TxnMixedArgs) -> Result<()> {
     let common = &args.common;
     ensure!(args.rw_ratio >= 0.0 && args.rw_ratio.is_finite(), "--rw-ratio must not be negative");

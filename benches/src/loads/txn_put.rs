@@ -1,4 +1,4 @@
-//! `daymark bench txn-put`: transactions of several puts, without a condition.
+//! `daymark bench txn-put` measures transactions without a condition, each of which puts `--txn-ops` different keys.
 
 use std::sync::Arc;
 
@@ -52,6 +52,7 @@ impl Load for PutTxns {
     }
 }
 
+/// Runs `bench txn-put`, and prints its report.
 pub fn run(args: &TxnPutArgs) -> Result<()> {
     let TxnPutArgs { common, keys, val_size, txn_ops } = args;
     ensure!(

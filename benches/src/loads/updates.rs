@@ -1,6 +1,6 @@
-//! `daymark bench updates`: the load of a Kubernetes control plane. Transactions update objects whose mod revision has
-//! not changed, while watchers receive the previous values. Some operations read a page of a list or renew a lease
-//! instead.
+//! `daymark bench updates` imitates the load of a Kubernetes control plane. Most operations update one object (a key)
+//! in a transaction that compares its mod revision. A few read a page of a list or renew a lease instead. Meanwhile,
+//! watchers of all objects receive each update with the previous value.
 
 use std::{
     sync::{
@@ -86,7 +86,7 @@ impl Load for Updates {
 
     async fn perform(&self, lease: &mut Renewing, client: &mut Client, op: u64) -> Result<OpResult, CallError> {
         let object = (fraction(self.seed, op) * self.revisions.len() as f64) as usize;
-        // Not one of those that renew a lease.
+        // The offset keeps these operations apart from those that renew a lease.
         if op % OPS_PER_PAGE == OPS_PER_RENEWAL / 2 {
             let (_, range_end) = KeyRange::prefix(PREFIX).into_wire();
             let page = RangeRequest { key: key(object).into(), range_end, limit: PAGE_KEYS, ..Default::default() };
@@ -167,6 +167,7 @@ fn fill(args: &UpdatesArgs, values: &MarkedValues) -> Result<Vec<AtomicI64>> {
     })
 }
 
+/// Runs `bench updates`: writes the objects, starts the watchers, runs the operations, and prints the report.
 pub fn run(args: &UpdatesArgs) -> Result<()> {
     let UpdatesArgs { common, val_size, watchers, .. } = args;
     let values = Arc::new(MarkedValues::new(*val_size, common.seed));

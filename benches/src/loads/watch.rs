@@ -1,5 +1,5 @@
-//! `daymark bench watch`: puts under the prefixes of many watchers. Measures the time from sending a put to receiving
-//! its event, and checks that each watcher receives each event exactly once.
+//! `daymark bench watch` puts keys under prefixes that many watchers follow. It measures the time from sending a put to
+//! receiving its event, and checks that each watcher receives each event exactly once.
 
 use std::{
     sync::{
@@ -109,11 +109,12 @@ impl Load for WatchedPuts {
     }
 }
 
+/// Runs `bench watch`, and prints its report.
 pub fn run(args: &WatchArgs) -> Result<()> {
     load("watch", args)
 }
 
-/// Runs the load; the report names it `command`.
+/// Runs the benchmark, and prints its report under the name `command`. `bench watch-latency` uses this, too.
 pub fn load(command: &'static str, args: &WatchArgs) -> Result<()> {
     let watches = (0..args.watchers as usize).map(|watcher| {
         let (key, range_end) = KeyRange::prefix(args.prefix(args.prefix_of(watcher))).into_wire();

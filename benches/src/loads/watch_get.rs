@@ -1,5 +1,5 @@
-//! `daymark bench watch-get`: reads of one key while many watchers that start at an old revision catch up. The run ends
-//! when each watcher has received every event.
+//! `daymark bench watch-get` measures the latency of reads of one key while many watchers, which start at an old
+//! revision, catch up. The run ends when each watcher has received every event.
 
 use std::{
     sync::{
@@ -74,6 +74,7 @@ impl Load for Gets {
     }
 }
 
+/// Runs `bench watch-get`: puts the events, starts the reads and then the watchers, and prints the report.
 pub fn run(args: &WatchGetArgs) -> Result<()> {
     let duration = args.common.duration.or(Some(ENDLESS));
     let common = CommonArgs { total: 0, duration, ..args.common.clone() };

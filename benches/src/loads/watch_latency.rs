@@ -1,5 +1,5 @@
-//! `daymark bench watch-latency`: the latency of events while one key is put at a steady rate. This is `bench watch`
-//! with the flags of etcd's `benchmark`.
+//! `daymark bench watch-latency` measures the latency of events while one key is put at a steady rate. It accepts the
+//! flags of etcd's `benchmark watch-latency`, and translates them into a run of `bench watch`.
 
 use std::time::Duration;
 
@@ -40,6 +40,7 @@ pub struct WatchLatencyArgs {
     val_size: u32,
 }
 
+/// Runs `bench watch-latency`, and prints its report.
 pub fn run(args: &WatchLatencyArgs) -> Result<()> {
     ensure!(args.common.rate == 0.0, "--rate is called --put-rate here");
     let watch_conns = args.common.conns;

@@ -1,4 +1,6 @@
-//! `daymark bench watch-progress`: progress requests on streams that watch a quiet key. Run it beside a load of writes.
+//! `daymark bench watch-progress` measures how fast the server answers progress requests. Each client watches a key
+//! that nobody writes, on a stream of its own, and each operation is one request with its answer. Run it while another
+//! benchmark writes.
 
 use std::sync::Arc;
 
@@ -44,6 +46,7 @@ impl Load for ProgressRequests {
     }
 }
 
+/// Runs `bench watch-progress`, and prints its report.
 pub fn run(args: &WatchProgressArgs) -> Result<()> {
     let outcome = driver::run(&args.common, Arc::new(ProgressRequests))?;
     Report::new("watch-progress", &args.common, args, outcome).publish(&args.common)

@@ -1,5 +1,6 @@
-//! `daymark bench watch-resume`: watchers of different prefixes start at an old revision, and catch up with their few
-//! events among many changes of other keys.
+//! `daymark bench watch-resume` measures how fast watchers catch up from an old revision. It first writes a history in
+//! which each watched prefix has a few events among many changes of other keys. Then it starts one watcher for each
+//! prefix at the beginning of that history.
 
 use std::{
     sync::{
@@ -52,7 +53,8 @@ pub struct WatchResumeArgs {
 const OWN_KEYS: u64 = 20;
 const OTHER_KEYS: u64 = 100_000;
 
-/// A prime above any number of watchers. Neighbouring prefixes are then no neighbours in history, which would be faster.
+/// A prime above any number of watchers, which shuffles the order in which prefixes are written. Otherwise neighbouring
+/// prefixes would also be neighbours in the history, which would make catching up unrealistically fast.
 const SCATTER: u64 = 2_654_435_761;
 
 fn prefix(watcher: u64) -> String {
@@ -86,6 +88,7 @@ impl Load for Missed {
     }
 }
 
+/// Runs `bench watch-resume`, and prints its report.
 pub fn run(args: &WatchResumeArgs) -> Result<()> {
     ensure!(args.common.duration.is_none(), "this load has no --duration: it makes --total puts of other keys");
     let (watchers, events) = (u64::from(args.watchers), u64::from(args.events));
