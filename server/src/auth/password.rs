@@ -153,6 +153,7 @@ impl Passwords {
         let (reply, answer) = oneshot::channel();
         let thread = thread::Builder::new().name("password".into()).spawn(move || {
             lower_priority();
+            crate::machine::use_all_cores();
             // The caller may have left.
             let _ = reply.send(slow());
             drop(permit);

@@ -24,6 +24,9 @@ const WAIT_PER_RUN_MAX: f64 = 1.25;
 /// After a heavy load, the threads are pinned again only after this many steps with a light one. So a load that is
 /// heavy only on one core spends little time there.
 const LIGHT_STEPS_MIN: u32 = 10;
+/// The threads are unpinned after this time without a write. Soon afterwards the member is idle and its steps are a
+/// second apart, and a flood of reads must not wait that long for more cores.
+const QUIET_MAX: Duration = Duration::from_secs(1);
 
 /// Sets the CPU affinity of the threads on the request path. It must run on a thread that is not one of them: the
 /// affinity of that thread shows which cores the process may use.
@@ -33,9 +36,10 @@ pub(super) struct Affinity {
     /// When the last step ran, and the times of the threads then.
     last: (Instant, CpuTimes),
     policy: Policy,
-    /// The core that the threads are pinned to, or were pinned to last.
+    /// The core that the threads are pinned to.
     core: Option<usize>,
-    is_pinned: bool,
+    /// Until the threads are pinned for the first time, no affinity is changed.
+    was_pinned: bool,
 }
 
 impl Affinity {
@@ -46,45 +50,37 @@ impl Affinity {
             let name = read_thread_file(*thread, "comm").unwrap_or_default();
             matches!(name.trim_end(), "raft" | "wal" | "apply") || name.starts_with("net-")
         };
-        let threads: Vec<Pid> = all_threads().filter(is_on_path).collect();
-        let times = CpuTimes::of(&threads).filter(|times| !times.ran.is_zero())?;
-        Some(Self { threads, last: (Instant::now(), times), policy: Policy::default(), core: None, is_pinned: false })
+        Some(Self::of(all_threads().filter(is_on_path).collect())).filter(|found| !found.last.1.ran.is_zero())
     }
 
-    /// Pins or unpins the threads, by their load since the last step. An idle member is never pinned, because its steps
-    /// are a second apart, and a flood of reads must not wait that long for more cores.
-    pub(super) fn step(&mut self, is_idle: bool) {
-        let now = (Instant::now(), CpuTimes::of(&self.threads).unwrap_or(self.last.1));
+    fn of(threads: Vec<Pid>) -> Self {
+        let last = (Instant::now(), CpuTimes::of(&threads));
+        Self { threads, last, policy: Policy::default(), core: None, was_pinned: false }
+    }
+
+    /// Pins or unpins the threads, by their load since the last step. `quiet_for` is the time since the last write.
+    pub(super) fn step(&mut self, quiet_for: Duration) {
+        let now = (Instant::now(), CpuTimes::of(&self.threads));
         let (then, times_then) = std::mem::replace(&mut self.last, now);
-        let is_light = self.policy.may_pin(now.1.since(times_then), now.0 - then);
-        self.set_pinned(is_light && !is_idle);
+        let may_pin = self.policy.may_pin(now.1.since(times_then), now.0 - then);
+        self.set_pinned(may_pin && quiet_for < QUIET_MAX);
     }
 
-    /// Compares the affinity of every thread with what it should be, because a container's cores may change at any
-    /// time. A refused system call changes nothing: the member is then only slower.
-    fn set_pinned(&mut self, wants_pinned: bool) {
-        let Ok(allowed) = sched_getaffinity(None) else { return };
-        let keeps_core = self.is_pinned && self.core.is_some_and(|core| allowed.is_set(core));
-        if wants_pinned && !keeps_core {
-            // Threads that have inherited the old core get all cores back first.
-            self.set_pinned(false);
-            // The scheduler has just woken this thread, on an idle core if there is one.
-            self.core = Some(sched_getcpu());
-        }
-        self.is_pinned = wants_pinned;
-        let Some(core) = self.core else { return };
-        let mut one_core = CpuSet::new();
-        one_core.set(core);
+    /// Checks the affinity of every thread of the process. A container's cores may change at any time, and a thread
+    /// that a pinned one has started inherits its one core. If a system call is refused, the member is only slower.
+    fn set_pinned(&mut self, is_pinned: bool) {
+        self.was_pinned |= is_pinned;
+        let (true, Ok(allowed)) = (self.was_pinned, sched_getaffinity(None)) else { return };
+        // The scheduler has just woken the calling thread, on an idle core if there is one.
+        self.core = is_pinned.then(|| self.core.filter(|core| allowed.is_set(*core)).unwrap_or_else(sched_getcpu));
+        let of_path = self.core.map_or(allowed, |core| {
+            let mut one_core = CpuSet::new();
+            one_core.set(core);
+            one_core
+        });
         for thread in all_threads() {
-            let Ok(present) = sched_getaffinity(Some(thread)) else { continue };
-            let wanted = match self.threads.contains(&thread) {
-                true if wants_pinned => one_core,
-                true => allowed,
-                // A thread that a pinned one has started, for example for a long read, inherits its affinity.
-                false if present == one_core => allowed,
-                false => present,
-            };
-            if wanted != present {
+            let wanted = if self.threads.contains(&thread) { of_path } else { allowed };
+            if sched_getaffinity(Some(thread)).is_ok_and(|present| present != wanted) {
                 let _ = sched_setaffinity(Some(thread), &wanted);
             }
         }
@@ -107,7 +103,11 @@ struct Policy {
 impl Policy {
     /// `used` are the times of the threads in the last step, which has lasted `elapsed`.
     fn may_pin(&mut self, used: CpuTimes, elapsed: Duration) -> bool {
-        let is_light = used.ran <= elapsed.mul_f64(RUN_SHARE_MAX) && used.waited <= used.ran.mul_f64(WAIT_PER_RUN_MAX);
+        // The kernel counts a wait only when it ends. So threads that have not run at all may be waiting still, for
+        // example behind a real-time task.
+        let is_light = !used.ran.is_zero()
+            && used.ran <= elapsed.mul_f64(RUN_SHARE_MAX)
+            && used.waited <= used.ran.mul_f64(WAIT_PER_RUN_MAX);
         self.light_steps_missing = if is_light { self.light_steps_missing.saturating_sub(1) } else { LIGHT_STEPS_MIN };
         self.light_steps_missing == 0
     }
@@ -123,16 +123,15 @@ struct CpuTimes {
 }
 
 impl CpuTimes {
-    /// Reads `schedstat`, whose first two numbers are these times in nanoseconds.
-    fn of(threads: &[Pid]) -> Option<Self> {
+    /// Reads `schedstat`, whose first two numbers are these times in nanoseconds. A thread that has ended counts as 0.
+    fn of(threads: &[Pid]) -> Self {
         let mut sum = Self::default();
-        for thread in threads {
-            let text = read_thread_file(*thread, "schedstat")?;
-            let mut times = text.split(' ').map(|nanos| nanos.parse().ok().map(Duration::from_nanos));
-            sum.ran += times.next()??;
-            sum.waited += times.next()??;
+        for text in threads.iter().filter_map(|thread| read_thread_file(*thread, "schedstat")) {
+            let mut times = text.split(' ').map(|nanos| Duration::from_nanos(nanos.parse().unwrap_or(0)));
+            sum.ran += times.next().unwrap_or_default();
+            sum.waited += times.next().unwrap_or_default();
         }
-        Some(sum)
+        sum
     }
 
     fn since(self, earlier: Self) -> Self {
@@ -168,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_busy_or_contended_core_is_left_at_once() {
-        for (ran_ms, waited_ms, is_light) in [(0, 0, true), (35, 30, true), (80, 0, false), (5, 20, false)] {
+        for (ran_ms, waited_ms, is_light) in [(0, 0, false), (35, 30, true), (80, 0, false), (5, 20, false)] {
             assert_eq!(may_pin(&mut Policy::default(), ran_ms, waited_ms), is_light, "{ran_ms} {waited_ms}");
         }
     }
@@ -187,14 +186,13 @@ mod tests {
         (id.recv().unwrap(), keep_alive)
     }
 
+    /// This is one test, because pinning changes the affinity of all threads of the process.
     #[test]
     fn only_the_request_path_stays_pinned_until_the_end() {
         let allowed = sched_getaffinity(None).unwrap();
         let cores = |thread| sched_getaffinity(Some(thread)).unwrap();
         let (on_path, _alive) = start_thread();
-        let last = (Instant::now(), CpuTimes::default());
-        let mut affinity =
-            Affinity { threads: vec![on_path], last, policy: Policy::default(), core: None, is_pinned: false };
+        let mut affinity = Affinity::of(vec![on_path]);
         affinity.set_pinned(true);
         let pinned = cores(on_path);
         assert_eq!((pinned.count(), sched_getaffinity(None).unwrap()), (1, allowed));
@@ -204,6 +202,19 @@ mod tests {
         affinity.set_pinned(true);
         assert_eq!((cores(on_path), cores(heir)), (pinned, allowed));
 
+        let long_work = thread::spawn(move || {
+            sched_setaffinity(None, &pinned).unwrap();
+            crate::machine::use_all_cores();
+            sched_getaffinity(None).unwrap()
+        });
+        assert_eq!(long_work.join().unwrap(), allowed);
+
+        // A step that sees the thread neither run nor wait.
+        affinity.last.1.ran = Duration::MAX;
+        affinity.step(Duration::ZERO);
+        assert_eq!(cores(on_path), allowed);
+
+        affinity.set_pinned(true);
         drop(affinity);
         assert_eq!(cores(on_path), allowed);
     }

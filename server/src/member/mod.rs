@@ -242,7 +242,7 @@ impl Member {
         if let Some(mut affinity) = (config.shares_core && medium != Medium::Memory).then(Affinity::new).flatten() {
             let published = published.clone();
             let step = move || {
-                affinity.step(published.activity.is_idle());
+                affinity.step(published.activity.quiet_for());
                 Ok(())
             };
             timers.push(repeat("affinity", affinity::INTERVAL, Box::new(step))?);

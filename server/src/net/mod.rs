@@ -73,6 +73,7 @@ impl NetThreads {
             let (opened, is_open) = std::sync::mpsc::channel();
             let body = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread()
+                    .on_thread_start(crate::machine::use_all_cores)
                     .enable_all()
                     .max_blocking_threads(limits::POOL_THREADS)
                     .build_local(LocalOptions::default());

@@ -75,9 +75,13 @@ impl Activity {
         self.threads.lock().retain(|thread| thread.id() != own.id());
     }
 
-    /// Whether the member has had no work for two seconds.
-    pub fn is_idle(&self) -> bool {
-        self.begun.elapsed() >= Duration::from_millis(self.last_ms.load(Ordering::SeqCst)) + IDLE_AFTER
+    /// The time since the member last had work.
+    pub fn quiet_for(&self) -> Duration {
+        self.begun.elapsed().saturating_sub(Duration::from_millis(self.last_ms.load(Ordering::SeqCst)))
+    }
+
+    fn is_idle(&self) -> bool {
+        self.quiet_for() >= IDLE_AFTER
     }
 
     /// Returns when the pause ends; none if work has just arrived. The flag is set before this check, and `note` reads
