@@ -235,7 +235,7 @@ fn a_canceled_stream_stops_reading() {
         // The client disconnects when the read begins.
         let (tell_begun, begun) = mpsc::channel();
         let (go_on, may_go_on) = mpsc::channel();
-        backend.meanwhile(Family::Current, move || {
+        backend.before_next_iteration(Family::Current, move || {
             tell_begun.send(()).expect("somebody waits");
             may_go_on.recv().expect("somebody lets it go on");
         });
@@ -243,10 +243,10 @@ fn a_canceled_stream_stops_reading() {
         occupied.await.expect("no panic").expect("released");
         begun.recv().expect("it begins");
         drop(serving);
-        let before = backend.passed();
+        let before = backend.rows_visited();
         go_on.send(()).expect("it waits");
         tokio::task::spawn_blocking(|| ()).await.expect("the pool has one thread, which is free again");
-        let passed = backend.passed() - before;
+        let passed = backend.rows_visited() - before;
         assert!(passed < MANY as u64 / 2, "{passed} records were read after the client had disconnected");
     });
     member.stop();

@@ -36,7 +36,7 @@ impl TombstoneMerger {
         let is_busy = self.merge.as_ref().is_some_and(|merge| !merge.is_finished());
         if is_busy || self.published.disk_space() != DiskSpace::Ok || !self.published.has_space_to_merge() {
             // The tombstones may be gone before a merge could begin.
-            return keyspace.leave_tombstones();
+            return keyspace.discard_tombstone_report();
         }
         let work = move || {
             let begun = Instant::now();

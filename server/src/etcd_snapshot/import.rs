@@ -217,7 +217,7 @@ fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> 
             true => lease::import_attachment(import, id, &key)?,
             // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease
             // with the same id would not have the key attached.
-            false => import.take_lease(&key)?,
+            false => import.detach_lease(&key)?,
         }
     }
     Ok(())

@@ -154,9 +154,9 @@ fn disk(shared: &Shared, wal: &Wal, out: &mut Exposition) {
     }
     let refused = u8::from(published.disk_space() != DiskSpace::Ok);
     out.gauge("daymark_disk_writes_refused", "1: this member refuses writes because the disk is full", refused);
-    let syncs = class_histogram(&stats.sync_classes, stats.sync_total);
+    let syncs = bucket_histogram(&stats.sync_buckets, stats.sync_total);
     out.histogram("etcd_disk_wal_fsync_duration_seconds", "duration of syncs of the log", &syncs);
-    let writes = class_histogram(&stats.write_classes, stats.write_total);
+    let writes = bucket_histogram(&stats.write_buckets, stats.write_total);
     out.histogram("etcd_disk_wal_write_duration_seconds", "duration of writes to the log", &writes);
     out.gauge("etcd_disk_wal_write_bytes_total", "bytes written to the log", stats.bytes_written_total);
     let (defrag, snapshot) = (published.durations.defrag.sample(), published.durations.snapshot.sample());
@@ -209,13 +209,13 @@ fn bookmarks(published: &Published, out: &mut Exposition) {
 
 /// Converts the write-ahead log's counts of durations to a histogram with etcd's buckets, which begin at 1 ms. The
 /// log's finer buckets below that are merged into the first.
-fn class_histogram(classes: &[u64], total: Duration) -> HistogramSample {
+fn bucket_histogram(buckets: &[u64], total: Duration) -> HistogramSample {
     const FIRST_BOUND: Duration = Duration::from_millis(1);
     let mut count = 0;
     let mut cumulative = Vec::new();
-    for (class, seen) in classes.iter().enumerate() {
+    for (bucket, seen) in buckets.iter().enumerate() {
         count += seen;
-        if let Some(bound) = WalStats::sync_class_bound(class).filter(|bound| *bound >= FIRST_BOUND) {
+        if let Some(bound) = WalStats::bucket_bound(bucket).filter(|bound| *bound >= FIRST_BOUND) {
             cumulative.push((bound.as_secs_f64(), count));
         }
     }

@@ -262,15 +262,7 @@ impl Member {
             "listen-metrics-urls" = ?texts(&config.listen_metrics),
             "now serving peer/client/metrics"
         );
-        Ok(Self {
-            net,
-            timers,
-            raft,
-            wal_thread,
-            apply_thread,
-            keyspace: storage.keyspace,
-            _lock: lock,
-        })
+        Ok(Self { net, timers, raft, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
     }
 
     /// Stops the member. Running calls end, new ones are refused. The state is flushed, so that the next start has

@@ -23,7 +23,7 @@ const ROWS_FILE: &str = "rows";
 type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
 /// A function to call before the next iteration of a family.
-type Meanwhile = (Family, Box<dyn FnOnce() + Send>);
+type IterationHook = (Family, Box<dyn FnOnce() + Send>);
 
 /// A backend with one `BTreeMap` for each column family, all behind one lock. While a cursor uses a map, the next write
 /// copies the whole map, which is simple but slow.
@@ -31,8 +31,8 @@ type Meanwhile = (Family, Box<dyn FnOnce() + Send>);
 pub struct MemBackend {
     state: RwLock<Families>,
     looked_up: AtomicU64,
-    passed: AtomicU64,
-    meanwhile: Mutex<Option<Meanwhile>>,
+    rows_visited: AtomicU64,
+    before_next_iteration: Mutex<Option<IterationHook>>,
     cannot_reclaim: AtomicBool,
 }
 
@@ -66,8 +66,8 @@ impl MemBackend {
     }
 
     /// Registers `what` to be called once, just before the next iteration of `family`, to simulate a concurrent writer.
-    pub fn meanwhile(&self, family: Family, what: impl FnOnce() + Send + 'static) {
-        *self.meanwhile.lock() = Some((family, Box::new(what)));
+    pub fn before_next_iteration(&self, family: Family, what: impl FnOnce() + Send + 'static) {
+        *self.before_next_iteration.lock() = Some((family, Box::new(what)));
     }
 
     /// Makes every later [`Backend::reclaim`] fail, as RocksDB does when compactions run out of disk space.
@@ -81,8 +81,8 @@ impl MemBackend {
     }
 
     /// Number of rows that cursors have visited.
-    pub fn passed(&self) -> u64 {
-        self.passed.load(Ordering::Relaxed)
+    pub fn rows_visited(&self) -> u64 {
+        self.rows_visited.load(Ordering::Relaxed)
     }
 
     fn lookup(map: &Map, key: &[u8], out: &mut Vec<u8>) -> bool {
@@ -124,16 +124,16 @@ impl Backend for MemBackend {
     }
 
     fn iterate(&self, family: Family, span: Span<'_>, direction: Direction) -> Result<Box<dyn Cursor + '_>> {
-        let meanwhile = self.meanwhile.lock().take_if(|(of, _)| *of == family);
-        if let Some((_, what)) = meanwhile {
+        let hook = self.before_next_iteration.lock().take_if(|(of, _)| *of == family);
+        if let Some((_, what)) = hook {
             what();
         }
         let map = self.state.read().live[family as usize].clone();
-        Ok(MemCursor::open(map, span, direction, &self.passed))
+        Ok(MemCursor::open(map, span, direction, &self.rows_visited))
     }
 
     fn view(&self) -> Box<dyn View + '_> {
-        Box::new(MemView { live: self.state.read().live.clone(), passed: &self.passed })
+        Box::new(MemView { live: self.state.read().live.clone(), rows_visited: &self.rows_visited })
     }
 
     fn write(&self, batch: &mut WriteBatch) -> Result<()> {
@@ -253,7 +253,7 @@ fn take_row(rest: &mut &[u8]) -> Option<(usize, Bytes, Bytes)> {
 
 struct MemView<'a> {
     live: [Map; 5],
-    passed: &'a AtomicU64,
+    rows_visited: &'a AtomicU64,
 }
 
 impl View for MemView<'_> {
@@ -262,7 +262,7 @@ impl View for MemView<'_> {
     }
 
     fn iterate(&self, family: Family, span: Span<'_>) -> Result<Box<dyn Cursor + '_>> {
-        Ok(MemCursor::open(self.live[family as usize].clone(), span, Direction::Forward, self.passed))
+        Ok(MemCursor::open(self.live[family as usize].clone(), span, Direction::Forward, self.rows_visited))
     }
 }
 
@@ -272,14 +272,14 @@ struct MemCursor<'a> {
     end: Bound<Bytes>,
     direction: Direction,
     here: Option<(Bytes, Bytes)>,
-    passed: &'a AtomicU64,
+    rows_visited: &'a AtomicU64,
 }
 
 impl<'a> MemCursor<'a> {
-    fn open(map: Map, span: Span<'_>, direction: Direction, passed: &'a AtomicU64) -> Box<dyn Cursor + 'a> {
+    fn open(map: Map, span: Span<'_>, direction: Direction, rows_visited: &'a AtomicU64) -> Box<dyn Cursor + 'a> {
         let end = span.end.map_or(Bound::Unbounded, |end| Bound::Excluded(Bytes::copy_from_slice(end)));
         let start = Bound::Included(Bytes::copy_from_slice(span.start));
-        let mut cursor = MemCursor { map, start, end, direction, here: None, passed };
+        let mut cursor = MemCursor { map, start, end, direction, here: None, rows_visited };
         if !span.is_empty() {
             cursor.step();
         }
@@ -293,7 +293,7 @@ impl<'a> MemCursor<'a> {
             Direction::Backward => rest.next_back(),
         };
         self.here = next.map(|(key, value)| (key.clone(), value.clone()));
-        self.passed.fetch_add(u64::from(self.here.is_some()), Ordering::Relaxed);
+        self.rows_visited.fetch_add(u64::from(self.here.is_some()), Ordering::Relaxed);
     }
 }
 

@@ -48,7 +48,7 @@ pub struct WriteBatch {
 /// One change of a write batch: family, key, and the new value, or none for a deletion.
 pub type ChangeRef<'a> = (Family, &'a [u8], Option<&'a [u8]>);
 
-/// A savepoint in a write batch. [`WriteBatch::mark`] creates it, and [`WriteBatch::cut`] rolls back to it.
+/// A savepoint in a write batch. [`WriteBatch::mark`] creates it, and [`WriteBatch::rollback_to`] rolls back to it.
 #[derive(Copy, Clone, Debug)]
 pub struct Mark {
     blocks: usize,
@@ -147,14 +147,14 @@ impl WriteBatch {
         self.byte_len
     }
 
-    /// Marks the present length of the batch, so that `cut` can truncate to it.
+    /// Marks the present length of the batch, so that `rollback_to` can truncate to it.
     pub fn mark(&self) -> Mark {
         let bytes = self.blocks.last().map_or(0, Vec::len);
         Mark { blocks: self.blocks.len(), bytes, changes: self.changes.len(), byte_len: self.byte_len }
     }
 
     /// Removes every change that was added after `mark`.
-    pub fn cut(&mut self, mark: Mark) {
+    pub fn rollback_to(&mut self, mark: Mark) {
         assert!(mark.byte_len <= self.byte_len && mark.changes <= self.changes.len());
         self.blocks.truncate(mark.blocks);
         if let Some(last) = self.blocks.last_mut() {
@@ -243,7 +243,7 @@ mod tests {
             let kept = fill(&mut batch, round, 100);
             let mark = batch.mark();
             fill(&mut batch, 100, 200);
-            batch.cut(mark);
+            batch.rollback_to(mark);
             for ((_, _, value), at) in &kept {
                 assert_eq!(at.map(|at| batch.value(at)), value.as_deref());
             }
@@ -299,7 +299,7 @@ mod tests {
         let mut batch = WriteBatch::default();
         let mark = batch.mark();
         fill(&mut batch, 0, 9);
-        batch.cut(mark);
+        batch.rollback_to(mark);
         assert!(batch.is_empty() && batch.changes().next().is_none());
         fill(&mut batch, 0, 9);
         assert_eq!(batch.len(), 9);

@@ -116,7 +116,7 @@ impl Keyspace {
 
     /// Discards the report of a run of tombstones without merging it. The next read or delete that meets the run
     /// reports it again.
-    pub fn leave_tombstones(&self) {
+    pub fn discard_tombstone_report(&self) {
         self.shared.load().old_tombstones.store(None);
     }
 

@@ -140,7 +140,7 @@ impl Import {
 
     /// Detaches an existing key from its lease, as if the key's last put had named none. This is for keys whose lease
     /// is missing in the imported store.
-    pub fn take_lease(&mut self, key: &[u8]) -> Result<()> {
+    pub fn detach_lease(&mut self, key: &[u8]) -> Result<()> {
         // The undo record may still be in the batch.
         if self.newest.contains_key(key) {
             self.write()?;
@@ -319,7 +319,7 @@ mod tests {
             let leased: Vec<_> = leased.map(|(key, (lease, _))| (Bytes::from(vec![*key]), *lease)).collect();
             prop_assert_eq!(import.leased(), leased.clone());
             for (key, _) in leased.iter().filter(|(_, lease)| *lease == 1) {
-                import.take_lease(key).unwrap();
+                import.detach_lease(key).unwrap();
             }
             import.finish(LogId { term: 1, index: 1 }, bump).unwrap();
             let (keyspace, _writer) = Keyspace::open(backend).unwrap();

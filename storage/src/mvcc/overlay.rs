@@ -70,7 +70,7 @@ impl Overlay {
             }
         }
         self.key_changes.truncate(mark.key_changes);
-        self.batch.cut(mark.batch);
+        self.batch.rollback_to(mark.batch);
     }
 
     /// Adds a change of `key` from the state `previous` to `newest`. This writes the new record, the undo record and,

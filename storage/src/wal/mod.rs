@@ -164,11 +164,11 @@ pub struct WalStats {
     pub sync_total: Duration,
     /// Time spent in writes of log data, before the syncs.
     pub write_total: Duration,
-    /// A histogram of the durations of writes, with the same buckets as `sync_classes`.
-    pub write_classes: [u64; DURATION_BUCKETS + 1],
+    /// A histogram of the durations of writes, with the same buckets as `sync_buckets`.
+    pub write_buckets: [u64; DURATION_BUCKETS + 1],
     /// A histogram of the durations of syncs. The buckets end at 250 us, 500 us, ... 8 s, and the last one has no
     /// bound. The counts are not cumulative.
-    pub sync_classes: [u64; DURATION_BUCKETS + 1],
+    pub sync_buckets: [u64; DURATION_BUCKETS + 1],
     /// Bytes from the oldest needed segment to the end of the log.
     pub live_bytes: u64,
     /// Operations that wait to be written.
@@ -180,9 +180,9 @@ pub struct WalStats {
 }
 
 impl WalStats {
-    /// Returns the upper bound of the histogram bucket with the index `class`, or `None` for the last bucket.
-    pub fn sync_class_bound(class: usize) -> Option<Duration> {
-        (class < DURATION_BUCKETS).then(|| Duration::from_micros(250) * (1 << class))
+    /// Returns the upper bound of the histogram bucket with the index `bucket`, or `None` for the last bucket.
+    pub fn bucket_bound(bucket: usize) -> Option<Duration> {
+        (bucket < DURATION_BUCKETS).then(|| Duration::from_micros(250) * (1 << bucket))
     }
 }
 
@@ -375,8 +375,8 @@ impl Wal {
             sync_count: counters.syncs.load(Ordering::Relaxed),
             sync_total: Duration::from_nanos(counters.sync_nanos.load(Ordering::Relaxed)),
             write_total: Duration::from_nanos(counters.write_nanos.load(Ordering::Relaxed)),
-            write_classes: std::array::from_fn(|class| counters.write_classes[class].load(Ordering::Relaxed)),
-            sync_classes: std::array::from_fn(|class| counters.sync_classes[class].load(Ordering::Relaxed)),
+            write_buckets: std::array::from_fn(|bucket| counters.write_buckets[bucket].load(Ordering::Relaxed)),
+            sync_buckets: std::array::from_fn(|bucket| counters.sync_buckets[bucket].load(Ordering::Relaxed)),
             live_bytes: counters.live_bytes.load(Ordering::Relaxed),
             queue_depth,
             queue_bytes,
@@ -464,9 +464,9 @@ struct Counters {
     bytes_written: AtomicU64,
     syncs: AtomicU64,
     write_nanos: AtomicU64,
-    write_classes: [AtomicU64; DURATION_BUCKETS + 1],
+    write_buckets: [AtomicU64; DURATION_BUCKETS + 1],
     sync_nanos: AtomicU64,
-    sync_classes: [AtomicU64; DURATION_BUCKETS + 1],
+    sync_buckets: [AtomicU64; DURATION_BUCKETS + 1],
     live_bytes: AtomicU64,
     /// The position after the last frame.
     end: AtomicU64,

@@ -100,7 +100,7 @@ impl Spares {
     }
 
     /// Returns a shared flag that is true while the disk has no space for a spare.
-    pub fn is_full(&self) -> Arc<AtomicBool> {
+    pub fn disk_full_flag(&self) -> Arc<AtomicBool> {
         self.maker.is_full.clone()
     }
 
@@ -123,7 +123,7 @@ impl Spares {
     }
 
     /// Makes the spare that [`Spares::want`] has asked for, on the calling thread. Does nothing if the background
-    /// thread runs. A full disk is not returned as an error, but sets the flag of [`Spares::is_full`].
+    /// thread runs. A full disk is not returned as an error, but sets the flag of [`Spares::disk_full_flag`].
     pub fn step(&self) -> Result<()> {
         if self.thread.is_some() || !self.maker.stock.lock().is_wanted {
             return Ok(());
@@ -351,7 +351,7 @@ mod tests {
         let (spares, _was_asked, answer) = asked_for_space();
         meanwhile(&spares);
         answer.send(Ok(0)).unwrap();
-        let full = spares.is_full();
+        let full = spares.disk_full_flag();
         // Ends the thread, after it has handled the answer.
         drop(spares);
         full.load(Ordering::Relaxed)

@@ -126,7 +126,7 @@ impl WalWorker {
             control_reserve_bytes: control_reserve_bytes(options.segment_bytes),
             state: Mutex::new(state),
             wake: Condvar::new(),
-            full: setup.spares.is_full(),
+            full: setup.spares.disk_full_flag(),
             durable_end: AtomicU64::new(end_behind(recovered.last)),
             counters: Counters::default(),
         });
@@ -483,20 +483,20 @@ impl SharedLog {
 impl Counters {
     fn count_write(&self, took: Duration) {
         self.write_nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
-        self.write_classes[class_of(took)].fetch_add(1, Ordering::Relaxed);
+        self.write_buckets[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
 
     fn count_sync(&self, took: Duration) {
-        let class = class_of(took);
+        let bucket = bucket_of(took);
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.sync_nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
-        self.sync_classes[class].fetch_add(1, Ordering::Relaxed);
+        self.sync_buckets[bucket].fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// The bucket of a duration.
-fn class_of(took: Duration) -> usize {
+fn bucket_of(took: Duration) -> usize {
     (0..DURATION_BUCKETS)
-        .find(|class| WalStats::sync_class_bound(*class).is_some_and(|bound| took <= bound))
+        .find(|bucket| WalStats::bucket_bound(*bucket).is_some_and(|bound| took <= bound))
         .unwrap_or(DURATION_BUCKETS)
 }

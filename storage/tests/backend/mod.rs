@@ -58,7 +58,7 @@ fn batches_are_ordered_and_span_families(backend: &dyn Backend) {
     batch.delete(Family::Current, b"a");
     let mark = batch.mark();
     batch.put(Family::Meta, b"cut", b"off");
-    batch.cut(mark);
+    batch.rollback_to(mark);
     let at = batch.put(Family::Current, b"a", b"");
     assert_eq!((batch.value(at), batch.len()), (&b""[..], 4));
     backend.write(&mut batch).unwrap();

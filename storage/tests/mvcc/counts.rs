@@ -73,9 +73,9 @@ impl Store {
 
     /// The count, and whether it read more than the ends of the range.
     fn count(&self, range: &KeyRange, revision: i64) -> (i64, bool) {
-        let before = self.backend.passed();
+        let before = self.backend.rows_visited();
         let count = self.keyspace.read(revision).unwrap().count(range).unwrap();
-        (count, self.backend.passed() - before > 2_500)
+        (count, self.backend.rows_visited() - before > 2_500)
     }
 }
 
@@ -141,15 +141,15 @@ fn a_start_reads_only_so_much_of_large_values() {
     // As the backend flushes by itself: the stored index stays old.
     store.backend.flush().unwrap();
     let store = store.crash();
-    let passed = store.backend.passed();
+    let passed = store.backend.rows_visited();
     assert!(passed < 100, "{passed} records were read to bring the index up to date");
     assert_eq!(store.count(&all(), 0).0, 10);
 
     let mut store = Store::new();
     (0..100).for_each(|number| store.put_large(number, 32 << 10));
-    let before = store.backend.passed();
+    let before = store.backend.rows_visited();
     let store = Store::open(store.backend);
-    let passed = store.backend.passed() - before;
+    let passed = store.backend.rows_visited() - before;
     assert!(passed < 80, "{passed} records were read to make an index");
     store.maintain();
     assert_eq!(store.count(&all(), 0).0, 100);
@@ -229,9 +229,9 @@ fn a_count_of_few_keys_reads_little_history() {
     // A restart loses the latest changes in memory.
     let store = Store::open(store.backend);
     store.maintain();
-    let passed = store.backend.passed();
+    let passed = store.backend.rows_visited();
     assert_eq!(store.count(&part(1_000..1_600), before).0, 600);
-    let passed = store.backend.passed() - passed;
+    let passed = store.backend.rows_visited() - passed;
     assert!(passed < 5_000, "{passed} records were read");
     assert_eq!(store.count(&KeyRange::all(), before), (20_000, true), "all of it for a large one");
 }
@@ -257,7 +257,7 @@ fn two_changes_too_large_for_the_feed_are_both_read() {
     delete(&mut store, b"a");
     let (keyspace, backend) = (store.keyspace.clone(), store.backend.clone());
     let (hand_over, taken_back) = std::sync::mpsc::channel();
-    backend.meanwhile(Family::Undo, move || {
+    backend.before_next_iteration(Family::Undo, move || {
         delete(&mut store, b"b");
         store.put(0..1);
         assert_eq!(store.count(&KeyRange::all(), 0).0, 1);
@@ -281,7 +281,7 @@ fn a_count_after_writes_reads_the_ends_of_the_range() {
     let mut txn = store.writer.begin();
     txn.put(key(200_000), "v".into(), 0).unwrap();
     txn.finish();
-    let before = store.backend.passed();
+    let before = store.backend.rows_visited();
     let mut txn = store.writer.begin();
     let now = txn.base_revision();
     txn.put(key(200_001), "v".into(), 0).unwrap();
@@ -294,7 +294,7 @@ fn a_count_after_writes_reads_the_ends_of_the_range() {
     assert_eq!(count(&all(), now), 100_001, "as it was before the transaction");
     assert_eq!(count(&all(), now - 1), 100_000, "as it was before the batch");
     assert_eq!(count(&part(5..99_995), 0), 99_989);
-    let passed = store.backend.passed() - before;
+    let passed = store.backend.rows_visited() - before;
     assert!(passed < 10_000, "{passed} records were read");
 }
 

@@ -93,7 +93,7 @@ fn many_threads_append_and_read() {
     let told: Vec<_> = receiver.iter().take(2000).collect();
     assert!(told.iter().enumerate().all(|(at, (index, ok))| at as u64 == *index && *ok), "in order, all durable");
     let stats = wal.stats();
-    assert!(stats.sync_count < 2000 && stats.sync_classes.iter().sum::<u64>() == stats.sync_count, "{stats:?}");
+    assert!(stats.sync_count < 2000 && stats.sync_buckets.iter().sum::<u64>() == stats.sync_count, "{stats:?}");
     stop_thread(wal, thread);
 }
 

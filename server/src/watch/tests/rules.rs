@@ -625,7 +625,7 @@ fn a_scan_that_panics_is_not_taken_for_a_pool_that_stops() {
     let client = world.open();
     client.create(from(2, on_key("a")));
     world.turn();
-    world.backend.meanwhile(Family::Undo, || panic!("while it reads"));
+    world.backend.before_next_iteration(Family::Undo, || panic!("while it reads"));
     assert!(catch_unwind(AssertUnwindSafe(|| world.run_job())).is_err());
     world.run_until_idle();
     reads(&client, &["created 0 @2"]);
