@@ -212,7 +212,7 @@ impl Sink {
     }
 
     /// Adds this sink to `backlog`, which then limits its credit, too. The sink must be empty.
-    pub fn share(&self, backlog: &Arc<Backlog>) {
+    pub fn join_backlog(&self, backlog: &Arc<Backlog>) {
         self.shared.borrow_mut().backlog = Some(backlog.clone());
     }
 

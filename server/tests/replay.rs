@@ -209,7 +209,7 @@ fn text(answers: &[CommandResult]) -> Vec<String> {
 /// batch. Only the first variant has watchers.
 fn check_grouping(commands: &[Generated], cuts: Vec<(usize, bool)>) -> Result<(), TestCaseError> {
     let mut one_by_one = Machine::open(MemBackend::new());
-    one_by_one.mailbox.want_events(true);
+    one_by_one.mailbox.set_wants_events(true);
     for (index, command) in commands.iter().enumerate() {
         let entry = one_by_one.entry(index as u64 + 1, std::slice::from_ref(command));
         one_by_one.applier.step([entry]).expect("applied");
@@ -311,7 +311,7 @@ fn check_replacement(commands: &[Generated], behind: usize, at: usize) -> Result
     };
     apply(&mut ahead, 0, at);
     apply(&mut follower, 0, behind);
-    follower.mailbox.want_events(true);
+    follower.mailbox.set_wants_events(true);
     while follower.published.leases.pop().is_some() {}
     follower.published.leases.take_overflow();
 
@@ -465,7 +465,7 @@ fn put(number: u64) -> Generated {
 #[test]
 fn events_count_with_the_log_entry_that_they_keep() {
     let mut machine = Machine::open(MemBackend::new());
-    machine.mailbox.want_events(true);
+    machine.mailbox.set_wants_events(true);
     let put = |key: &'static str, bytes: usize| {
         let put = pb::PutRequest { key: key.into(), value: vec![0; bytes].into(), ..Default::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
@@ -487,7 +487,7 @@ fn many_counts_end_a_write_batch_early() {
     let count = pb::RangeRequest { count_only: true, ..range };
     for (read, batches_expected) in [(None, 1..2), (Some(first), 2..20), (Some(count), 2..20)] {
         let mut machine = Machine::open(MemBackend::new());
-        machine.mailbox.want_events(true);
+        machine.mailbox.set_wants_events(true);
         let entry = |index: u64| {
             let put = pb::PutRequest { key: format!("q{index:04}").into(), ..Default::default() };
             let mut success = vec![op(pb::request_op::Request::RequestPut(put))];

@@ -268,7 +268,7 @@ impl Applier {
         self.commands = 0;
         self.command_bytes = 0;
         self.base_revision = self.writer.latest_revision();
-        self.state.want_events(self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events()));
+        self.state.set_wants_events(self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events()));
     }
 
     /// Commits the open write batch, publishes it, and sends its events and replies. The order matters.

@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn watchers_with_long_backlogs_share_the_thread() {
         let (mailbox, mut watch) = (Mailbox::new(1 << 10), CountingWatch::default());
-        mailbox.want_events(true);
+        mailbox.set_wants_events(true);
         for first_revision in 2..12 {
             let batch = AppliedBatch { first_revision, last_revision: first_revision, events: Vec::new(), bytes: 1 };
             assert!(mailbox.push_applied(&Arc::new(batch)));

@@ -118,7 +118,7 @@ impl Mailbox {
     /// Returns whether to wake the thread. If the queue is full, the batch is skipped, and the thread reads its events
     /// from the history on disk.
     pub fn push_applied(&self, batch: &Arc<AppliedBatch>) -> bool {
-        // If apply does not see the flag of `want_events` yet, the thread sees the published revision afterwards.
+        // If apply does not see the flag of `set_wants_events` yet, the thread sees the published revision afterwards.
         if !self.wants_events.load(Ordering::SeqCst) {
             return false;
         }
@@ -158,13 +158,13 @@ impl Mailbox {
 
     /// Called by the net thread: sets whether it has watchers. After setting it, the thread must load the current
     /// revision, because the events up to that revision may not have been queued.
-    pub fn want_events(&self, want: bool) {
+    pub fn set_wants_events(&self, want: bool) {
         self.wants_events.store(want, Ordering::SeqCst);
     }
 
     /// Called by the net thread: sets whether reads wait for an applied index. After setting it, the thread must load
     /// the applied index again, because an earlier change does not wake it.
-    pub fn want_applied(&self, want: bool) {
+    pub fn set_wants_applied(&self, want: bool) {
         self.wants_applied.store(want, Ordering::SeqCst);
     }
 

@@ -115,7 +115,7 @@ impl Reader {
                 return Poll::Ready(());
             }
             self.waiting.borrow_mut().push((index, context.waker().clone()));
-            self.published.mailboxes[self.thread].want_applied(true);
+            self.published.mailboxes[self.thread].set_wants_applied(true);
             // Apply may have reached the index before it could see the flag. Then the waker stays in the list, and
             // causes one needless wake.
             match self.published.applied_index() >= index {
@@ -136,7 +136,7 @@ impl Reader {
         let applied = self.published.applied_index();
         waiting.extract_if(.., |(index, _)| *index <= applied).for_each(|(_, waker)| waker.wake());
         if waiting.is_empty() {
-            self.published.mailboxes[self.thread].want_applied(false);
+            self.published.mailboxes[self.thread].set_wants_applied(false);
         }
     }
 

@@ -31,8 +31,8 @@ use crate::apply::state::bookmarks::rows::{self, Oversize, Page};
 use crate::error::Error;
 use crate::read::Reader;
 use crate::request::{Backlog, Context, Reply, Request, RequestStream, Sink};
+use crate::watch::bookmark::{BookmarkWatcher, share_backlog};
 use crate::watch::catch_up::BlockingPool;
-use crate::watch::follow::{self, Follower};
 use crate::watch::{Engine, encode};
 
 /// Size of a page that the net thread reads itself. It is also the size of all pages while memory is short.
@@ -104,10 +104,10 @@ impl BookmarkWatches {
 
     async fn send_events(&self, bookmark: &pb::Bookmark, mut position: Position, sink: &Sink) -> Result<(), Error> {
         let (keyspace, range) = (self.reader.keyspace(), KeyRange::from_wire(&bookmark.key, &bookmark.range_end));
-        let backlog = follow::share_backlog(&self.engine.borrow(), sink);
+        let backlog = share_backlog(&self.engine.borrow(), sink);
         let mut ended = self.reader.published.bookmark_ended.subscribe();
         // A bookmark that cannot be resumed gets no first response.
-        position.read(keyspace, position.next_revision - 1, 0, Oversize::Leave)?;
+        position.read(keyspace, position.next_revision - 1, 0, Oversize::Omit)?;
         sink.push(encode::message(&WatchResponse { created: true, ..self.progress(position.next_revision - 1) }));
         let mut has_caught_up = false;
         loop {
@@ -115,22 +115,22 @@ impl BookmarkWatches {
             if sink.is_closed() {
                 return Ok(());
             }
-            let follower = Follower::start(&self.engine, sink, &range, bookmark.prev_kv);
-            let page = position.read(keyspace, follower.after, SMALL_PAGE_BYTES, Oversize::Leave)?;
+            let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv);
+            let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES, Oversize::Omit)?;
             self.send(page, &mut position, sink, &backlog);
-            if position.next_revision <= follower.after {
-                drop(follower);
+            if position.next_revision <= watcher.after {
+                drop(watcher);
                 self.send_journal_pages(&mut position, sink, &backlog).await?;
                 continue;
             }
             if !std::mem::replace(&mut has_caught_up, true) {
-                sink.push(encode::message(&self.progress(follower.after)));
+                sink.push(encode::message(&self.progress(watcher.after)));
             }
             position.next_revision = loop {
                 tokio::select! {
                     biased;
                     _ = ended.changed() => drop(live(rows::record(keyspace, &bookmark.name)?.as_ref(), bookmark.id)?),
-                    behind = follower.fall_behind() => match behind {
+                    behind = watcher.fall_behind() => match behind {
                         Some(next_revision) => break next_revision,
                         None => return Ok(()),
                     },
@@ -156,7 +156,7 @@ impl BookmarkWatches {
                 (self.reader.published.keyspace.clone(), position.clone(), oneshot::channel());
             let (to, bytes_max) = (keyspace.current_revision(), backlog.room().clamp(SMALL_PAGE_BYTES, PAGE_BYTES));
             // The call may have ended meanwhile.
-            self.pool.run(Box::new(move || drop(answer.send(from.read(&keyspace, to, bytes_max, Oversize::Take)))));
+            self.pool.run(Box::new(move || drop(answer.send(from.read(&keyspace, to, bytes_max, Oversize::Include)))));
             self.send(answered.await.map_err(|_| Error::Stopped)??, position, sink, backlog);
             if position.next_revision > to {
                 return Ok(());

@@ -21,9 +21,9 @@ use prost::Message;
 
 use super::chunk::{Chunk, Interests, MATCHES_MAX, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
-use super::packed::{self, Packed};
+use super::payload_cache::{self, PayloadCache};
 use super::watcher::{Flags, WatcherState};
-use super::{Engine, Key};
+use super::{Engine, SlotKey};
 use crate::error::Error;
 use crate::published::mailbox::Mailbox;
 use crate::request::Backlog;
@@ -75,7 +75,7 @@ impl BlockingPool for tokio::runtime::Handle {
 pub struct CatchUp {
     pool: Rc<dyn BlockingPool>,
     /// Watchers that wait for their turn, ordered by next revision.
-    queue: BTreeSet<(i64, Key)>,
+    queue: BTreeSet<(i64, SlotKey)>,
     /// The next scan, while it gathers watchers.
     gathered: Option<Scan>,
     /// Whether a scan runs. There is at most one.
@@ -84,7 +84,7 @@ pub struct CatchUp {
     /// The result of the last scan.
     chunk: Chunk,
     /// Watchers that wait for events of `chunk`: first those for which it was read, then those that were queued later.
-    served: VecDeque<Key>,
+    served: VecDeque<SlotKey>,
     /// How many watchers that the chunk was read for have not been served yet. The next scan waits for
     /// them, because some need more than the chunk and should join it.
     unserved: usize,
@@ -97,7 +97,7 @@ pub struct CatchUp {
     /// Whether the next scan is a round-robin scan.
     continues_round: bool,
     /// Encoded events that other watchers of the same group will probably need soon.
-    packed: Packed,
+    payload_cache: PayloadCache,
 }
 
 /// One read of history.
@@ -106,7 +106,7 @@ struct Scan {
     start: i64,
     /// The lowest next revision of its watchers.
     from: i64,
-    watchers: VecDeque<Key>,
+    watchers: VecDeque<SlotKey>,
     /// What they watch; taken by the read.
     interests: Interests,
     /// False if one of the watchers has [`Flags::SCANS`].
@@ -142,13 +142,13 @@ impl CatchUp {
             reach: bounds::SCAN_REVISIONS,
             scanned_to: 0,
             continues_round: false,
-            packed: Packed::default(),
+            payload_cache: PayloadCache::default(),
         }
     }
 
     /// Queues a watcher that needs all events from `next_revision` on. Returns its new state: `Scanned` if the result
     /// of the last scan has its next events, otherwise `Queued`.
-    pub(super) fn enqueue(&mut self, next_revision: i64, group: Key, watcher: Key) -> WatcherState {
+    pub(super) fn enqueue(&mut self, next_revision: i64, group: SlotKey, watcher: SlotKey) -> WatcherState {
         if self.chunk.has_next_events(group, next_revision) {
             self.served.push_back(watcher);
             return WatcherState::Scanned;
@@ -158,7 +158,7 @@ impl CatchUp {
     }
 
     /// Removes a watcher in the state `Queued`. `next_revision` must be the revision with which it was queued.
-    pub(super) fn dequeue(&mut self, next_revision: i64, watcher: Key) {
+    pub(super) fn dequeue(&mut self, next_revision: i64, watcher: SlotKey) {
         let found = self.queue.remove(&(next_revision, watcher));
         assert!(found, "a queued watcher is in the queue under its next revision");
     }
@@ -171,7 +171,7 @@ impl CatchUp {
     /// Called periodically. Drops the result of the last scan and the cached responses if no watcher has used them
     /// since the previous call.
     pub(super) fn on_tick(&mut self) {
-        self.packed.on_tick();
+        self.payload_cache.on_tick();
         if !mem::take(&mut self.is_used) && self.served.is_empty() {
             self.chunk = Chunk::default();
         }
@@ -179,7 +179,7 @@ impl CatchUp {
 
     /// Delivers `chunk` from now on, first to `watchers`. Returns the watchers that still waited
     /// for the previous chunk.
-    fn adopt(&mut self, chunk: Chunk, watchers: VecDeque<Key>) -> VecDeque<Key> {
+    fn adopt(&mut self, chunk: Chunk, watchers: VecDeque<SlotKey>) -> VecDeque<SlotKey> {
         if !matches!(chunk.source, Source::Keys(_)) {
             self.scanned_to = self.scanned_to.max(chunk.next_revision);
             // `reach` grows slowly: otherwise busy watchers further on would soon fill the scan with
@@ -192,9 +192,13 @@ impl CatchUp {
     }
 
     /// Takes watchers from the queue whose next revisions lie in `from..to`, at most as many as one turn serves.
-    fn take(&mut self, from: i64, to: i64) -> Vec<Key> {
-        let taken: Vec<_> =
-            self.queue.range((from, Key::least())..(to, Key::least())).take(bounds::WATCHERS_MAX).copied().collect();
+    fn take(&mut self, from: i64, to: i64) -> Vec<SlotKey> {
+        let taken: Vec<_> = self
+            .queue
+            .range((from, SlotKey::least())..(to, SlotKey::least()))
+            .take(bounds::WATCHERS_MAX)
+            .copied()
+            .collect();
         taken.iter().for_each(|entry| _ = self.queue.remove(entry));
         taken.into_iter().map(|(_, key)| key).collect()
     }
@@ -238,7 +242,7 @@ impl CatchUp {
         if from >= to {
             return None;
         }
-        self.queue.range((from, Key::least())..(to, Key::least())).next().map(|(revision, _)| *revision)
+        self.queue.range((from, SlotKey::least())..(to, SlotKey::least())).next().map(|(revision, _)| *revision)
     }
 }
 
@@ -275,7 +279,7 @@ impl Engine {
             let Some(key) = next else { continue };
             self.unparking.push_back(stream);
             if self.watchers.get(key).is_some_and(|watcher| watcher.state == WatcherState::Parked) {
-                self.send_packed(key);
+                self.send_cached(key);
                 self.update_state(key);
                 unparked += 1;
             }
@@ -286,14 +290,14 @@ impl Engine {
     }
 
     /// Sends a watcher the responses that were built for others of its group, as far as its stream has credit.
-    fn send_packed(&mut self, key: Key) {
+    fn send_cached(&mut self, key: SlotKey) {
         let (watcher, compact_revision) = (&mut self.watchers[key], self.keyspace.compact_revision());
         let sink = &self.streams[watcher.stream].sink;
         let fragment_bytes = self.groups.fragment_bytes(watcher.group, &self.options);
         while !watcher.flags.has(Flags::BOOKMARK)
             && sink.credit() > 0
             && let Some((payload, next)) =
-                self.catch_up.packed.get(watcher.group, watcher.next_revision, compact_revision)
+                self.catch_up.payload_cache.get(watcher.group, watcher.next_revision, compact_revision)
         {
             let prefix =
                 self.headers.progress(self.keyspace.current_revision(), watcher.watch_id).encode_to_vec().into();
@@ -339,7 +343,7 @@ impl Engine {
     }
 
     /// Takes watchers that are in no list, and returns those that can be served. The others are parked or cancelled.
-    fn start_serving(&mut self, watchers: Vec<Key>) -> Vec<Key> {
+    fn start_serving(&mut self, watchers: Vec<SlotKey>) -> Vec<SlotKey> {
         let compact_revision = self.keyspace.compact_revision();
         let mut servable = Vec::with_capacity(watchers.len());
         for key in watchers {
@@ -425,7 +429,7 @@ impl Engine {
         }
         *unserved = unserved.saturating_sub(count);
         *is_used = true;
-        let watchers: Vec<Key> = served.drain(..count).filter(|key| self.watchers.get(*key).is_some()).collect();
+        let watchers: Vec<SlotKey> = served.drain(..count).filter(|key| self.watchers.get(*key).is_some()).collect();
         let watchers = self.start_serving(watchers);
         let chunk = mem::take(&mut self.catch_up.chunk);
         self.send_matches(&watchers, &chunk.events.iter().collect::<Vec<_>>(), &chunk.matches, chunk.next_revision - 1);
@@ -436,7 +440,7 @@ impl Engine {
     /// Ends the streams of `watchers`, because their history cannot be read and no event may be
     /// skipped silently. It also stops the member, because the clients would come back and fail
     /// again. If the pool has stopped, the member is already stopping.
-    fn fail(&mut self, watchers: VecDeque<Key>, error: &ReadError) {
+    fn fail(&mut self, watchers: VecDeque<SlotKey>, error: &ReadError) {
         tracing::error!(%error, watchers = watchers.len(), "history for watchers cannot be read");
         if !matches!(error, ReadError::Storage(StorageError::Stopped)) {
             (self.on_fatal)(&error.to_string());
@@ -451,13 +455,13 @@ impl Engine {
 
     /// Delivers to each watcher the events that `matches` lists for it, from its next revision up to
     /// `up_to`, as far as its stream has credit.
-    fn send_matches(&mut self, watchers: &[Key], events: &[&Event], matches: &[(Key, u32)], up_to: i64) {
+    fn send_matches(&mut self, watchers: &[SlotKey], events: &[&Event], matches: &[(SlotKey, u32)], up_to: i64) {
         let backlog = self.backlog.clone();
         let prev_floor = self.keyspace.compact_revision();
         let mut responses = Responses { events, backlog: &backlog, prev_floor, encoded: HashMap::new() };
         let mut prefixes = self.headers.prefixes(self.keyspace.current_revision());
-        let needs = |key: &Key| (self.watchers[*key].group, self.watchers[*key].next_revision, *key);
-        let mut needs: Vec<(Key, i64, Key)> = watchers.iter().map(needs).collect();
+        let needs = |key: &SlotKey| (self.watchers[*key].group, self.watchers[*key].next_revision, *key);
+        let mut needs: Vec<(SlotKey, i64, SlotKey)> = watchers.iter().map(needs).collect();
         needs.sort_unstable();
         for run in needs.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
             let (group, next_revision, _) = run[0];
@@ -472,8 +476,8 @@ impl Engine {
     /// Sends `matches` to watchers of one group that need the same revisions.
     fn send_to_group(
         &mut self,
-        mut run: Vec<Key>,
-        mut matches: &[(Key, u32)],
+        mut run: Vec<SlotKey>,
+        mut matches: &[(SlotKey, u32)],
         up_to: i64,
         responses: &mut Responses<'_>,
         prefixes: &mut Prefixes,
@@ -484,7 +488,7 @@ impl Engine {
         let receivers = self.groups.rows[group].watchers as usize;
         while let Some(found) = matches.first() {
             let revision = responses.revision(found);
-            let end = self.catch_up.packed.start_after(group, revision);
+            let end = self.catch_up.payload_cache.start_after(group, revision);
             let before_end = &matches[..matches.partition_point(|found| responses.revision(found) < end)];
             // The payload is built for the first watcher with credit. There may be none.
             let mut payload = Payload::default();
@@ -507,10 +511,11 @@ impl Engine {
                 return;
             }
             matches = &matches[payload.len()..];
-            let fits = self.backlog.room() >= packed::ROOM_BYTES_MIN && payload.byte_len() <= bounds::RESPONSE_BYTES;
+            let fits =
+                self.backlog.room() >= payload_cache::ROOM_BYTES_MIN && payload.byte_len() <= bounds::RESPONSE_BYTES;
             if run.len() < receivers && fits {
                 let next_revision = matches.first().map_or(up_to + 1, |found| responses.revision(found));
-                self.catch_up.packed.insert((group, revision), payload, next_revision, responses.prev_floor);
+                self.catch_up.payload_cache.insert((group, revision), payload, next_revision, responses.prev_floor);
             }
         }
         for key in run {
@@ -531,14 +536,20 @@ struct Responses<'a> {
 }
 
 impl Responses<'_> {
-    fn revision(&self, (_, index): &(Key, u32)) -> i64 {
+    fn revision(&self, (_, index): &(SlotKey, u32)) -> i64 {
         self.events[*index as usize].kv.mod_revision
     }
 
     /// The events of the next response, taken from `matches`: whole revisions, and only one if the backlog is full.
-    fn pack(&mut self, matches: &[(Key, u32)], with_prev: bool, receivers: usize, fragment_bytes: usize) -> Payload {
+    fn pack(
+        &mut self,
+        matches: &[(SlotKey, u32)],
+        with_prev: bool,
+        receivers: usize,
+        fragment_bytes: usize,
+    ) -> Payload {
         let (events, bytes_max) = (self.events, self.backlog.room().min(bounds::RESPONSE_BYTES));
-        let event = |found: &(Key, u32)| events[found.1 as usize];
+        let event = |found: &(SlotKey, u32)| events[found.1 as usize];
         let of_revision = matches.chunk_by(|one, next| event(one).kv.mod_revision == event(next).kv.mod_revision);
         let mut payload = Payload::default();
         for matches in of_revision.take(bounds::RESPONSE_REVISIONS_MAX) {

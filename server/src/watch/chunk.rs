@@ -1,17 +1,17 @@
 //! Reads past events from disk for watchers that are behind. `catch_up` collects what these watchers want in
 //! [`Interests`] and calls [`Chunk::read`] on a thread pool. The resulting [`Chunk`] holds the events, and tells which
 //! group wants which of them. A *group* is the set of all watchers with the same key range and options, and is
-//! identified by a [`Key`].
+//! identified by a [`SlotKey`].
 
 use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, ReadError};
 use hashbrown::{HashMap, HashSet};
 
-use super::Key;
+use super::SlotKey;
 use super::watcher::{Flags, Interest};
 use crate::matcher::Matcher;
 
 /// A sorted list of pairs, each of a group and the index of an event that the group wants.
-pub type Matches = Vec<(Key, u32)>;
+pub type Matches = Vec<(SlotKey, u32)>;
 
 /// A chunk ends once it has about this many [`Matches`]. A limit on its events would not be enough, because any number
 /// of groups may want the same event.
@@ -27,15 +27,15 @@ const BY_KEY_BYTES_MAX: usize = 16 << 20;
 /// The key ranges and filters of the groups that are served together.
 #[derive(Default)]
 pub struct Interests {
-    groups: HashMap<Key, Interest>,
-    matcher: Matcher<Key>,
+    groups: HashMap<SlotKey, Interest>,
+    matcher: Matcher<SlotKey>,
     /// Whether some group wants previous values.
     with_prev: bool,
 }
 
 impl Interests {
     /// Adds a group unless it is there already.
-    pub fn add(&mut self, group: Key, interest: &Interest) {
+    pub fn add(&mut self, group: SlotKey, interest: &Interest) {
         self.groups.entry(group).or_insert_with(|| {
             self.matcher.insert(&interest.range(), group);
             self.with_prev |= interest.flags.has(Flags::PREV_KV);
@@ -96,7 +96,7 @@ pub enum Source {
     /// Like `Scan`, but after an attempt to read by key was abandoned as too expensive.
     ScanInstead,
     /// By looking up the history of each watched key. The chunk covers only these groups.
-    Keys(HashSet<Key>),
+    Keys(HashSet<SlotKey>),
 }
 
 impl Chunk {
@@ -167,7 +167,7 @@ impl Chunk {
     }
 
     /// Whether the chunk has the next events of a watcher of `group` that needs everything from `next_revision` on.
-    pub fn has_next_events(&self, group: Key, next_revision: i64) -> bool {
+    pub fn has_next_events(&self, group: SlotKey, next_revision: i64) -> bool {
         let is_covered = (self.from..self.next_revision).contains(&next_revision);
         is_covered && self.matches.binary_search_by_key(&group, |(group, _)| *group).is_ok()
     }
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn matching_ends_after_a_whole_revision() {
-        let (mut names, mut interests) = (SlotMap::<Key, ()>::default(), Interests::default());
+        let (mut names, mut interests) = (SlotMap::<SlotKey, ()>::default(), Interests::default());
         for number in 0..MATCHES_MAX / 2 {
             let flags = if number == 0 { Flags::NO_PUT } else { Flags::default() };
             let end = RangeEnd::Before(format!("a{number:06}").into());

@@ -11,13 +11,13 @@ use slotmap::SlotMap;
 
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::watcher::{Flags, Groups, Watcher, WatcherState};
-use super::{Engine, Key};
+use super::{Engine, SlotKey};
 use crate::published::mailbox::AppliedBatch;
 
 impl Engine {
     /// Delivers the revisions of `batch` above the cursor to live watchers, in one response per revision and watcher.
     pub(super) fn deliver(&mut self, batch: &AppliedBatch) {
-        let mut touched: Vec<(Key, Payload)> = Vec::new();
+        let mut touched: Vec<(SlotKey, Payload)> = Vec::new();
         for events in batch.events.chunk_by(|one, next| one.kv.mod_revision == next.kv.mod_revision) {
             let revision = events[0].kv.mod_revision;
             debug_assert!((batch.first_revision..=batch.last_revision).contains(&revision));
@@ -51,7 +51,7 @@ impl Engine {
         }
     }
 
-    fn deliver_to_group(&mut self, group: Key, mut payload: Payload, revision: i64, prefixes: &mut Prefixes) {
+    fn deliver_to_group(&mut self, group: SlotKey, mut payload: Payload, revision: i64, prefixes: &mut Prefixes) {
         self.groups.rows[group].payload = None;
         let fragment_bytes = self.groups.fragment_bytes(group, &self.options);
         if payload.byte_len() < fragment_bytes {
@@ -84,7 +84,7 @@ impl Engine {
     pub(super) fn skip_to(&mut self, revision: i64) {
         let first_missing = self.cursor + 1;
         self.cursor = revision;
-        let groups: Vec<Key> = self.groups.rows.keys().collect();
+        let groups: Vec<SlotKey> = self.groups.rows.keys().collect();
         for group in groups {
             let live = mem::take(&mut self.groups.rows[group].live);
             self.groups.live -= live.len();
@@ -127,7 +127,7 @@ impl Engine {
 const MISSING_TICKS_MAX: u32 = 3;
 
 /// Removes a watcher from the live watchers of its group. The caller sets its new state.
-pub(super) fn leave_live(groups: &mut Groups, watchers: &mut SlotMap<Key, Watcher>, key: Key) {
+pub(super) fn leave_live(groups: &mut Groups, watchers: &mut SlotMap<SlotKey, Watcher>, key: SlotKey) {
     let watcher = &watchers[key];
     let WatcherState::Live { index } = watcher.state else { unreachable!("only a live watcher leaves") };
     let live = &mut groups.rows[watcher.group].live;

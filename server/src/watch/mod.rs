@@ -5,15 +5,15 @@
 //!
 //! Reading order: [`ring`] (recent events) and [`watcher`] (the state of a watcher), [`encode`] (from events to bytes),
 //! [`Engine`] (streams and requests), [`deliver`] (watchers that are up to date), [`chunk`] and [`catch_up`] (watchers
-//! that are behind), [`progress`] (progress notifications), [`follow`] (watchers of bookmarks).
+//! that are behind), [`progress`] (progress notifications), [`bookmark`] (watchers of bookmarks).
 
+pub mod bookmark;
 pub mod catch_up;
 pub mod chunk;
 pub mod deliver;
 pub mod encode;
-pub mod follow;
 pub mod gauges;
-mod packed;
+mod payload_cache;
 pub mod progress;
 pub mod ring;
 pub mod watcher;
@@ -68,10 +68,10 @@ pub trait WatchTurn {
 slotmap::new_key_type! {
     /// Identifies a stream, a group or a watcher within one engine. This is a slot map key, not a key of the store. The
     /// key of a removed entry never finds a later entry that reuses its slot.
-    pub struct Key;
+    pub struct SlotKey;
 }
 
-impl Key {
+impl SlotKey {
     /// A key that no other one precedes, for bounds of ordered sets.
     fn least() -> Self {
         KeyData::from_ffi(0).into()
@@ -80,7 +80,7 @@ impl Key {
 
 /// Identifies a watch stream, which is one call of the Watch RPC, within one engine.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
-pub struct StreamId(Key);
+pub struct StreamId(SlotKey);
 
 /// The settings of an [`Engine`].
 #[derive(Clone, Debug)]
@@ -151,16 +151,16 @@ pub struct Engine {
     // The net thread changes these fields.
     cursor: i64,
     ring: Ring,
-    streams: SlotMap<Key, StreamState>,
-    watchers: SlotMap<Key, Watcher>,
+    streams: SlotMap<SlotKey, StreamState>,
+    watchers: SlotMap<SlotKey, Watcher>,
     groups: Groups,
     /// Watchers that begin at a later revision than the next one, ordered by that revision. They
     /// become live once it comes next.
-    future: BTreeSet<(i64, Key)>,
+    future: BTreeSet<(i64, SlotKey)>,
     catch_up: CatchUp,
     readers: Readers,
     /// Streams that have credit again and still have parked watchers.
-    unparking: VecDeque<Key>,
+    unparking: VecDeque<SlotKey>,
     /// A published revision above the cursor whose batch has not arrived, and for how many ticks.
     missing: Option<(i64, u32)>,
     /// Memory of all watchers, as `limits` counts it.
@@ -175,12 +175,12 @@ struct StreamState {
     sink: Sink,
     /// Notified when credit returns and when the stream ends.
     changed: Rc<Notify>,
-    watchers: HashMap<i64, Key>,
+    watchers: HashMap<i64, SlotKey>,
     /// The memory of these watchers, as `limits` counts it.
     watchers_bytes: usize,
     next_id: i64,
     /// Watchers that wait for credit, the longest waiting first. Some of the keys may be stale.
-    parked: VecDeque<Key>,
+    parked: VecDeque<SlotKey>,
     /// Whether the stream is in `unparking`.
     is_unparking: bool,
     requires_leader: bool,
@@ -205,11 +205,11 @@ impl StreamState {
 /// Streams whose sinks have called back since the last turn.
 struct Signals {
     mailbox: Arc<Mailbox>,
-    streams: RefCell<Vec<Key>>,
+    streams: RefCell<Vec<SlotKey>>,
 }
 
 impl Signals {
-    fn raise(&self, stream: Key) {
+    fn raise(&self, stream: SlotKey) {
         let mut streams = self.streams.borrow_mut();
         if streams.is_empty() {
             self.mailbox.wake();
@@ -261,7 +261,7 @@ impl Engine {
 
     /// Adds a stream without watchers. Its responses go to `sink`, whose callback the engine sets.
     pub fn open(&mut self, sink: Sink) -> StreamId {
-        sink.share(&self.backlog);
+        sink.join_backlog(&self.backlog);
         let changed = Rc::new(Notify::new());
         let stream = self.streams.insert(StreamState {
             sink: sink.clone(),
@@ -310,7 +310,7 @@ impl Engine {
     /// Ends the streams whose clients require a leader, with [`Error::NoLeader`]. Called when the member has had no
     /// leader for three election timeouts.
     pub fn cut_leaderless(&mut self) {
-        let streams: Vec<Key> = self.streams.keys().filter(|key| self.streams[*key].requires_leader).collect();
+        let streams: Vec<SlotKey> = self.streams.keys().filter(|key| self.streams[*key].requires_leader).collect();
         for stream in streams {
             self.end(stream, Err(Error::NoLeader));
         }
@@ -401,7 +401,14 @@ impl Engine {
 
     /// Adds a watcher and returns its key. The watcher is not in the list of any state yet, so the caller must call
     /// `update_state` or cancel it.
-    fn add_watcher(&mut self, stream: Key, watch_id: i64, interest: Interest, next_revision: i64, flags: Flags) -> Key {
+    fn add_watcher(
+        &mut self,
+        stream: SlotKey,
+        watch_id: i64,
+        interest: Interest,
+        next_revision: i64,
+        flags: Flags,
+    ) -> SlotKey {
         let (state, bytes) = (&mut self.streams[stream], interest.bytes());
         state.watchers_bytes += bytes;
         self.watchers_bytes += bytes;
@@ -435,7 +442,7 @@ impl Engine {
 
     /// Tells a watcher that the history it needs is compacted. As in etcd, its id stays taken until
     /// the client cancels it. The watcher must be in no list.
-    fn cancel_compacted(&mut self, key: Key) {
+    fn cancel_compacted(&mut self, key: SlotKey) {
         let watcher = &mut self.watchers[key];
         watcher.state = WatcherState::Compacted;
         let response = pb::WatchResponse {
@@ -449,14 +456,14 @@ impl Engine {
         self.respond(stream, response);
     }
 
-    fn respond(&self, stream: Key, response: pb::WatchResponse) {
+    fn respond(&self, stream: SlotKey, response: pb::WatchResponse) {
         if let Some(state) = self.streams.get(stream) {
             state.sink.push(encode::message(&response));
         }
     }
 
     /// Ends a call and removes its stream.
-    fn end(&mut self, stream: Key, end: Result<(), Error>) {
+    fn end(&mut self, stream: SlotKey, end: Result<(), Error>) {
         if let Some(state) = self.streams.get(stream) {
             state.sink.finish(end);
             self.close(StreamId(stream));
@@ -465,7 +472,7 @@ impl Engine {
 
     /// Gives a watcher that is in no list its state, and puts it into the list of that state: live,
     /// future, parked or queued. It may also turn out to be compacted.
-    fn update_state(&mut self, key: Key) {
+    fn update_state(&mut self, key: SlotKey) {
         let watcher = &mut self.watchers[key];
         if watcher.next_revision > self.cursor + 1 {
             watcher.state = WatcherState::Future;
@@ -483,7 +490,7 @@ impl Engine {
         watcher.flags.set(Flags::FUTURE, false);
         let stream = &mut self.streams[watcher.stream];
         if watcher.flags.has(Flags::BOOKMARK) {
-            watcher.state = WatcherState::Returned;
+            watcher.state = WatcherState::HandedBack;
             stream.changed.notify_one();
         } else if stream.sink.credit() == 0 {
             watcher.state = WatcherState::Parked;
@@ -517,7 +524,7 @@ impl Engine {
         }
     }
 
-    fn drop_watcher(&mut self, key: Key) {
+    fn drop_watcher(&mut self, key: SlotKey) {
         let Some(watcher) = self.watchers.get(key) else { return };
         match watcher.state {
             WatcherState::Live { .. } => deliver::leave_live(&mut self.groups, &mut self.watchers, key),
@@ -527,7 +534,7 @@ impl Engine {
             }
             WatcherState::Queued => self.catch_up.dequeue(watcher.next_revision, key),
             // Scans and parked lists skip keys that are no longer in use.
-            WatcherState::Scanned | WatcherState::Parked | WatcherState::Compacted | WatcherState::Returned => {}
+            WatcherState::Scanned | WatcherState::Parked | WatcherState::Compacted | WatcherState::HandedBack => {}
         }
         let watcher = self.watchers.remove(key).expect("it was there");
         let (interest, stream) = (&self.groups.rows[watcher.group].interest, &mut self.streams[watcher.stream]);
@@ -538,7 +545,7 @@ impl Engine {
         }
         self.groups.leave(watcher.group);
         if self.watchers.is_empty() {
-            self.mailbox.want_events(false);
+            self.mailbox.set_wants_events(false);
             self.ring.clear();
         }
     }
@@ -550,7 +557,7 @@ impl Engine {
         if !self.watchers.is_empty() {
             return;
         }
-        self.mailbox.want_events(true);
+        self.mailbox.set_wants_events(true);
         self.cursor = self.cursor.max(self.keyspace.current_revision());
         self.ring.clear();
         self.missing = None;

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use hashbrown::DefaultHashBuilder;
 
 use super::watcher::{Flags, Interest};
-use super::{Engine, Key, NO_ID, StreamId};
+use super::{Engine, NO_ID, SlotKey, StreamId};
 
 /// An index with which [`Engine::on_read`] finds the watchers that a read concerns. It holds the watchers that have set
 /// `progress_notify` and watch a range rather than a single key. They are indexed by their *reader hash*, a hash of the
@@ -19,7 +19,7 @@ use super::{Engine, Key, NO_ID, StreamId};
 #[derive(Default)]
 pub(super) struct Readers {
     /// Pairs of a reader hash and a watcher.
-    pub watchers: BTreeSet<(u64, Key)>,
+    pub watchers: BTreeSet<(u64, SlotKey)>,
     hasher: DefaultHashBuilder,
 }
 
@@ -47,8 +47,8 @@ impl Engine {
             return;
         }
         let reader = self.readers.of(peer, key);
-        let found = self.readers.watchers.range((reader, Key::least())..).take_while(|(of, _)| *of == reader);
-        let watchers: Vec<Key> = found.map(|(_, key)| *key).collect();
+        let found = self.readers.watchers.range((reader, SlotKey::least())..).take_while(|(of, _)| *of == reader);
+        let watchers: Vec<SlotKey> = found.map(|(_, key)| *key).collect();
         if !watchers.is_empty() {
             self.take_applied();
         }
@@ -66,7 +66,7 @@ impl Engine {
         // for an acknowledged revision succeed with its first request.
         self.take_applied();
         let Some(state) = self.streams.get(stream.0) else { return };
-        let is_current = |key: &Key| self.watchers[*key].has_seen(self.cursor);
+        let is_current = |key: &SlotKey| self.watchers[*key].has_seen(self.cursor);
         if !state.watchers.is_empty() && state.watchers.values().all(is_current) {
             self.respond(stream.0, self.headers.progress(self.cursor, NO_ID));
         }
@@ -77,8 +77,8 @@ impl Engine {
     /// stream's send queue is full, because the client still has responses to read.
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
         let Some(state) = self.streams.get(stream.0) else { return };
-        let wants = |(_, key): &(&i64, &Key)| self.watchers[**key].flags.has(Flags::PROGRESS);
-        let watchers: Vec<(i64, Key)> = state.watchers.iter().filter(wants).map(|(id, key)| (*id, *key)).collect();
+        let wants = |(_, key): &(&i64, &SlotKey)| self.watchers[**key].flags.has(Flags::PROGRESS);
+        let watchers: Vec<(i64, SlotKey)> = state.watchers.iter().filter(wants).map(|(id, key)| (*id, *key)).collect();
         for (watch_id, key) in watchers {
             let watcher = &self.watchers[key];
             let is_due = watcher.flags.has(Flags::QUIET) && watcher.has_seen(self.cursor);

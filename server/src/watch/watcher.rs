@@ -12,7 +12,7 @@ use daymark_storage::mvcc::{Event, EventKind, KeyRange, RangeEnd};
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 
-use super::{Key, Options};
+use super::{Options, SlotKey};
 use crate::limits;
 use crate::matcher::Matcher;
 
@@ -81,7 +81,7 @@ pub enum WatcherState {
     Compacted,
     /// It has [`Flags::BOOKMARK`] and has fallen behind. The engine sends it nothing more, and the bookmark service
     /// takes over.
-    Returned,
+    HandedBack,
 }
 
 /// One watcher of a watch stream. It takes only tens of bytes, because it has no queue of events: it records which
@@ -93,9 +93,9 @@ pub enum WatcherState {
 pub struct Watcher {
     // These fields never change.
     /// The stream that receives its responses.
-    pub stream: Key,
+    pub stream: SlotKey,
     /// Its group in [`Groups::rows`].
-    pub group: Key,
+    pub group: SlotKey,
     /// The id by which the client knows it.
     pub watch_id: i64,
     // These fields change.
@@ -213,7 +213,7 @@ impl Interest {
 pub struct Group {
     pub interest: Interest,
     /// Its live watchers, in no order.
-    pub live: SmallVec<[Key; 2]>,
+    pub live: SmallVec<[SlotKey; 2]>,
     /// The number of all its watchers. The group is removed with the last one.
     pub watchers: u32,
     /// Scratch space for the delivery of one revision: the index of this group's encoded events in the list that is
@@ -224,17 +224,17 @@ pub struct Group {
 /// All groups of one engine.
 #[derive(Default)]
 pub struct Groups {
-    /// The groups, by the [`Key`] with which watchers refer to them.
-    pub rows: SlotMap<Key, Group>,
+    /// The groups, by the [`SlotKey`] with which watchers refer to them.
+    pub rows: SlotMap<SlotKey, Group>,
     /// Finds the groups whose range may contain the key of an event.
-    pub matcher: Matcher<Key>,
+    pub matcher: Matcher<SlotKey>,
     /// The number of live watchers in all groups.
     pub live: usize,
 }
 
 impl Groups {
     /// Counts one more watcher in the group of an interest, which is created if needed. Returns the key of the group.
-    pub fn join(&mut self, interest: Interest) -> Key {
+    pub fn join(&mut self, interest: Interest) -> SlotKey {
         let range = interest.range();
         if let Some(key) = self.matcher.similar(&range).find(|key| self.rows[*key].interest == interest) {
             self.rows[key].watchers += 1;
@@ -246,13 +246,13 @@ impl Groups {
     }
 
     /// Returns the size from which responses to `group` are split, or `usize::MAX` if it has not asked for fragments.
-    pub fn fragment_bytes(&self, group: Key, options: &Options) -> usize {
+    pub fn fragment_bytes(&self, group: SlotKey, options: &Options) -> usize {
         let splits = self.rows[group].interest.flags.has(Flags::FRAGMENT);
         if splits { options.fragment_bytes } else { usize::MAX }
     }
 
     /// Counts one watcher less in the group `key`. The group is removed with its last watcher.
-    pub fn leave(&mut self, key: Key) {
+    pub fn leave(&mut self, key: SlotKey) {
         self.rows[key].watchers -= 1;
         if self.rows[key].watchers == 0 {
             let group = self.rows.remove(key).expect("its last watcher leaves it now");
@@ -274,8 +274,8 @@ mod tests {
     /// Right after a hash table has grown, it is half empty.
     #[test]
     fn a_lone_watcher_takes_no_more_memory_than_counted() {
-        let in_stream = size_of::<(i64, Key)>();
-        let in_matcher = size_of::<(u64, Key)>();
+        let in_stream = size_of::<(i64, SlotKey)>();
+        let in_matcher = size_of::<(u64, SlotKey)>();
         let bytes = 2 * (size_of::<Watcher>() + in_stream + in_matcher + size_of::<Group>());
         assert!(bytes <= limits::WATCHER_BYTES, "{bytes}");
     }

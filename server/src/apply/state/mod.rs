@@ -61,7 +61,7 @@ type Outcome<T> = std::result::Result<T, Failure>;
 /// watchers, metrics and other threads.
 #[derive(Default)]
 pub struct Effects {
-    /// Changes of keys, in order. Empty unless [`ReplicatedState::want_events`] asked for them.
+    /// Changes of keys, in order. Empty unless [`ReplicatedState::set_wants_events`] asked for them.
     pub events: Vec<Event>,
     /// Bytes of keys and values that were put.
     pub put_bytes: u64,
@@ -120,7 +120,7 @@ impl ReplicatedState {
     }
 
     /// Sets whether [`Effects::events`] is filled. Only watchers need the events.
-    pub fn want_events(&mut self, want: bool) {
+    pub fn set_wants_events(&mut self, want: bool) {
         self.wants_events = want;
     }
 

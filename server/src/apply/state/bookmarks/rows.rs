@@ -253,9 +253,9 @@ pub struct Page {
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub enum Oversize {
     /// Return that revision anyway, so that the reader makes progress.
-    Take,
+    Include,
     /// Return a page without events.
-    Leave,
+    Omit,
 }
 
 impl Page {
@@ -286,7 +286,7 @@ impl Page {
             if row.revision != revision {
                 (revision, whole_bytes) = (row.revision, page.events.len());
             }
-            if page.events.len() + row.event.len() > bytes_max && (whole_bytes > 0 || oversize == Oversize::Leave) {
+            if page.events.len() + row.event.len() > bytes_max && (whole_bytes > 0 || oversize == Oversize::Omit) {
                 page.events.truncate(whole_bytes);
                 page.last_revision = revision - 1;
                 return ControlFlow::Break(());

@@ -127,8 +127,8 @@ fn read_pages(keyspace: &Keyspace, record: &Record, bytes_max: usize) -> Vec<u8>
     let (mut next, mut all) = (record.bookmark.revision + 1, Vec::new());
     while next <= keyspace.current_revision() {
         let revisions = next..=keyspace.current_revision();
-        let page = Page::read(keyspace, record.journal, revisions.clone(), bytes_max, Oversize::Take).unwrap();
-        let small = Page::read(keyspace, record.journal, revisions, bytes_max, Oversize::Leave).unwrap();
+        let page = Page::read(keyspace, record.journal, revisions.clone(), bytes_max, Oversize::Include).unwrap();
+        let small = Page::read(keyspace, record.journal, revisions, bytes_max, Oversize::Omit).unwrap();
         assert!(small.events.len() <= bytes_max && page.last_revision >= next);
         let events = etcd::WatchResponse::decode(&page.events[..]).unwrap().events;
         assert!(
@@ -150,7 +150,7 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
         let mut before: Vec<Bookmark> = Vec::new();
         for _ in 0..300 {
             let command = random_command(&mut rng, member.writer.latest_revision());
-            other.state.want_events(false);
+            other.state.set_wants_events(false);
             let answers = [member.apply(command.clone()), other.apply(command)].map(|answer| format!("{answer:?}"));
             assert_eq!(answers[0], answers[1], "seed {seed}");
             let events = member.state.take_effects().events;

@@ -1,9 +1,9 @@
 //! Delivers new events to the client of a bookmark. A bookmark is a named position in the events of a key range, which
 //! the cluster stores so that a client can resume from it.
 //!
-//! The service that streams a bookmark starts a [`Follower`], and the watch [`Engine`] then sends events to the client
-//! as to any watcher that is up to date. If the client falls behind, the engine does not read history, which may be
-//! compacted. Instead, the service reads the missed events from the bookmark's journal, a stored copy of its events.
+//! The service that streams a bookmark starts a [`BookmarkWatcher`], and the watch [`Engine`] then sends events to the
+//! client as to any watcher that is up to date. If the client falls behind, the engine does not read history, which may
+//! be compacted. Instead, the service reads the missed events from the bookmark's journal, a stored copy of its events.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,22 +13,23 @@ use daymark_storage::mvcc::KeyRange;
 use tokio::sync::Notify;
 
 use super::watcher::{Flags, Interest, WatcherState};
-use super::{Engine, Key, StreamId};
+use super::{Engine, SlotKey, StreamId};
 use crate::request::{Backlog, Sink};
 
-/// A stream in the [`Engine`] with a single watcher, which receives the events after revision [`Follower::after`] until
-/// it falls behind. Dropping the follower removes the stream from the engine, but does not end the client's call.
-pub struct Follower {
+/// A stream in the [`Engine`] with a single watcher, which receives the events after revision
+/// [`BookmarkWatcher::after`] until it falls behind. Dropping the watcher removes the stream from the engine, but does
+/// not end the client's call.
+pub struct BookmarkWatcher {
     engine: Rc<RefCell<Engine>>,
     stream: StreamId,
-    watcher: Key,
+    watcher: SlotKey,
     changed: Rc<Notify>,
-    /// The current revision when the follower started. The engine sends only later events. To keep events in order, the
-    /// caller must push those up to this revision into the sink before it awaits anything, or else drop the follower.
+    /// The current revision when the watcher started. The engine sends only later events. To keep events in order, the
+    /// caller must push those up to this revision into the sink before it awaits anything, or else drop the watcher.
     pub after: i64,
 }
 
-impl Follower {
+impl BookmarkWatcher {
     /// Starts to send the events of `range` after the current revision to `sink`, with their previous values if
     /// `prev_kv` is set. `sink` must have been passed to [`share_backlog`] before.
     pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool) -> Self {
@@ -53,7 +54,7 @@ impl Follower {
                 .watchers
                 .get(self.watcher)
                 .map(|watcher| (watcher.state, watcher.next_revision))?;
-            if state == WatcherState::Returned {
+            if state == WatcherState::HandedBack {
                 return Some(next_revision);
             }
             self.changed.notified().await;
@@ -61,7 +62,7 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for BookmarkWatcher {
     fn drop(&mut self) {
         self.engine.borrow_mut().close(self.stream);
     }
@@ -70,6 +71,6 @@ impl Drop for Follower {
 /// Adds `sink`, which must be empty, to the engine's [`Backlog`], the shared limit on the unsent responses of all its
 /// watch streams. Returns the backlog, so that the caller can count its own buffers in it.
 pub fn share_backlog(engine: &Engine, sink: &Sink) -> Arc<Backlog> {
-    sink.share(&engine.backlog);
+    sink.join_backlog(&engine.backlog);
     engine.backlog.clone()
 }

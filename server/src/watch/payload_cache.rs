@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use super::Key;
+use super::SlotKey;
 use super::encode::Payload;
 
 /// The cache is emptied when its events have reached this size. They may count twice in the backlog: as separate
@@ -21,20 +21,20 @@ pub const ROOM_BYTES_MIN: usize = 4 * BYTES_MAX;
 ///
 /// Invariant: a payload has all events of its group from its first revision to before its next revision.
 #[derive(Default)]
-pub struct Packed {
-    payloads: BTreeMap<(Key, i64), (Payload, i64)>,
+pub struct PayloadCache {
+    payloads: BTreeMap<(SlotKey, i64), (Payload, i64)>,
     bytes: usize,
     /// The compact revision when the payloads were built. It decides which events include their previous value.
     compact_revision: i64,
     is_used: bool,
 }
 
-impl Packed {
+impl PayloadCache {
     /// Stores `payload`, which holds the events of `group` in `revision..next_revision`. First empties the cache if it
     /// is full, or if the compact revision has changed.
     pub fn insert(
         &mut self,
-        (group, revision): (Key, i64),
+        (group, revision): (SlotKey, i64),
         payload: Payload,
         next_revision: i64,
         compact_revision: i64,
@@ -49,7 +49,7 @@ impl Packed {
 
     /// Returns the payload of `group` that begins at `revision`, and the revision that its receiver needs next. Returns
     /// `None` if there is no such payload, or if the compact revision has changed since it was built.
-    pub fn get(&mut self, group: Key, revision: i64, compact_revision: i64) -> Option<(&Payload, i64)> {
+    pub fn get(&mut self, group: SlotKey, revision: i64, compact_revision: i64) -> Option<(&Payload, i64)> {
         let found = self.payloads.get(&(group, revision)).filter(|_| self.compact_revision == compact_revision);
         self.is_used |= found.is_some();
         found.map(|(payload, next_revision)| (payload, *next_revision))
@@ -57,7 +57,7 @@ impl Packed {
 
     /// Returns the first revision of the group's next cached payload after `revision`, or `i64::MAX` if there is none.
     /// The caller ends a new payload before that revision, so that its watchers can continue with the cached one.
-    pub fn start_after(&self, group: Key, revision: i64) -> i64 {
+    pub fn start_after(&self, group: SlotKey, revision: i64) -> i64 {
         let mut later = self.payloads.range((group, revision + 1)..=(group, i64::MAX));
         later.next().map_or(i64::MAX, |((_, start), _)| *start)
     }
