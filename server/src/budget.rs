@@ -43,7 +43,7 @@ impl Budget {
     pub fn waiting_share(self: &Arc<Self>, bytes: usize, only_reads: bool) -> Result<Share, Error> {
         let mut share = Share { budget: self.clone(), bytes: 0, only_reads };
         if bytes <= NEVER_REFUSED_BYTES {
-            share.note(bytes);
+            share.grow_unchecked(bytes);
             return Ok(share);
         }
         match share.grow(bytes) {
@@ -71,7 +71,7 @@ pub struct Share {
 
 impl Share {
     /// Whether more than half of the budget is in use. The transport then drops replies that their clients do not read.
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_budget_tight(&self) -> bool {
         self.budget.used() > self.budget.bytes_max / 2
     }
 
@@ -109,7 +109,7 @@ impl Share {
     }
 
     /// Reserves `bytes` more without checking the limits. This is for a reply that is already in memory.
-    pub fn note(&mut self, bytes: usize) {
+    pub fn grow_unchecked(&mut self, bytes: usize) {
         self.budget.used.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
     }
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!((a.grow(60), a.grow(1)), (Ok(()), Err(Error::AnswerTooLarge(60))));
         assert_eq!((b.grow(41), b.grow(40)), (Err(Error::AnswersTooLarge(100)), Ok(())));
         assert_eq!(budget.used(), 100);
-        b.note(40);
+        b.grow_unchecked(40);
         b.shrink(10);
         assert_eq!((budget.used(), budget.share().grow(1)), (130, Err(Error::AnswersTooLarge(100))));
         drop(b);

@@ -209,7 +209,7 @@ pub fn needs_read_barrier(request: &Request) -> bool {
 }
 
 /// Like [`needs_read_barrier`], for server-streaming calls.
-pub fn streams_what_is_current(request: &StreamRequest) -> bool {
+pub fn stream_needs_read_barrier(request: &StreamRequest) -> bool {
     match request {
         StreamRequest::RangeStream(range) => !range.serializable,
         StreamRequest::Observe(_) | StreamRequest::Snapshot(_) => false,

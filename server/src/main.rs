@@ -46,7 +46,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs a member until a signal ends it.
-fn member(given: flags::Given) -> ExitCode {
+fn member(given: flags::RawSettings) -> ExitCode {
     let gathered = config::gather(given, std::env::vars_os());
     let read = gathered.and_then(|(given, warnings)| Ok((Config::from_given(&given)?, warnings)));
     let ((config, more), mut warnings) = match read {

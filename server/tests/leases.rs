@@ -280,7 +280,7 @@ fn a_lease_that_has_lost_keys_is_expired_for_a_new_leader() {
     for leader in ["the same", "the next"] {
         let (term, lessor) = (member.frontend.shared.raft.term(), member.frontend.shared.lessor.clone());
         assert_eq!(lessor.renew(7, term).expect("followed"), Renewal::Over(lease), "{leader}");
-        assert_eq!(lessor.take_over(term, 10).expect("followed"), [lease], "{leader}");
+        assert_eq!(lessor.take_expired(term, 10).expect("followed"), [lease], "{leader}");
         member = member.kill();
     }
     member.stop();

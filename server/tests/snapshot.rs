@@ -94,17 +94,17 @@ fn a_snapshot_has_remaining_bytes_and_a_checksum() {
 }
 
 /// The whole file, exported with this much memory and disk space.
-fn exported(member: &TestMember, disk: &SimDisk, memory_bytes: usize, room_bytes: u64) -> Vec<u8> {
+fn exported(member: &TestMember, disk: &SimDisk, memory_bytes: usize, disk_bytes_max: u64) -> Vec<u8> {
     let (published, dir) = (&member.frontend.shared.published, Path::new("/data"));
     disk.create_dir_all(dir).expect("a directory");
     let export = Export {
         disk,
         dir,
         memory_bytes,
-        room_bytes,
+        disk_bytes_max,
         keyspace: &published.keyspace,
         members: &published.members.load_full(),
-        may_go_on: &|| Ok(()),
+        check_cancelled: &|| Ok(()),
     };
     let exported = export.prepare().expect("it is read");
     let mut file = Vec::new();
@@ -148,10 +148,10 @@ fn an_export_of_long_history_can_be_canceled() {
         disk: &SimDisk::new(1),
         dir: Path::new("/data"),
         memory_bytes: 0,
-        room_bytes: 0,
+        disk_bytes_max: 0,
         keyspace: &published.keyspace,
         members: &published.members.load_full(),
-        may_go_on: &|| {
+        check_cancelled: &|| {
             asked.set(asked.get() + 1);
             Ok(())
         },

@@ -135,7 +135,7 @@ fn a_cluster_of_the_released_state_goes_on() {
 }
 
 /// A whole command line, as values; warnings are allowed, as for what has lost its effect.
-fn configured(given: &flags::Given, line: &str) -> String {
+fn configured(given: &flags::RawSettings, line: &str) -> String {
     let (config, _warnings) = config::Config::from_given(given).unwrap_or_else(|why| panic!("{line}: {why}"));
     format!("{config:?}")
 }
@@ -154,7 +154,7 @@ fn flags_and_variables_of_the_released_state_are_taken() {
             (OsString::from(environment_name(name)), OsString::from(value))
         });
         let (from_variables, warnings) =
-            config::gather(flags::Given::default(), variables).unwrap_or_else(|why| panic!("{line}: {why}"));
+            config::gather(flags::RawSettings::default(), variables).unwrap_or_else(|why| panic!("{line}: {why}"));
         assert!(warnings.is_empty(), "{line}: {warnings:?}");
         assert_eq!(configured(&given, line), configured(&from_variables, line));
     }

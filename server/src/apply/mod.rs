@@ -127,7 +127,7 @@ impl Applier {
     /// Tells the applier the last entry of the snapshot that this state was installed from, if there was one. If
     /// nothing was applied since, the member may have crashed before its log was reset to the snapshot, so the log may
     /// end anywhere.
-    pub fn began_as(&mut self, installed: Option<LogId>) {
+    pub fn set_installed_snapshot(&mut self, installed: Option<LogId>) {
         if installed.is_some() && installed == self.last {
             self.log_end = Some(0);
         }
@@ -168,7 +168,7 @@ impl Applier {
             self.published.tokens.drop_all();
         }
         self.published.publish_auth(Arc::new(auth.clone()));
-        self.writer = self.published.size.begin_anew(&keyspace, || keyspace.replace(live))?;
+        self.writer = self.published.size.replace_and_measure(&keyspace, || keyspace.replace(live))?;
         (self.last, self.log_end) = (keyspace.applied(), Some(0));
         self.publish_tables();
         let revision = keyspace.current_revision();
@@ -333,7 +333,7 @@ impl Applier {
     fn publish_tables(&self) {
         self.published.alarms.store(self.state.alarms().list());
         self.published.publish_members(self.state.members().list());
-        self.published.leases.begin();
+        self.published.leases.request_reload();
         self.published.bookmark_ended.send_replace(());
         self.publish_applied();
     }

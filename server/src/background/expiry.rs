@@ -131,7 +131,7 @@ async fn expire(
     let mut left = EXPIRED_PER_CHECK_MAX;
     let mut proposed = Vec::new();
     while left > 0 {
-        let mut due = lessor.take_over(term, left.min(LEASES_PER_COMMAND_MAX))?;
+        let mut due = lessor.take_expired(term, left.min(LEASES_PER_COMMAND_MAX))?;
         if due.is_empty() {
             break;
         }

@@ -295,7 +295,7 @@ impl LeaseTimes {
     /// Removes at most `max` expired leases from the expiry queue, the longest expired first, and returns them ordered
     /// by id. They can no longer be renewed. The caller proposes their revocation and then calls
     /// [`LeaseTimes::put_back`].
-    pub fn take_over(&mut self, now: u64, max: usize) -> Vec<GrantedLease> {
+    pub fn take_expired(&mut self, now: u64, max: usize) -> Vec<GrantedLease> {
         let mut due = Vec::new();
         while due.len() < max
             && let Some((at, id)) = self.ends.first().copied().filter(|(at, _)| *at <= now)
@@ -347,7 +347,7 @@ mod tests {
     }
 
     fn over(times: &mut LeaseTimes, now: u64, max: usize) -> Vec<i64> {
-        times.take_over(now, max).into_iter().map(|due| due.id).collect()
+        times.take_expired(now, max).into_iter().map(|due| due.id).collect()
     }
 
     fn times(leases: &[(i64, i64)]) -> LeaseTimes {
@@ -520,12 +520,12 @@ mod tests {
     #[test]
     fn an_end_does_not_hit_the_next_lease_with_that_id() {
         let mut times = times(&[(1, 2)]);
-        assert_eq!(times.take_over(2000, 10), [due(1)]);
+        assert_eq!(times.take_expired(2000, 10), [due(1)]);
         times.handle_change(LeaseChange::Revoked(1), 2100);
         times.handle_change(LeaseChange::Granted(LeaseRecord { grant: 2, ..record(1, 2) }), 2100);
         times.put_back(&[due(1)]);
-        assert_eq!(times.take_over(4000, 10), [], "not yet");
-        assert_eq!(times.take_over(4500, 10), [GrantedLease { id: 1, grant: 2 }]);
+        assert_eq!(times.take_expired(4000, 10), [], "not yet");
+        assert_eq!(times.take_expired(4500, 10), [GrantedLease { id: 1, grant: 2 }]);
     }
 
     #[test]

@@ -162,9 +162,9 @@ impl Lessor {
 
     /// Takes at most `max` expired leases from the expiry queue, ordered by id. The caller proposes their revocation,
     /// and then passes each one to [`Lessor::finish_expiry`] or [`Lessor::hold_back`].
-    pub fn take_over(&self, term: u64, max: usize) -> Result<Vec<GrantedLease>> {
+    pub fn take_expired(&self, term: u64, max: usize) -> Result<Vec<GrantedLease>> {
         let (mut times, now) = self.lead(term)?;
-        Ok(times.take_over(now, max))
+        Ok(times.take_expired(now, max))
     }
 
     /// Called after the revocation of these expired leases was proposed. Counts those that are gone, and returns the

@@ -151,8 +151,8 @@ impl PeerMonitor {
                 // cluster, it is the one that is misconfigured.
                 let serves_alone = theirs.members.len() == 1
                     && member.client_ur_ls.is_empty()
-                    && cluster_mismatch::runs(&theirs)
-                    && cluster_mismatch::runs(&ours);
+                    && cluster_mismatch::is_serving(&theirs)
+                    && cluster_mismatch::is_serving(&ours);
                 if serves_alone {
                     theirs.members[0].client_ur_ls.clear();
                 }

@@ -28,7 +28,7 @@ pub struct LocalMember {
 }
 
 /// Whether `cluster` has formed and serves clients. Its members publish their client URLs only then.
-pub fn runs(cluster: &ClusterInfo) -> bool {
+pub fn is_serving(cluster: &ClusterInfo) -> bool {
     cluster.members.iter().any(|member| !member.client_ur_ls.is_empty())
 }
 
@@ -45,7 +45,7 @@ pub fn refuse(ours: &ClusterInfo, theirs: &ClusterInfo, url: &str, me: &LocalMem
 
 /// Returns `(cause, remedy)` for a peer that belongs to another cluster. `them` names the peer in these texts.
 pub fn explain(ours: &ClusterInfo, theirs: &ClusterInfo, them: &str, me: &LocalMember) -> (String, String) {
-    let remedy = match (runs(ours), runs(theirs)) {
+    let remedy = match (is_serving(ours), is_serving(theirs)) {
         (false, true) => format!("stop this member, remove its data directory {}, and {}", me.data_dir, join(theirs, me)),
         (true, false) => format!(
             "stop {them}, remove its data directory, and start it with --initial-cluster-state=existing --initial-cluster={}",
@@ -74,7 +74,7 @@ pub fn difference(ours: &ClusterInfo, theirs: &ClusterInfo) -> String {
     }
     let [here, there] = [(ours, theirs), (theirs, ours)].map(|(one, other)| only_in(one, other));
     match (here.is_empty(), there.is_empty()) {
-        (true, true) if runs(theirs) || runs(ours) => {
+        (true, true) if is_serving(theirs) || is_serving(ours) => {
             "the members are the same: --initial-cluster-token differs, or --initial-cluster-state=existing was forgotten".into()
         }
         (true, true) => "--initial-cluster is the same, and --initial-cluster-token differs".into(),

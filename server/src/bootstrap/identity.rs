@@ -180,7 +180,7 @@ pub fn bootstrap(
         // Member ids depend on the cluster token. With another token, the operator may replace a cluster by a new
         // one, member by member.
         let has_our_token = theirs.members.iter().any(|them| ours.members.iter().any(|one| one.id == them.id));
-        if has_our_token && cluster_mismatch::runs(theirs) {
+        if has_our_token && cluster_mismatch::is_serving(theirs) {
             return Err(cluster_mismatch::refuse(&ours, theirs, url, &local_member(config)));
         }
         // A majority may still agree.

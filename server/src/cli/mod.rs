@@ -26,7 +26,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, FromArgMatches, Subcommand};
 
 use crate::client_flags::{self, ClientFlags};
-use crate::config::flags::{self, Given, ParseError, Parsed};
+use crate::config::flags::{self, ParseError, Parsed, RawSettings};
 use crate::config::values::lookalike;
 use crate::{backup, etcd_snapshot, migrate, version};
 
@@ -111,7 +111,7 @@ impl Command {
 /// What a command line asks for.
 pub enum Invocation {
     /// Run a member with these flags.
-    Member(Given),
+    Member(RawSettings),
     /// Run this sub-command.
     Command(Box<Command>),
     /// Exit with this code. The help or an error has already been printed.

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::flags::Given;
+use super::flags::RawSettings;
 use super::tls::both_or_none;
 use super::{duration, truth};
 
@@ -78,7 +78,7 @@ impl fmt::Debug for DiscoveryUser {
 impl Discovery {
     /// Reads the discovery flags. Returns `None` if they ask for no discovery. Fails if more than one of
     /// `--initial-cluster`, `--discovery-srv` and `--discovery-endpoints` is given.
-    pub(super) fn from_given(given: &Given) -> Result<Option<Self>, String> {
+    pub(super) fn from_given(given: &RawSettings) -> Result<Option<Self>, String> {
         // An empty list names no member.
         let names_members = given.has("initial-cluster") && !given.text("initial-cluster").is_empty();
         let domain = given.text("discovery-srv");
@@ -102,7 +102,7 @@ impl Discovery {
 
 impl DiscoveryOptions {
     /// `None` unless endpoints are given.
-    fn from_given(given: &Given) -> Result<Option<Self>, String> {
+    fn from_given(given: &RawSettings) -> Result<Option<Self>, String> {
         let (token, endpoints) = (given.text("discovery-token"), given.text("discovery-endpoints"));
         if token.is_empty() != endpoints.is_empty() {
             return Err("both --discovery-token and --discovery-endpoints must be set".into());
@@ -128,15 +128,15 @@ impl DiscoveryOptions {
 }
 
 /// The value of a duration flag, or its default if the value is zero.
-fn time(given: &Given, flag: &str) -> Duration {
+fn time(given: &RawSettings, flag: &str) -> Duration {
     match duration(given, flag) {
-        Duration::ZERO => duration(&Given::default(), flag),
+        Duration::ZERO => duration(&RawSettings::default(), flag),
         time => time,
     }
 }
 
 /// As in etcd, any TLS flag and any `https` endpoint enable TLS. An `http` endpoint never uses it.
-fn tls(given: &Given, endpoints: &[String]) -> Result<Option<DiscoveryTls>, String> {
+fn tls(given: &RawSettings, endpoints: &[String]) -> Result<Option<DiscoveryTls>, String> {
     let (cert, key) = both_or_none(given, "discovery-cert", "discovery-key")?;
     let path = |text: &str| Some(text).filter(|text| !text.is_empty()).map(PathBuf::from);
     let tls = DiscoveryTls {
@@ -154,7 +154,7 @@ fn tls(given: &Given, endpoints: &[String]) -> Result<Option<DiscoveryTls>, Stri
     Ok(is_wanted.then_some(tls))
 }
 
-fn user(given: &Given) -> Result<Option<DiscoveryUser>, String> {
+fn user(given: &RawSettings) -> Result<Option<DiscoveryUser>, String> {
     let (name, password) = match (given.text("discovery-user"), given.text("discovery-password")) {
         ("", "") => return Ok(None),
         ("", _) => return Err("--discovery-password is nobody's; add --discovery-user".into()),

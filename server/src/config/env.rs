@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use super::flags::Given;
+use super::flags::RawSettings;
 use super::table;
 
 /// Variables that begin with `ETCD_` but are not settings. They cause no warning.
@@ -14,7 +14,10 @@ pub const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
 
 /// Adds the settings from the environment `variables` to `given`, which holds the flags. Returns a warning for each
 /// unknown `ETCD_*` variable. Fails on an invalid value and, as etcd does, on a setting that is also given as a flag.
-pub fn merge(given: &mut Given, variables: impl Iterator<Item = (OsString, OsString)>) -> Result<Vec<String>, String> {
+pub fn merge(
+    given: &mut RawSettings,
+    variables: impl Iterator<Item = (OsString, OsString)>,
+) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     let on_the_command_line: Vec<&str> = given.names().collect();
     for (variable, value) in variables.filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_")) {
@@ -53,7 +56,7 @@ mod tests {
 
     use super::super::flags;
 
-    fn merged(arguments: &[&str], variables: &[(&str, &str)]) -> Result<(Given, Vec<String>), String> {
+    fn merged(arguments: &[&str], variables: &[(&str, &str)]) -> Result<(RawSettings, Vec<String>), String> {
         let flags::Parsed::Start(mut given) = flags::parse(arguments.iter().map(|a| (*a).to_owned())).expect("flags")
         else {
             panic!("not a start");

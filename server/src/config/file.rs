@@ -1,5 +1,5 @@
 //! Reads the settings of a member from the file that `--config-file` names. The file is YAML (or JSON, a subset of
-//! YAML) with etcd's keys and value types. The result is a [`Given`], the same collection of strings that flags
+//! YAML) with etcd's keys and value types. The result is a [`RawSettings`], the same collection of strings that flags
 //! produce, so the later checks are the same for both. With a file, the member ignores its other flags and its
 //! environment.
 
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
-use super::flags::{Given, Kind, Source};
+use super::flags::{Kind, RawSettings, Source};
 use super::table::{self, Flag};
 use super::values::{lookalike, parse_signed};
 
@@ -17,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const DEPTH_MAX: usize = 16;
 
 /// Reads the configuration file at `path`. Returns the settings, and warnings about unknown or duplicate keys.
-pub fn read(path: &Path) -> Result<(Given, Vec<String>), String> {
+pub fn read(path: &Path) -> Result<(RawSettings, Vec<String>), String> {
     let of_file = |why: &dyn std::fmt::Display| format!("--config-file {}: {why}", path.display());
     let size = std::fs::metadata(path).map_err(|error| of_file(&error))?.len();
     if size > FILE_BYTES_MAX {
@@ -51,9 +51,9 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
 }
 
 /// Parses the content of a configuration file. Returns the same as [`read`].
-pub fn parse(text: &str) -> Result<(Given, Vec<String>), String> {
+pub fn parse(text: &str) -> Result<(RawSettings, Vec<String>), String> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = Reader { given: Given::new(Source::File), warnings: Vec::new() };
+    let mut reader = Reader { given: RawSettings::new(Source::File), warnings: Vec::new() };
     let read = document(text, &mut reader.warnings).and_then(|document| match document {
         Node::Null => Ok(()),
         Node::Map(entries) => reader.keys("", entries),
@@ -84,7 +84,7 @@ const WITHOUT_EFFECT: [&str; 3] = [
 ];
 
 struct Reader {
-    given: Given,
+    given: RawSettings,
     warnings: Vec<String>,
 }
 
@@ -281,7 +281,7 @@ fn number(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn given(text: &str) -> Given {
+    fn given(text: &str) -> RawSettings {
         let (given, warnings) = parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         assert!(warnings.is_empty(), "{warnings:?}");
         given

@@ -1,8 +1,8 @@
 //! Parses the command line of a member by the rules of Go's flag package, as etcd does.
 //!
-//! [`parse`] returns a [`Given`], which holds the value of each setting as a string whose syntax has been checked.
-//! Environment variables and configuration files fill the same type. [`super::Config`] then converts the strings and
-//! checks them against each other. The flags themselves are defined in `table.rs`.
+//! [`parse`] returns a [`RawSettings`], which holds the value of each setting as a string whose syntax has been
+//! checked. Environment variables and configuration files fill the same type. [`super::Config`] then converts the
+//! strings and checks them against each other. The flags themselves are defined in `table.rs`.
 
 use std::collections::BTreeMap;
 
@@ -57,12 +57,12 @@ pub enum Source {
 
 /// The settings that the operator has given, as strings by flag name. It stores no defaults.
 #[derive(Debug, Default)]
-pub struct Given {
+pub struct RawSettings {
     values: BTreeMap<&'static str, String>,
     source: Source,
 }
 
-impl Given {
+impl RawSettings {
     /// Creates an empty set of settings.
     pub fn new(source: Source) -> Self {
         Self { values: BTreeMap::new(), source }
@@ -129,7 +129,7 @@ impl Given {
 #[derive(Debug)]
 pub enum Parsed {
     /// Start a member.
-    Start(Given),
+    Start(RawSettings),
     /// Print the help.
     Help,
     /// Print the version.
@@ -147,7 +147,7 @@ pub enum ParseError {
 
 /// Parses the command line of a member. `arguments` do not include the program's name.
 pub fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Parsed, ParseError> {
-    let mut given = Given::default();
+    let mut given = RawSettings::default();
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         let dashes = argument.len() - argument.trim_start_matches('-').len();
@@ -274,7 +274,7 @@ mod tests {
         parse(line.split_whitespace().map(str::to_owned))
     }
 
-    fn given(line: &str) -> Given {
+    fn given(line: &str) -> RawSettings {
         match parse_line(line) {
             Ok(Parsed::Start(given)) => given,
             other => panic!("{line}: {other:?}"),

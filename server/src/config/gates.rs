@@ -1,8 +1,7 @@
-//! etcd's feature gates: optional features that `--feature-gates=Name=true,Other=false` switches on or off. An enabled
-//! gate is called open.
+//! etcd's feature gates: optional features that `--feature-gates=Name=true,Other=false` switches on or off.
 //!
-//! The configuration of a member holds a [`FeatureGates`], which other modules ask whether a [`Gate`] is open. Daymark
-//! accepts all of etcd's gates with the same defaults, but some have no effect; [`GATES`] says which, and why.
+//! The configuration of a member holds a [`FeatureGates`], which other modules ask whether a [`Gate`] is enabled.
+//! Daymark accepts all of etcd's gates with the same defaults, but some have no effect; [`GATES`] says which, and why.
 
 use super::values::parse_bool;
 
@@ -74,12 +73,12 @@ impl FeatureGates {
                 return Err(format!("missing bool value for {}", part.trim()));
             };
             let (name, value) = (name.trim(), value.trim());
-            let open = parse_bool(value).ok_or(format!("invalid value of {name}={value}: must be true or false"))?;
+            let enabled = parse_bool(value).ok_or(format!("invalid value of {name}={value}: must be true or false"))?;
             match name {
-                "AllAlpha" => groups[0] = Some(open),
-                "AllBeta" => groups[1] = Some(open),
+                "AllAlpha" => groups[0] = Some(enabled),
+                "AllBeta" => groups[1] = Some(enabled),
                 _ => match GATES.iter().position(|gate| gate.name == name) {
-                    Some(position) => named[position] = Some(open),
+                    Some(position) => named[position] = Some(enabled),
                     None => return Err(format!("unrecognized feature gate: {name}")),
                 },
             }
@@ -92,7 +91,7 @@ impl FeatureGates {
     }
 
     /// Whether `gate` is enabled.
-    pub fn open(&self, gate: Gate) -> bool {
+    pub fn is_enabled(&self, gate: Gate) -> bool {
         self.0[gate as usize]
     }
 
@@ -103,7 +102,7 @@ impl FeatureGates {
 
     /// Fails, with etcd's message, if a gate is enabled without another gate that it requires.
     pub fn check(&self) -> Result<(), String> {
-        if self.open(Gate::LeaseCheckpointPersist) && !self.open(Gate::LeaseCheckpoint) {
+        if self.is_enabled(Gate::LeaseCheckpointPersist) && !self.is_enabled(Gate::LeaseCheckpoint) {
             return Err(
                 "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".into()
             );
@@ -113,7 +112,7 @@ impl FeatureGates {
 
     /// Returns a warning for each gate that differs from its default but has no effect.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let moved = self.all().filter(|(gate, open)| *open != gate.default);
+        let moved = self.all().filter(|(gate, enabled)| *enabled != gate.default);
         moved.filter_map(|(gate, _)| Some(format!("feature gate {} has no effect: {}", gate.name, gate.no_effect?)))
     }
 }
@@ -147,15 +146,15 @@ mod tests {
             (Gate::TxnModeWriteWithSharedBuffer, "TxnModeWriteWithSharedBuffer"),
         ] {
             assert_eq!(GATES[gate as usize].name, name);
-            assert_eq!(FeatureGates::default().open(gate), GATES[gate as usize].default);
+            assert_eq!(FeatureGates::default().is_enabled(gate), GATES[gate as usize].default);
         }
     }
 
     #[test]
     fn a_named_gate_wins_over_its_group() {
         let gates = FeatureGates::parse("PriorityRequest=false, AllAlpha = true ,AllBeta=0,").expect("gates");
-        assert!(gates.open(Gate::LeaseCheckpoint) && !gates.open(Gate::PriorityRequest));
-        assert!(!gates.open(Gate::FastLeaseKeepAlive));
+        assert!(gates.is_enabled(Gate::LeaseCheckpoint) && !gates.is_enabled(Gate::PriorityRequest));
+        assert!(!gates.is_enabled(Gate::FastLeaseKeepAlive));
         assert_eq!(FeatureGates::parse(""), Ok(FeatureGates::default()));
     }
 

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::flags::Given;
+use super::flags::RawSettings;
 use super::truth;
 
 /// What a member logs, where to, and in which format.
@@ -50,7 +50,7 @@ pub struct LogRotation {
 
 impl LogOptions {
     /// Reads the logging flags, and appends to `warnings` what has no effect.
-    pub(super) fn from_given(given: &Given, warnings: &mut Vec<String>) -> Result<Self, String> {
+    pub(super) fn from_given(given: &RawSettings, warnings: &mut Vec<String>) -> Result<Self, String> {
         match given.text("logger") {
             "zap" => {}
             "capnslog" => return Err("--logger=capnslog is removed in v3.5; use zap".into()),
@@ -91,7 +91,7 @@ pub fn level(text: &str) -> Result<LogLevel, String> {
     }
 }
 
-fn outputs(given: &Given, warnings: &mut Vec<String>) -> Result<Vec<LogOutput>, String> {
+fn outputs(given: &RawSettings, warnings: &mut Vec<String>) -> Result<Vec<LogOutput>, String> {
     let names: Vec<&str> = given.text("log-outputs").split(',').collect();
     if names.len() > 1 && names.contains(&"default") {
         return Err("multi logoutput for \"default\" is not supported yet; name stderr in --log-outputs".into());

@@ -1,8 +1,9 @@
 //! The configuration of a member.
 //!
-//! A member reads it at its start in two steps. [`gather`] collects the settings as strings ([`Given`]), from flags and
-//! environment variables or from a configuration file. [`Config::from_given`] parses these strings and makes every
-//! check that needs neither disk nor network. This module reads no files except the configuration file and JWT keys.
+//! A member reads it at its start in two steps. [`gather`] collects the settings as strings ([`RawSettings`]), from
+//! flags and environment variables or from a configuration file. [`Config::from_given`] parses these strings and makes
+//! every check that needs neither disk nor network. This module reads no files except the configuration file and JWT
+//! keys.
 //!
 //! The module `table` defines all settings. `flags`, `env` and `file` read them from their sources.
 
@@ -25,7 +26,7 @@ use crate::auth::password;
 use crate::auth::token::TokenSpec;
 use crate::limits;
 use discovery::Discovery;
-use flags::{Given, Source};
+use flags::{RawSettings, Source};
 use gates::FeatureGates;
 pub use log::{LogLevel, LogOptions, LogOutput, LogRotation};
 use table::Handling;
@@ -174,9 +175,9 @@ pub enum AutoCompaction {
 /// Adds the `ETCD_*` environment variables in `variables` to the flags in `given`. If a flag or a variable names a
 /// configuration file, the settings of that file replace both. Returns the settings, and warnings to log.
 pub fn gather(
-    mut given: Given,
+    mut given: RawSettings,
     variables: impl Iterator<Item = (OsString, OsString)>,
-) -> Result<(Given, Vec<String>), String> {
+) -> Result<(RawSettings, Vec<String>), String> {
     let variables: Vec<_> = variables.collect();
     let of_environment = variables.iter().find(|(name, _)| name == env::CONFIG_FILE).map(|(_, path)| Path::new(path));
     let path = match given.text("config-file") {
@@ -199,7 +200,7 @@ pub fn gather(
 impl Config {
     /// Parses and checks the settings. Returns the configuration, and warnings that the caller logs once logging is set
     /// up. An error says what is wrong and how to fix it.
-    pub fn from_given(given: &Given) -> Result<(Self, Vec<String>), String> {
+    pub fn from_given(given: &RawSettings) -> Result<(Self, Vec<String>), String> {
         let mut warnings = refuse_and_warn(given)?;
         // The order of the checks is that of etcd, so that both report the same one of two mistakes.
         let log = LogOptions::from_given(given, &mut warnings)?;
@@ -326,7 +327,7 @@ impl Config {
 }
 
 /// Fails if an unsupported setting is given. Returns warnings about settings that have no effect or look mistyped.
-fn refuse_and_warn(given: &Given) -> Result<Vec<String>, String> {
+fn refuse_and_warn(given: &RawSettings) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     for flag in given.changed() {
         match flag.handling {
@@ -345,13 +346,13 @@ fn refuse_and_warn(given: &Given) -> Result<Vec<String>, String> {
 }
 
 /// Parses `--auth-token`. For JWT, this reads the key files.
-fn auth_token(given: &Given) -> Result<TokenSpec, String> {
+fn auth_token(given: &RawSettings) -> Result<TokenSpec, String> {
     let text = given.text("auth-token");
     text.parse().map_err(|error| format!("invalid value {text:?} for flag -auth-token: {error}"))
 }
 
 /// As in etcd, a cost out of bounds is replaced.
-fn bcrypt_cost(given: &Given, warnings: &mut Vec<String>) -> Result<u32, String> {
+fn bcrypt_cost(given: &RawSettings, warnings: &mut Vec<String>) -> Result<u32, String> {
     let cost = number(given, "bcrypt-cost")?;
     let effective = password::effective_cost(u32::try_from(cost).unwrap_or(u32::MAX));
     if u64::from(effective) != cost {
@@ -361,24 +362,24 @@ fn bcrypt_cost(given: &Given, warnings: &mut Vec<String>) -> Result<u32, String>
 }
 
 /// The value of a boolean setting.
-fn truth(given: &Given, flag: &str) -> bool {
+fn truth(given: &RawSettings, flag: &str) -> bool {
     parse_bool(given.text(flag)).unwrap_or_default()
 }
 
-fn number(given: &Given, flag: &str) -> Result<u64, String> {
+fn number(given: &RawSettings, flag: &str) -> Result<u64, String> {
     parse_unsigned(given.text(flag)).map_err(|error| format!("--{flag}: {error:?}"))
 }
 
-fn signed(given: &Given, flag: &str) -> Result<i64, String> {
+fn signed(given: &RawSettings, flag: &str) -> Result<i64, String> {
     parse_signed(given.text(flag)).map_err(|error| format!("--{flag}: {error:?}"))
 }
 
-fn duration(given: &Given, flag: &str) -> Duration {
+fn duration(given: &RawSettings, flag: &str) -> Duration {
     parse_duration(given.text(flag)).unwrap_or_default()
 }
 
 /// Combines `--feature-gates` with the `experimental-` flags that switched the same features until etcd 3.6.
-fn feature_gates(given: &Given) -> Result<FeatureGates, String> {
+fn feature_gates(given: &RawSettings) -> Result<FeatureGates, String> {
     let mut gates = String::new();
     for flag in table::all().filter(|flag| given.has(flag.name)) {
         if let Handling::Gate(gate) = flag.handling {
@@ -396,7 +397,7 @@ fn list_or_all(text: &str) -> Vec<String> {
     if items.iter().any(|item| item == "*") { Vec::new() } else { items }
 }
 
-fn urls(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
+fn urls(given: &RawSettings, flag: &str) -> Result<Vec<Url>, String> {
     if given.text(flag).is_empty() {
         return Ok(Vec::new());
     }
@@ -414,7 +415,7 @@ fn check_listeners(client: &[Url], http: &[Url]) -> Result<(), String> {
 }
 
 /// URLs to listen on. An empty text means none.
-fn listen_urls(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
+fn listen_urls(given: &RawSettings, flag: &str) -> Result<Vec<Url>, String> {
     if given.text(flag).is_empty() {
         return Ok(Vec::new());
     }
@@ -451,7 +452,7 @@ fn warn_of_missing_hosts(flag: &str, urls: &[Url], warnings: &mut Vec<String>) {
 }
 
 /// URLs to advertise. Each needs a host.
-fn advertised(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
+fn advertised(given: &RawSettings, flag: &str) -> Result<Vec<Url>, String> {
     let urls = urls(given, flag)?;
     match urls.iter().find(|url| url.host_and_port().is_some_and(|(host, _)| host.is_empty())) {
         Some(url) => {
@@ -461,7 +462,7 @@ fn advertised(given: &Given, flag: &str) -> Result<Vec<Url>, String> {
     }
 }
 
-fn compact_hash_check_interval(given: &Given) -> Result<Duration, String> {
+fn compact_hash_check_interval(given: &RawSettings) -> Result<Duration, String> {
     match duration(given, "compact-hash-check-time") {
         Duration::ZERO => {
             let text = given.text("compact-hash-check-time");
@@ -471,7 +472,7 @@ fn compact_hash_check_interval(given: &Given) -> Result<Duration, String> {
     }
 }
 
-fn advertise_client(given: &Given, warnings: &mut Vec<String>) -> Result<Vec<Url>, String> {
+fn advertise_client(given: &RawSettings, warnings: &mut Vec<String>) -> Result<Vec<Url>, String> {
     // As in etcd, a file may leave it out.
     let named = given.source() == Source::File || given.has("advertise-client-urls");
     if given.has("listen-client-urls") && !named {
@@ -494,7 +495,7 @@ fn advertise_client(given: &Given, warnings: &mut Vec<String>) -> Result<Vec<Url
 /// Parses `--initial-cluster`. Without the flag, this member is the only one. As in etcd, the list is empty if
 /// `--discovery-srv-name` is given without `--discovery-srv`, so that the start fails instead of creating a cluster of
 /// one member.
-fn initial_cluster(given: &Given, name: &str, advertised: &[Url]) -> Result<Founders, String> {
+fn initial_cluster(given: &RawSettings, name: &str, advertised: &[Url]) -> Result<Founders, String> {
     if !given.has("initial-cluster") {
         if given.source() == Source::CommandLine && !given.text("discovery-srv-name").is_empty() {
             return Ok(Vec::new());
@@ -509,7 +510,7 @@ fn initial_cluster(given: &Given, name: &str, advertised: &[Url]) -> Result<Foun
 }
 
 /// Returns the heartbeat interval and the election timeout.
-fn raft_times(given: &Given) -> Result<(Duration, Duration), String> {
+fn raft_times(given: &RawSettings) -> Result<(Duration, Duration), String> {
     let heartbeat = number(given, "heartbeat-interval")?;
     let election = number(given, "election-timeout")?;
     if heartbeat == 0 || election == 0 {
@@ -526,7 +527,7 @@ fn raft_times(given: &Given) -> Result<(Duration, Duration), String> {
     Ok((Duration::from_millis(heartbeat), Duration::from_millis(election)))
 }
 
-fn quota(given: &Given) -> Result<Option<u64>, String> {
+fn quota(given: &RawSettings) -> Result<Option<u64>, String> {
     Ok(match signed(given, "quota-backend-bytes")? {
         0 => Some(limits::QUOTA_BYTES),
         bytes => u64::try_from(bytes).ok(),
@@ -535,7 +536,7 @@ fn quota(given: &Given) -> Result<Option<u64>, String> {
 
 /// Returns `--max-request-bytes`, capped at what fits into a log entry. Warns above the recommended size, because such
 /// requests slow down a cluster.
-fn max_request_bytes(given: &Given, warnings: &mut Vec<String>) -> Result<usize, String> {
+fn max_request_bytes(given: &RawSettings, warnings: &mut Vec<String>) -> Result<usize, String> {
     let wanted = number(given, "max-request-bytes")?;
     let bytes = wanted.min(limits::REQUEST_BYTES_MAX as u64);
     if bytes < wanted {
@@ -550,7 +551,7 @@ fn max_request_bytes(given: &Given, warnings: &mut Vec<String>) -> Result<usize,
     Ok(bytes as usize)
 }
 
-fn transport(given: &Given, max_request_bytes: usize) -> Result<TransportOptions, String> {
+fn transport(given: &RawSettings, max_request_bytes: usize) -> Result<TransportOptions, String> {
     let streams = match number(given, "max-concurrent-streams")? {
         // In gRPC, 0 means no limit.
         0 => u64::MAX,
@@ -573,7 +574,7 @@ fn transport(given: &Given, max_request_bytes: usize) -> Result<TransportOptions
 
 /// A plain number means hours or revisions, depending on the mode. Anything else is a duration; as in etcd,
 /// the mode `revision` takes its nanoseconds.
-fn auto_compaction(given: &Given) -> Result<AutoCompaction, String> {
+fn auto_compaction(given: &RawSettings) -> Result<AutoCompaction, String> {
     let revisions = match given.text("auto-compaction-mode") {
         "revision" => true,
         "periodic" => false,
@@ -823,7 +824,7 @@ mod tests {
             "experimental-initial-corrupt-check: true\nexperimental-watch-progress-notify-interval: 5000000000\n";
         let (given, ignored) = file::parse(text).expect("well formed");
         let (config, warnings) = Config::from_given(&given).expect("old names");
-        assert!(config.gates.open(gates::Gate::InitialCorruptCheck));
+        assert!(config.gates.is_enabled(gates::Gate::InitialCorruptCheck));
         assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
         assert!(ignored.is_empty() && warnings.is_empty(), "{ignored:?} {warnings:?}");
     }
@@ -839,7 +840,7 @@ mod tests {
             let is_open = |more: &str| {
                 let (config, warnings) = config(&format!("--experimental-{flag}{more}")).expect(flag);
                 assert!(!warnings.iter().any(|warning| warning.contains(flag)), "{flag}{more}: {warnings:?}");
-                config.gates.open(gate)
+                config.gates.is_enabled(gate)
             };
             assert!(is_open("") && !is_open("=false"), "{flag}");
             assert!(!is_open(&format!(" --feature-gates {name}=false")), "{flag}");

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use super::flags::Given;
+use super::flags::RawSettings;
 use super::values::Url;
 use super::{number, truth};
 
@@ -111,7 +111,7 @@ const NOT_SERVED: [&str; 16] = [
 /// Reads the TLS options for client connections. Returns `None` if no certificate is configured. `listen` are the URLs
 /// of `--listen-client-urls` and `--listen-client-http-urls`. A self-signed certificate is kept below `data_dir`.
 pub fn client_tls(
-    given: &Given,
+    given: &RawSettings,
     listen: &[&Url],
     data_dir: &std::path::Path,
     warnings: &mut Vec<String>,
@@ -170,7 +170,7 @@ pub fn client_tls(
 /// Reads the TLS options for connections between members. Returns `None` if no certificate is configured. `listen` are
 /// the URLs of `--listen-peer-urls`. A self-signed certificate is kept below `data_dir`.
 pub fn peer_tls(
-    given: &Given,
+    given: &RawSettings,
     listen: &[&Url],
     data_dir: &std::path::Path,
     warnings: &mut Vec<String>,
@@ -235,7 +235,7 @@ const OF_PEERS: CertificateFlags =
     CertificateFlags { certificate: "peer-cert-file", key: "peer-key-file", auto: "peer-auto-tls", directory: "peer" };
 
 fn certificate_of(
-    given: &Given,
+    given: &RawSettings,
     flags: &CertificateFlags,
     listen: &[&Url],
     data_dir: &std::path::Path,
@@ -267,7 +267,11 @@ fn certificate_of(
 }
 
 /// The values of the flags named `certificate` and `key`. Fails if only one of them is given.
-pub(super) fn both_or_none<'a>(given: &'a Given, certificate: &str, key: &str) -> Result<(&'a str, &'a str), String> {
+pub(super) fn both_or_none<'a>(
+    given: &'a RawSettings,
+    certificate: &str,
+    key: &str,
+) -> Result<(&'a str, &'a str), String> {
     match (given.text(certificate), given.text(key)) {
         (cert_file, key_file) if cert_file.is_empty() == key_file.is_empty() => Ok((cert_file, key_file)),
         (cert_file, key_file) => Err(format!(
@@ -276,7 +280,7 @@ pub(super) fn both_or_none<'a>(given: &'a Given, certificate: &str, key: &str) -
     }
 }
 
-fn versions(given: &Given) -> Result<Versions, String> {
+fn versions(given: &RawSettings) -> Result<Versions, String> {
     let version = |flag| match given.text(flag) {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(2)),
@@ -291,7 +295,11 @@ fn versions(given: &Given) -> Result<Versions, String> {
     Ok(Versions { tls12: min == 2, tls13: max == 3 })
 }
 
-fn cipher_suites(given: &Given, versions: Versions, warnings: &mut Vec<String>) -> Result<Vec<&'static str>, String> {
+fn cipher_suites(
+    given: &RawSettings,
+    versions: Versions,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<&'static str>, String> {
     let names = list(given.text("cipher-suites"));
     if !names.is_empty() && !versions.tls12 {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());

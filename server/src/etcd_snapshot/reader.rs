@@ -18,7 +18,7 @@ use prost::Message;
 
 use super::progress::Progress;
 use super::writer::Lease;
-use crate::apply::state::auth::PinnedAuth;
+use crate::apply::state::auth::StoredAuth;
 
 /// The checksum after the database in a saved file.
 const CHECKSUM_BYTES: u64 = 32;
@@ -206,9 +206,9 @@ impl EtcdFile {
     }
 
     /// Users, roles, and whether authentication is enabled.
-    pub fn auth(&self) -> anyhow::Result<PinnedAuth> {
+    pub fn auth(&self) -> anyhow::Result<StoredAuth> {
         let mut auth =
-            PinnedAuth { is_enabled: false, revision: 1, users: Default::default(), roles: Default::default() };
+            StoredAuth { is_enabled: false, revision: 1, users: Default::default(), roles: Default::default() };
         self.rows("auth", |key, value| {
             match key {
                 b"authEnabled" => auth.is_enabled = value == [1],

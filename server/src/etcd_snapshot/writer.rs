@@ -49,13 +49,13 @@ pub struct Export<'a> {
     pub memory_bytes: usize,
     /// The disk space in `dir` that may be used to keep history between the two passes, so that it is read only once.
     /// Keys that must be sorted and do not fit into memory go to `dir` even beyond this limit.
-    pub room_bytes: u64,
+    pub disk_bytes_max: u64,
     /// The keys with their history. Leases, users and alarms are read through it, too.
     pub keyspace: &'a Keyspace,
     /// The member list to write into the file.
     pub members: &'a MemberList,
     /// [`Export::prepare`] calls this regularly, and stops if it returns an error.
-    pub may_go_on: &'a CancelCheck<'a>,
+    pub check_cancelled: &'a CancelCheck<'a>,
 }
 
 /// A callback that cancels the export by returning an error.
@@ -110,7 +110,7 @@ impl Export<'_> {
     /// A failed read of the state is [`Error::Internal`]. A failed temporary file is [`Error::File`], or
     /// [`Error::NoSpaceForSnapshot`] if the disk is full.
     pub fn prepare(&self) -> Result<Exported, Error> {
-        (self.may_go_on)()?;
+        (self.check_cancelled)()?;
         let pin = self.keyspace.pin();
         let tables = pin.tables()?;
         let (revision, compact) = (tables.current_revision(), tables.compact_revision().max(0));
@@ -118,21 +118,21 @@ impl Export<'_> {
         drop(tables);
         let (keys, next_revision) = self.keys(&pin, revision, compact)?;
         let content = Content { pin, revision, compact, leases, small, keys, next_revision };
-        let mut out = PageWriter { may_go_on: self.may_go_on, pass_on: &mut |_| Ok(()), records: 0 };
+        let mut out = PageWriter { check_cancelled: self.check_cancelled, pass_on: &mut |_| Ok(()), records: 0 };
         let (extent, _) = content.fill(BboltWriter::draft(), &mut out)?;
         Ok(Exported { content, extent })
     }
 
-    /// Returns the first records of the bucket `key`, as many as `room_bytes` allows, and the first revision that they
-    /// do not include. Each pass reads the rest from the history.
+    /// Returns the first records of the bucket `key`, as many as `disk_bytes_max` allows, and the first revision that
+    /// they do not include. Each pass reads the rest from the history.
     fn keys(&self, pin: &Pin, revision: i64, compact: i64) -> Result<(Sorted, i64), Error> {
-        let mut sorter = Sorter::new(self.disk, self.dir, self.memory_bytes, self.room_bytes);
+        let mut sorter = Sorter::new(self.disk, self.dir, self.memory_bytes, self.disk_bytes_max);
         if compact > 0 {
             self.keys_before(pin, compact, &mut sorter)?;
         }
         let (mut next, mut buffer) = (compact.max(2), Vec::new());
         while next <= revision && sorter.has_space_for(PIECE_BYTES) {
-            (self.may_go_on)()?;
+            (self.check_cancelled)()?;
             // In memory, small changes take several times the bytes of their keys and values.
             let chunk = pin.history(next, revision, PIECE_BYTES / 4)?;
             next = chunk.next_revision;
@@ -151,7 +151,7 @@ impl Export<'_> {
         pin.read(compact).for_each(&KeyRange::all(), &mut |key, kv| {
             count += 1;
             if count.is_multiple_of(CHECK_RECORDS) {
-                failed = (self.may_go_on)().err();
+                failed = (self.check_cancelled)().err();
             }
             if kv.mod_revision < compact && failed.is_none() {
                 let before_value = encode(query::pair(kv.to_pair(key)), &mut buffer);
@@ -223,9 +223,9 @@ impl Exported {
     }
 
     /// Makes the second pass, and passes the bytes of the file to `pass_on`. The caller appends the checksum. This
-    /// calls `may_go_on` regularly and stops if it returns an error. Other errors are as in [`Export::prepare`].
-    pub fn write(&self, may_go_on: &CancelCheck<'_>, pass_on: &mut PageSink<'_>) -> Result<(), Error> {
-        let mut out = PageWriter { may_go_on, pass_on, records: 0 };
+    /// calls `check_cancelled` regularly and stops if it returns an error. Other errors are as in [`Export::prepare`].
+    pub fn write(&self, check_cancelled: &CancelCheck<'_>, pass_on: &mut PageSink<'_>) -> Result<(), Error> {
+        let mut out = PageWriter { check_cancelled, pass_on, records: 0 };
         let (written, rest) = self.content.fill(BboltWriter::new(self.extent), &mut out)?;
         if written != self.extent {
             return Err(changed("the state"));
@@ -278,7 +278,7 @@ impl Content {
     fn changes(&self, bucket: &mut BucketWriter<'_>, out: &mut PageWriter<'_>) -> Result<(), Error> {
         let (mut next, mut buffer) = (self.next_revision, Vec::new());
         while next <= self.revision {
-            (out.may_go_on)()?;
+            (out.check_cancelled)()?;
             // In memory, small changes take ten times the bytes of their keys and values.
             let chunk = self.pin.history(next, self.revision, PIECE_BYTES / 16)?;
             next = chunk.next_revision;
@@ -325,7 +325,7 @@ impl Content {
 
 /// The receiver of finished pages.
 struct PageWriter<'a> {
-    may_go_on: &'a CancelCheck<'a>,
+    check_cancelled: &'a CancelCheck<'a>,
     pass_on: &'a mut PageSink<'a>,
     /// Records so far.
     records: u64,
@@ -335,7 +335,7 @@ impl PageWriter<'_> {
     /// Counts a record, and regularly checks whether to go on.
     fn look(&mut self) -> Result<(), Error> {
         self.records += 1;
-        if self.records.is_multiple_of(CHECK_RECORDS) { (self.may_go_on)() } else { Ok(()) }
+        if self.records.is_multiple_of(CHECK_RECORDS) { (self.check_cancelled)() } else { Ok(()) }
     }
 
     /// Counts a record, and passes on the finished pages of the bucket.
@@ -344,7 +344,7 @@ impl PageWriter<'_> {
         if bucket.finished_bytes() < STREAM_QUEUE_BYTES_MAX {
             return Ok(());
         }
-        (self.may_go_on)()?;
+        (self.check_cancelled)()?;
         (self.pass_on)(bucket.take_finished())
     }
 }

@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::Frontend;
-use super::health::LeaderlessChecks;
+use super::leaderless::LeaderlessChecks;
 use crate::limits;
 use crate::published::mailbox::Mailbox;
 use crate::watch::WatchTurn;
@@ -75,7 +75,7 @@ impl Frontend {
                 // The checks count time, so they have to keep their interval.
                 activity.note();
             }
-            if checks.miss_leader(has_leader, self.shared.settings.election) {
+            if checks.record(has_leader, self.shared.settings.election) {
                 self.end_leaderless();
             }
         }

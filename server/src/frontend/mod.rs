@@ -8,7 +8,7 @@
 //! ```
 
 mod event_loop;
-pub mod health;
+pub mod leaderless;
 mod peer_requests;
 mod quota;
 mod transport;
@@ -360,7 +360,7 @@ impl Frontend {
             _ => self.check_stream_context(&context)?,
         }
         check::stream(&request)?;
-        if check::streams_what_is_current(&request) {
+        if check::stream_needs_read_barrier(&request) {
             self.reader.read_barrier().await?;
         }
         let caller = self.access.admit_stream(&context, Streaming::Call(&request)).await?;

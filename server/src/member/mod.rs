@@ -1,8 +1,8 @@
 //! Starts and stops one member.
 //!
 //! ```text
-//! start: bind listeners -> discover the founders, if flags say so -> lock the data directory -> log -> backend -> apply
-//!        -> raft -> timers -> net threads -> serve metrics -> find a leader -> serve clients
+//! start: bind listeners -> discover the founders, if flags say so -> lock the data directory -> log -> backend
+//!        -> apply -> raft -> timers -> net threads -> serve metrics -> find a leader -> serve clients
 //! stop:  hand over leadership -> net threads -> timers -> release the log, if no other member needs it
 //!        -> raft, log and apply -> flush the backend
 //! ```
@@ -154,11 +154,11 @@ impl Member {
         let progress = AppliedProgress::default();
         let mut applier = Applier::open(storage.writer, published.clone(), progress.clone())?;
         applier.warn_above(config.warning_apply);
-        applier.began_as(storage.installed);
+        applier.set_installed_snapshot(storage.installed);
         applier.follow_log(storage.wal.clone());
         refuse_if_removed(&published)?;
         let held =
-            config.gates.open(Gate::InitialCorruptCheck).then(|| hash_at_start(&storage.keyspace)).transpose()?;
+            config.gates.is_enabled(Gate::InitialCorruptCheck).then(|| hash_at_start(&storage.keyspace)).transpose()?;
         let members_on_disk = published.members.load_full();
         let thread_failed = |error: std::io::Error| StartError::new(error, "raise the limit of threads of this user");
         let (queue, apply_thread) = apply::start(applier, fatal(&on_fatal, "apply")).map_err(thread_failed)?;
@@ -226,7 +226,7 @@ impl Member {
         };
         let (net, publication, console) = net::start(parts).map_err(thread_failed)?;
         // This cannot fail: nobody else sets it.
-        let _ = peer_http.set(Box::new(net.taker()));
+        let _ = peer_http.set(Box::new(net.connection_handover()));
         // As in etcd, a member that waits for others answers health checks, so that nobody restarts it.
         for_operators.open(&net);
         start_log.follow(catching_up(raft.clone(), published.clone()));

@@ -87,11 +87,11 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         election: config.election,
         quota_bytes: config.quota_backend_bytes.map_or(-1, |bytes| bytes as i64),
         bcrypt_cost: config.bcrypt_cost,
-        revokes_first: config.gates.open(Gate::PriorityRequest),
+        revokes_first: config.gates.is_enabled(Gate::PriorityRequest),
         learners_max: config.learners_max,
         strict_changes: config.strict_changes,
     };
-    let checkpoints = config.gates.open(Gate::LeaseCheckpoint).then_some(limits::LEASE_CHECKPOINT_INTERVAL);
+    let checkpoints = config.gates.is_enabled(Gate::LeaseCheckpoint).then_some(limits::LEASE_CHECKPOINT_INTERVAL);
     let lessor = lessor::Lessor::with_checkpoints(published.clone(), config.election, checkpoints);
     let (answers_max, answer_max) = limits::answer_budget(machine::memory_bytes());
     let answers = Budget::new(answers_max, answer_max);
@@ -148,8 +148,10 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     };
     let auto_compaction = config.auto_compaction;
     let of_records = config.corrupt_check_interval.map(|interval| (interval, HashSource::Records));
-    let of_kept =
-        config.gates.open(Gate::CompactHashCheck).then_some((config.compact_hash_check_interval, HashSource::Kept));
+    let of_kept = config
+        .gates
+        .is_enabled(Gate::CompactHashCheck)
+        .then_some((config.compact_hash_check_interval, HashSource::Kept));
     let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
     let net = NetThreads::start(options, metrics, move |number| {
         let frontend = Frontend::new(shared.clone(), number, watch.clone(), Rc::new(tokio::runtime::Handle::current()));

@@ -13,7 +13,7 @@ use daymark_client::{Client, KeyRange};
 use prost::Message;
 
 use super::Clusters;
-use crate::apply::state::auth::PinnedAuth;
+use crate::apply::state::auth::StoredAuth;
 use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::reader::Checksum;
 use crate::source;
@@ -22,14 +22,14 @@ use crate::source;
 #[derive(Default)]
 pub struct Users {
     /// The users and roles that were copied last. `None` if they are unknown, as when a migration is resumed.
-    copied: Option<PinnedAuth>,
+    copied: Option<StoredAuth>,
     /// The version of users and roles in the old cluster when they were last found equal.
     version: Option<u64>,
 }
 
 impl Users {
     /// Records that the new cluster has the users and roles `auth`, which were read from a snapshot.
-    pub fn copied(auth: PinnedAuth) -> Self {
+    pub fn copied(auth: StoredAuth) -> Self {
         Self { version: Some(source::auth_version_of(auth.revision, auth.is_enabled)), copied: Some(auth) }
     }
 
@@ -75,7 +75,7 @@ impl Users {
         Ok(())
     }
 
-    async fn copy_users(&self, wanted: &PinnedAuth, cluster: &Client) -> anyhow::Result<()> {
+    async fn copy_users(&self, wanted: &StoredAuth, cluster: &Client) -> anyhow::Result<()> {
         let new = cluster.auth();
         let existing = new.user_list().await?;
         for (key, record) in &wanted.users {
@@ -106,7 +106,7 @@ impl Users {
     }
 }
 
-async fn copy_roles(wanted: &PinnedAuth, new: &Auth) -> anyhow::Result<()> {
+async fn copy_roles(wanted: &StoredAuth, new: &Auth) -> anyhow::Result<()> {
     let existing = new.role_list().await?;
     for (name, record) in &wanted.roles {
         let (role, name) = (authpb::Role::decode(&record[..])?, str::from_utf8(name)?);
@@ -130,7 +130,7 @@ async fn copy_roles(wanted: &PinnedAuth, new: &Auth) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn remove_others(wanted: &PinnedAuth, new: &Auth) -> anyhow::Result<()> {
+async fn remove_others(wanted: &StoredAuth, new: &Auth) -> anyhow::Result<()> {
     for name in new.user_list().await?.iter().filter(|name| !wanted.users.contains_key(name.as_bytes())) {
         new.user_delete(name).await?;
     }

@@ -114,7 +114,7 @@ impl NetThreads {
 
     /// Returns a function that hands an accepted connection over to one of the net threads. The listener for other
     /// members uses it for the HTTP connections that arrive on its port.
-    pub fn taker(&self) -> impl Fn(Accepted) + Send + Sync + use<> {
+    pub fn connection_handover(&self) -> impl Fn(Accepted) + Send + Sync + use<> {
         let distributor = self.distributor.clone();
         move |accepted| distributor.try_assign(accepted)
     }

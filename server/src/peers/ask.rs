@@ -62,7 +62,7 @@ pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(Strin
         }
         let is_other = |(_, theirs): &(String, ClusterInfo)| theirs.cluster_id != cluster_id;
         let is_settled =
-            !answers.iter().any(is_other) || answers.iter().any(|(_, theirs)| cluster_mismatch::runs(theirs));
+            !answers.iter().any(is_other) || answers.iter().any(|(_, theirs)| cluster_mismatch::is_serving(theirs));
         if is_settled || begun.elapsed() >= limits::ASK_AGAIN_MAX {
             return answers;
         }

@@ -55,7 +55,7 @@ impl Calls for PeerCalls {
 
     fn ask(&self, request: Bytes, reply: CallReply) {
         if wire::is_cluster_question(request) {
-            self.published.diagnosis.note_question(std::time::Instant::now());
+            self.published.diagnosis.note_member_list_request(std::time::Instant::now());
             let list = self.published.members.load();
             if list.members.is_empty() && !self.is_founder {
                 // This member does not know the list yet. The caller asks another member.

@@ -67,12 +67,12 @@ impl DataSize {
     /// Takes the first measurement, at the start of the member. The uncompressed size stays unknown, because reading it
     /// takes long if there are many files.
     pub fn begin(&self, keyspace: &Keyspace) -> Result<()> {
-        self.begin_anew(keyspace, || Ok(()))
+        self.replace_and_measure(keyspace, || Ok(()))
     }
 
     /// Runs `replace`, which replaces the contents of the keyspace with a snapshot, and then measures the new contents.
     /// Returns the result of `replace`.
-    pub fn begin_anew<T>(&self, keyspace: &Keyspace, replace: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub fn replace_and_measure<T>(&self, keyspace: &Keyspace, replace: impl FnOnce() -> Result<T>) -> Result<T> {
         // The lock is held until the state is replaced, so that no measurement of the old state is stored afterwards.
         let unflushed = self.unflushed.lock();
         self.uncompressed_bytes.store(UNKNOWN as i64, Ordering::Release);

@@ -45,7 +45,7 @@ impl Diagnosis {
     }
 
     /// Records that a process outside the cluster has asked this member for the member list.
-    pub fn note_question(&self, now: Instant) {
+    pub fn note_member_list_request(&self, now: Instant) {
         let mut questions = self.questions.lock();
         let series = questions.filter(|(_, last)| now.duration_since(*last) <= QUESTION_GAP_MAX);
         *questions = Some((series.map_or(now, |(first, _)| first), now));

@@ -58,7 +58,7 @@ impl LeaseFeed {
 
     /// Makes the lessor read the whole table, as after an overflow. Called by the apply thread at the start and after
     /// it has installed a snapshot.
-    pub fn begin(&self) {
+    pub fn request_reload(&self) {
         self.overflowed.store(true, Ordering::SeqCst);
     }
 

@@ -116,10 +116,10 @@ impl SnapshotMaker {
             disk: &*place.disk,
             dir: &place.dir,
             memory_bytes: limits::EXPORT_SORT_BYTES,
-            room_bytes: free_bytes.saturating_sub(place.free_bytes_min) / limits::EXPORT_SPACE_PARTS,
+            disk_bytes_max: free_bytes.saturating_sub(place.free_bytes_min) / limits::EXPORT_SPACE_PARTS,
             keyspace: &self.published.keyspace,
             members: &self.published.members.load_full(),
-            may_go_on: &|| self.may_write(),
+            check_cancelled: &|| self.may_write(),
         };
         export.prepare()
     }

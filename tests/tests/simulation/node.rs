@@ -473,7 +473,7 @@ impl Start {
         let published = Published::new(keyspace.clone(), CLUSTER, id, vec![Mailbox::new(limits::APPLIED_BYTES_MAX)]);
         let progress = AppliedProgress::default();
         let mut applier = Applier::open(writer, published.clone(), progress.clone())?;
-        applier.began_as(place.installed);
+        applier.set_installed_snapshot(place.installed);
         applier.follow_log(log.clone());
         let members_on_disk = published.members.load_full();
         let queue = Arc::new(Queue::default());

@@ -187,7 +187,7 @@ fn put_row(writer: &mut Writer, key: &[u8], record: Option<Vec<u8>>) {
 }
 
 /// The whole auth table in its stored form, as it is written to an etcd snapshot file or read from one.
-pub struct PinnedAuth {
+pub struct StoredAuth {
     /// Whether authentication is enabled.
     pub is_enabled: bool,
     /// The auth revision, which grows with each change of users and roles.
@@ -199,13 +199,13 @@ pub struct PinnedAuth {
 }
 
 /// Reads the auth table from a point-in-time view of the tables, to save it in an etcd snapshot file.
-pub fn pinned(tables: &PinnedTables<'_>) -> Result<PinnedAuth> {
+pub fn pinned(tables: &PinnedTables<'_>) -> Result<StoredAuth> {
     let (is_enabled, revision) = read_config(tables)?;
     let rows = |range: [&[u8]; 2]| -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         let name_and_record = |key: &[u8], value: &[u8]| Some((key[range[0].len()..].to_vec(), value.to_vec()));
         Ok(tables.decoded(Family::Meta, range, name_and_record)?.into_iter().collect())
     };
-    Ok(PinnedAuth { is_enabled, revision, users: rows(USERS)?, roles: rows(ROLES)? })
+    Ok(StoredAuth { is_enabled, revision, users: rows(USERS)?, roles: rows(ROLES)? })
 }
 
 /// Whether authentication is enabled, and the auth revision.
@@ -217,7 +217,7 @@ fn read_config(tables: &impl Tables) -> Result<(bool, u64)> {
 }
 
 /// Adds the auth table to the state that is being imported from an etcd snapshot file.
-pub fn import(import: &mut Import, auth: &PinnedAuth) -> Result<()> {
+pub fn import(import: &mut Import, auth: &StoredAuth) -> Result<()> {
     import.row(Family::Meta, CONFIG, &encode_config(auth.is_enabled, auth.revision))?;
     for (prefix, rows) in [(USERS[0], &auth.users), (ROLES[0], &auth.roles)] {
         for (name, record) in rows {

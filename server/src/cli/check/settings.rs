@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use serde::Serialize;
 
 use crate::config::env::{CONFIG_FILE, environment_name};
-use crate::config::flags::{Given, Source};
+use crate::config::flags::{RawSettings, Source};
 use crate::config::table::{self, Flag, Handling};
 use crate::config::values::{Url, duration_text};
 use crate::config::{AutoCompaction, Config};
@@ -36,7 +36,7 @@ pub struct Ignored {
 
 /// Lists all settings that have an effect, including those left at their defaults. `given` holds the merged values from
 /// all sources, and `config` is built from it. `flags` are the names of the flags on the command line.
-pub fn effective(given: &Given, flags: &[&str], config: &Config) -> Vec<Setting> {
+pub fn effective(given: &RawSettings, flags: &[&str], config: &Config) -> Vec<Setting> {
     let counts = |flag: &&Flag| match flag.handling {
         Handling::Used => !flag.name.starts_with("experimental-") && !["version", "config-file"].contains(&flag.name),
         Handling::Gate(_) => given.has(flag.name),
@@ -91,7 +91,7 @@ fn value(name: &str, text: &str, config: &Config) -> String {
 /// Lists the given settings that have no effect: those that Daymark accepts only for compatibility, old names whose new
 /// name is given too, and all flags and variables if there is a configuration file. `flags` are the names of the flags
 /// on the command line, and `variables` is the environment.
-pub fn ignored(given: &Given, flags: &[&str], variables: &[(OsString, OsString)]) -> Vec<Ignored> {
+pub fn ignored(given: &RawSettings, flags: &[&str], variables: &[(OsString, OsString)]) -> Vec<Ignored> {
     let mut ignored = Vec::new();
     for flag in table::all() {
         let mut add = |name: String, why: &str| ignored.push(Ignored { name, why: why.into() });

@@ -91,7 +91,7 @@ impl<D: Handler> Call<D> {
     }
 
     /// The member's limit on the memory of replies that are being built or wait to be sent.
-    pub fn answers(&self) -> &Arc<Budget> {
+    pub fn reply_budget(&self) -> &Arc<Budget> {
         &self.thread.options.answers
     }
 
@@ -213,7 +213,7 @@ impl<D: Handler> Call<D> {
         if let (true, Reply::Txn(txn)) = (self.is_read_only_txn, &reply) {
             self.thread.counters.read_only_txn(txn.responses.len());
         }
-        let message = methods::encode(reply, self.answers()).await?;
+        let message = methods::encode(reply, self.reply_budget()).await?;
         check_sendable(message.len() - PREFIX_BYTES, limits::RESPONSE_BYTES_MAX)?;
         Ok(message)
     }

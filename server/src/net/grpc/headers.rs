@@ -9,7 +9,7 @@ use ::http::header::HeaderValue;
 use bytes::Bytes;
 
 use super::compression;
-use super::status::{REPEATED_TEXT_BYTES_MAX, Status, beginning};
+use super::status::{REPEATED_TEXT_BYTES_MAX, Status, truncate_for_error};
 use crate::error::{Code, Error};
 use crate::net::http2::Head;
 use crate::net::listen::caller::Caller;
@@ -90,7 +90,7 @@ impl CallHead {
             }
         }
         if method != "POST" {
-            let method = beginning(method);
+            let method = truncate_for_error(method);
             let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
             return Err(Refusal { http: StatusCode::METHOD_NOT_ALLOWED, status: Status::new(Code::Internal, text) });
         }
@@ -103,7 +103,7 @@ impl CallHead {
         // As in grpc-go, an unknown method is reported before an unknown encoding.
         let rpc = Rpc::from_path(path).ok_or_else(|| unknown_method(path))?;
         if let Some(encoding) = encoding {
-            let name = beginning(&String::from_utf8_lossy(encoding)).to_owned();
+            let name = truncate_for_error(&String::from_utf8_lossy(encoding)).to_owned();
             return Err(Status::from(Error::Compression(name)).into());
         }
         let token = token.or(authorization);
@@ -146,11 +146,11 @@ pub(crate) fn duration(count: u64, unit: u8) -> Option<Duration> {
 /// The error for an unknown path, in the words of grpc-go.
 fn unknown_method(path: &str) -> Status {
     match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
-        None => Status::new(Code::Unimplemented, format!("malformed method name: {:?}", beginning(path))),
+        None => Status::new(Code::Unimplemented, format!("malformed method name: {:?}", truncate_for_error(path))),
         Some((service, _)) if !is_service(service) => {
-            Status::new(Code::Unimplemented, format!("unknown service {}", beginning(service)))
+            Status::new(Code::Unimplemented, format!("unknown service {}", truncate_for_error(service)))
         }
-        Some(_) => Error::UnknownMethod(beginning(path).to_owned()).into(),
+        Some(_) => Error::UnknownMethod(truncate_for_error(path).to_owned()).into(),
     }
 }
 

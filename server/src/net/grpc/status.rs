@@ -87,6 +87,6 @@ fn head(status: StatusCode, encoding: Option<&str>) -> Vec<u8> {
 
 /// Shortens a client's text to at most [`REPEATED_TEXT_BYTES_MAX`] bytes, so that an error message that quotes the text
 /// stays small.
-pub(crate) fn beginning(text: &str) -> &str {
+pub(crate) fn truncate_for_error(text: &str) -> &str {
     &text[..text.floor_char_boundary(REPEATED_TEXT_BYTES_MAX)]
 }

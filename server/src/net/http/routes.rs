@@ -16,7 +16,7 @@ use super::body::{RequestBody, ResponseBody};
 use super::gateway::websocket;
 use super::http1::Http1Exchange;
 use super::{console, debug_vars, gateway};
-use crate::net::grpc::status::beginning;
+use crate::net::grpc::status::truncate_for_error;
 use crate::net::handler::Handler;
 use crate::net::listen::caller::Caller;
 use crate::net::listen::listener::Role;
@@ -295,7 +295,11 @@ async fn check<D: Handler>(
     let excluded: Vec<&str> = values(query, "exclude").collect();
     // Only one unknown name is logged, because anybody may send any number of them.
     if let Some(name) = excluded.iter().find(|name| !checks.contains(*name)) {
-        tracing::warn!(endpoint, name = beginning(name), "some health checks cannot be excluded: no such check");
+        tracing::warn!(
+            endpoint,
+            name = truncate_for_error(name),
+            "some health checks cannot be excluded: no such check"
+        );
     }
     let (mut lines, mut healthy) = (String::new(), true);
     for check in checks.iter().copied().filter(|check| !excluded.contains(check)) {

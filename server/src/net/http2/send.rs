@@ -189,7 +189,8 @@ impl<T: Owner> Streams<T> {
         for (id, stream) in &mut self.open {
             let Some(queue) = &mut stream.queue else { continue };
             let was_old = std::mem::replace(&mut queue.is_old, true);
-            if let Some(share) = queue.share.as_ref().filter(|share| was_old && !is_reading && share.is_wanted()) {
+            if let Some(share) = queue.share.as_ref().filter(|share| was_old && !is_reading && share.is_budget_tight())
+            {
                 unread.push((*id, share.error_if_lost()));
             }
         }

@@ -93,7 +93,12 @@ fn the_last_document_arrives_although_its_reader_is_slow() {
     // Less than the library for HTTP/1 holds back.
     SockRef::from(&socket).set_send_buffer_size(8 << 10).expect("a socket");
     let socket = AcceptedSocket::Unix(socket);
-    server.threads.taker()(Accepted { socket, peer: None, role: Role::Client, security: Security::Plain });
+    server.threads.connection_handover()(Accepted {
+        socket,
+        peer: None,
+        role: Role::Client,
+        security: Security::Plain,
+    });
     let head = "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\nconnection: close";
     let body = r#"{"key":"YQ==","limit":200000}"#;
     write!(client, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).expect("write");

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::error::Code;
 use crate::net::grpc::headers::duration;
-use crate::net::grpc::status::{Status, beginning};
+use crate::net::grpc::status::{Status, truncate_for_error};
 use crate::request::Context;
 
 /// The prefix of headers that are metadata of the call.
@@ -55,7 +55,7 @@ fn parse_timeout(value: &[u8]) -> Result<Option<Duration>, Status> {
     let limit = count.and_then(|count| duration(u64::try_from(count).unwrap_or(0), *unit));
     let refusal = || {
         let shown = String::from_utf8_lossy(value);
-        Status::new(Code::InvalidArgument, format!("invalid grpc-timeout: {}", beginning(&shown)))
+        Status::new(Code::InvalidArgument, format!("invalid grpc-timeout: {}", truncate_for_error(&shown)))
     };
     let limit = limit.ok_or_else(refusal)?;
     Ok((count != Some(0)).then_some(limit))

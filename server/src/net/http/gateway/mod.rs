@@ -162,16 +162,16 @@ async fn printed<D: Handler>(
     let counted = message.len() + text_bytes;
     let mut share = if message.len() <= limits::ANSWER_PROGRESS_BYTES {
         // Small answers are never refused. The same holds over gRPC, where they are sent at once.
-        let mut share = call.answers().share();
-        share.note(counted);
+        let mut share = call.reply_budget().share();
+        share.grow_unchecked(counted);
         share
     } else {
-        call.answers().waiting_share(counted, call.only_reads())?
+        call.reply_budget().waiting_share(counted, call.only_reads())?
     };
     let print = move || {
         let mut text = Vec::with_capacity(text_bytes);
         print(&mut text, &Message { descriptor: &descriptor, bytes: &message });
-        share.note(text.len());
+        share.grow_unchecked(text.len());
         share.shrink(counted);
         (Bytes::from(text), share)
     };

@@ -17,7 +17,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess
 use serde_json::Number;
 
 use crate::error::{Code, Error};
-use crate::net::grpc::status::{Status, beginning};
+use crate::net::grpc::status::{Status, truncate_for_error};
 
 /// Converts `document`, one JSON object, to an encoded protobuf message of the type `message`. Fails with the status
 /// for the client if the JSON is invalid or does not fit the type, or if the result is larger than `bytes_max`.
@@ -25,7 +25,7 @@ pub(crate) fn parse(document: &[u8], message: &MessageDescriptor, bytes_max: usi
     let refused = |error: &dyn fmt::Display| match error.to_string() {
         // Only transactions nest.
         text if text.starts_with("recursion limit exceeded") => Error::TooManyOps.into(),
-        text => Status::new(Code::InvalidArgument, format!("invalid JSON: {}", beginning(&text))),
+        text => Status::new(Code::InvalidArgument, format!("invalid JSON: {}", truncate_for_error(&text))),
     };
     let document = std::str::from_utf8(document).map_err(|error| refused(&error))?;
     let mut out = Vec::new();

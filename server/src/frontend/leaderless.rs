@@ -18,7 +18,7 @@ pub struct LeaderlessChecks {
 impl LeaderlessChecks {
     /// Records the result of a check. Returns true if there has been no leader for at least three times `election`, the
     /// election timeout.
-    pub fn miss_leader(&mut self, has_leader: bool, election: Duration) -> bool {
+    pub fn record(&mut self, has_leader: bool, election: Duration) -> bool {
         self.without = if has_leader { 0 } else { self.without.saturating_add(1) };
         !has_leader && self.without * limits::STREAM_CHECK_INTERVAL >= 3 * election
     }
@@ -33,12 +33,12 @@ mod tests {
         let election = Duration::from_secs(1);
         let mut checks = LeaderlessChecks::default();
         for _ in 0..2 {
-            assert!(!checks.miss_leader(true, election));
+            assert!(!checks.record(true, election));
             // The time since the previous check does not matter.
             for number in 1..12 {
-                assert!(!checks.miss_leader(false, election), "check {number}");
+                assert!(!checks.record(false, election), "check {number}");
             }
-            assert!(checks.miss_leader(false, election));
+            assert!(checks.record(false, election));
         }
     }
 }
