@@ -29,11 +29,10 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// jemalloc's own thread returns freed memory to the system within about a second.
 const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
 
-/// jemalloc reads its settings from this symbol. RocksDB's build removes the prefix of jemalloc's names.
-#[unsafe(export_name = "malloc_conf")]
-// SAFETY: the pointer is to the first byte of a C string that lives as long as the program.
 /// The symbol from which jemalloc reads its settings. It is `malloc_conf` without a prefix, because RocksDB's build
 /// compiles jemalloc with unprefixed names.
+#[unsafe(export_name = "malloc_conf")]
+// SAFETY: the pointer is to the first byte of a C string that lives as long as the program.
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });
 
 fn main() -> ExitCode {
