@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::Frontend;
-use super::health::LeaderlessChecks;
+use super::leaderless::LeaderlessChecks;
 use crate::limits;
 use crate::published::mailbox::Mailbox;
 use crate::watch::WatchTurn;
@@ -75,7 +75,7 @@ impl Frontend {
                 // The checks count time, so they have to keep their interval.
                 activity.note();
             }
-            if checks.miss_leader(has_leader, self.shared.settings.election) {
+            if checks.record(has_leader, self.shared.settings.election) {
                 self.end_leaderless();
             }
         }
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn watchers_with_long_backlogs_share_the_thread() {
         let (mailbox, mut watch) = (Mailbox::new(1 << 10), CountingWatch::default());
-        mailbox.want_events(true);
+        mailbox.set_wants_events(true);
         for first_revision in 2..12 {
             let batch = AppliedBatch { first_revision, last_revision: first_revision, events: Vec::new(), bytes: 1 };
             assert!(mailbox.push_applied(&Arc::new(batch)));
