@@ -2,7 +2,8 @@
 //! the caller's permission for each new watcher, passes the requests to the thread's watch [`Engine`], and runs the
 //! timer for progress notifications. The engine pushes responses and events into the call's send queue, the [`Sink`].
 //!
-//! No requests are read while that queue is full, so a client that does not read cannot make it grow without limit.
+//! While that queue is full, requests are read only as fast as the client reads responses. So a client that does not
+//! read cannot make the queue grow without limit.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -20,6 +21,10 @@ use crate::access::Refusal;
 use crate::error::Error;
 use crate::request::{Context, Sink};
 use crate::watch::{Engine, StreamId};
+
+/// How many requests may be read each time the client has made room in a full send queue. The engine may fill that room
+/// with events before this task runs. Without this allowance, a client could not cancel the watcher that floods it.
+const REQUESTS_PER_REFILL: usize = 32;
 
 /// A function that checks whether the caller may read the key range of a create request. It is asynchronous, because
 /// verifying the caller's auth token may have to wait.
@@ -52,16 +57,21 @@ pub async fn serve_permitted(
     let mut requests = pin!(requests);
     let mut half_closed = false;
     let mut progress = progress_ticks(call.engine.borrow().options.progress_interval);
+    let mut allowance = 0_usize;
     while !call.sink.is_closed() {
-        let reads = !half_closed && call.sink.credit() > 0;
+        let reads = !half_closed && (call.sink.credit() > 0 || allowance > 0);
         tokio::select! {
-            request = requests.next(), if reads => match request {
-                Some(Ok(request)) => call.handle(&context, request, &*permission).await,
-                Some(Err(error)) => call.sink.finish(Err(error)),
-                None => half_closed = true,
-            },
-            () = changed.notified() => {}
+            biased;
+            () = changed.notified() => allowance = REQUESTS_PER_REFILL,
             _ = progress.tick() => call.engine.borrow_mut().on_progress_timeout(call.stream),
+            request = requests.next(), if reads => {
+                allowance = allowance.saturating_sub(1);
+                match request {
+                    Some(Ok(request)) => call.handle(&context, request, &*permission).await,
+                    Some(Err(error)) => call.sink.finish(Err(error)),
+                    None => half_closed = true,
+                }
+            }
         }
     }
 }
@@ -209,14 +219,31 @@ mod tests {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1), requests());
             let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
-            for _ in 0..3 {
+            for _ in 0..3 * REQUESTS_PER_REFILL {
                 sender.send(Ok(create())).expect("the call listens");
             }
-            for watchers in 1..=3 {
-                assert!(!runs(&mut call).await);
-                assert_eq!(engine.borrow().stats().watchers, watchers);
-                assert!(read(&sink).is_some() && read(&sink).is_none());
+            for refills in 0..3 {
+                assert!(!runs(&mut call).await && !runs(&mut call).await);
+                assert_eq!(engine.borrow().stats().watchers, 1 + refills * REQUESTS_PER_REFILL);
+                while read(&sink).is_some() {}
             }
+        });
+    }
+
+    #[test]
+    fn a_flooded_client_can_cancel() {
+        block_on(async {
+            let (engine, sink, (sender, stream)) = (engine(), Sink::new(1), requests());
+            let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
+            let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 });
+            for request in [create(), pb::WatchRequest { request_union: Some(cancel) }] {
+                sender.send(Ok(request)).expect("the call listens");
+            }
+            assert!(!runs(&mut call).await && read(&sink).is_some_and(|response| response.created));
+            // As the engine does for a watcher that is behind, before the call runs again.
+            sink.push(crate::watch::encode::message(&pb::WatchResponse::default()));
+            assert!(!runs(&mut call).await);
+            assert_eq!(engine.borrow().stats().watchers, 0);
         });
     }
 

@@ -500,7 +500,7 @@ impl Engine {
                     return false;
                 }
                 if payload.is_empty() {
-                    payload = responses.pack(before_end, with_prev, receivers, fragment_bytes);
+                    payload = responses.pack(before_end, with_prev, receivers);
                 }
                 watcher.flags.set(Flags::QUIET, false);
                 self.events_sent += payload.len() as u64;
@@ -541,13 +541,7 @@ impl Responses<'_> {
     }
 
     /// The events of the next response, taken from `matches`: whole revisions, and only one if the backlog is full.
-    fn pack(
-        &mut self,
-        matches: &[(SlotKey, u32)],
-        with_prev: bool,
-        receivers: usize,
-        fragment_bytes: usize,
-    ) -> Payload {
+    fn pack(&mut self, matches: &[(SlotKey, u32)], with_prev: bool, receivers: usize) -> Payload {
         let (events, bytes_max) = (self.events, self.backlog.room().min(bounds::RESPONSE_BYTES));
         let event = |found: &(SlotKey, u32)| events[found.1 as usize];
         let of_revision = matches.chunk_by(|one, next| event(one).kv.mod_revision == event(next).kv.mod_revision);
@@ -559,11 +553,7 @@ impl Responses<'_> {
             }
             matches.iter().for_each(|(_, index)| payload.push(self.encode(*index, with_prev)));
         }
-        // If events are small or receivers many, one copy takes less memory than a list of parts for each receiver.
-        let lists_bytes = receivers * payload.len() * size_of::<Bytes>();
-        if payload.byte_len() < lists_bytes.min(fragment_bytes) {
-            payload.join(self.backlog);
-        }
+        payload.join(receivers, self.backlog);
         payload
     }
 

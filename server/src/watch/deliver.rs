@@ -54,9 +54,7 @@ impl Engine {
     fn deliver_to_group(&mut self, group: SlotKey, mut payload: Payload, revision: i64, prefixes: &mut Prefixes) {
         self.groups.rows[group].payload = None;
         let fragment_bytes = self.groups.fragment_bytes(group, &self.options);
-        if payload.byte_len() < fragment_bytes {
-            payload.join(&self.backlog);
-        }
+        payload.join(self.groups.rows[group].live.len(), &self.backlog);
         let mut index = 0;
         while let Some(&key) = self.groups.rows[group].live.get(index) {
             let watcher = &mut self.watchers[key];

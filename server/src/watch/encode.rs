@@ -77,10 +77,11 @@ impl Payload {
         self.bytes
     }
 
-    /// Copies the events into one buffer, so that each response refers to that buffer and needs no list of events of
-    /// its own. The copy counts in `backlog`.
-    pub fn join(&mut self, backlog: &Arc<Backlog>) {
-        if self.joined.is_none() {
+    /// Copies the events into one buffer that all `receivers` share, if that takes less memory than a list of the events
+    /// for each of them. That is so if events are small or receivers are many. The copy counts in `backlog`.
+    pub fn join(&mut self, receivers: usize, backlog: &Arc<Backlog>) {
+        let lists_bytes = receivers.saturating_mul(self.len() * size_of::<Bytes>());
+        if self.joined.is_none() && self.bytes < lists_bytes {
             self.joined = Some(match &self.events[..] {
                 [only] => only.clone(),
                 events => backlog.count(events.concat()),
@@ -107,19 +108,22 @@ impl Payload {
             return send(self.whole(prefix));
         }
         let mark = Bytes::from_static(FRAGMENT);
-        let mut rest = &self.events[..];
+        let (mut rest, mut offset) = (&self.events[..], 0);
         while !rest.is_empty() {
-            let mut size = prefix.len() + mark.len() + rest[0].len();
-            let mut count = 1;
-            while count < rest.len() && size + rest[count].len() < bytes_max {
-                size += rest[count].len();
+            let (mut bytes, mut count) = (rest[0].len(), 1);
+            while count < rest.len() && prefix.len() + mark.len() + bytes + rest[count].len() < bytes_max {
+                bytes += rest[count].len();
                 count += 1;
             }
             let mut parts: MessageParts = smallvec![prefix.clone()];
             if count < rest.len() {
                 parts.push(mark.clone());
             }
-            parts.extend(rest[..count].iter().cloned());
+            match &self.joined {
+                Some(joined) => parts.push(joined.slice(offset..offset + bytes)),
+                None => parts.extend(rest[..count].iter().cloned()),
+            }
+            offset += bytes;
             send(parts);
             rest = &rest[count..];
         }
@@ -262,22 +266,22 @@ mod tests {
                 let bytes = payload.whole(prefixes.get(watch_id)).concat();
                 prop_assert_eq!(bytes.len(), expected.encoded_len());
                 prop_assert_eq!(pb::WatchResponse::decode(&bytes[..]).unwrap(), expected.clone());
-                payload.join(&backlog);
+                let mut fragments = Vec::new();
+                payload.fragments(prefixes.get(watch_id), fragment_bytes, |parts| fragments.push(parts.concat()));
+                let splits = expected.encoded_len() >= fragment_bytes && events.len() > 1;
+                prop_assert!(splits || fragments.len() == 1);
+                let mut sent = Vec::new();
+                for (number, bytes) in fragments.iter().enumerate() {
+                    let mut response = pb::WatchResponse::decode(&bytes[..]).unwrap();
+                    prop_assert!(bytes.len() < fragment_bytes || response.events.len() == 1 || !splits);
+                    prop_assert_eq!(response.fragment, number + 1 < fragments.len());
+                    sent.append(&mut response.events);
+                    response.fragment = false;
+                    prop_assert_eq!(response, pb::WatchResponse { events: Vec::new(), ..expected.clone() });
+                }
+                prop_assert_eq!(&sent, &expected.events);
+                payload.join(usize::MAX, &backlog);
             }
-            let mut fragments = Vec::new();
-            payload.fragments(prefixes.get(watch_id), fragment_bytes, |parts| fragments.push(parts.concat()));
-            let splits = expected.encoded_len() >= fragment_bytes && events.len() > 1;
-            prop_assert!(splits || fragments.len() == 1);
-            let mut sent = Vec::new();
-            for (number, bytes) in fragments.iter().enumerate() {
-                let mut response = pb::WatchResponse::decode(&bytes[..]).unwrap();
-                prop_assert!(bytes.len() < fragment_bytes || response.events.len() == 1 || !splits);
-                prop_assert_eq!(response.fragment, number + 1 < fragments.len());
-                sent.append(&mut response.events);
-                response.fragment = false;
-                prop_assert_eq!(response, pb::WatchResponse { events: Vec::new(), ..expected.clone() });
-            }
-            prop_assert_eq!(sent, expected.events);
         }
     }
 }

@@ -74,15 +74,16 @@ impl Engine {
 
     /// Called at the end of each progress interval of a stream. Sends a progress response to each of its watchers that
     /// has set `progress_notify`, is up to date, and has received no event during the interval. Sends none while the
-    /// stream's send queue is full, because the client still has responses to read.
+    /// stream's send queue is full, because the client still has responses to read. Otherwise all of them get one, even
+    /// if that overfills the queue: the same watchers would be left out each time.
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
         let Some(state) = self.streams.get(stream.0) else { return };
         let wants = |(_, key): &(&i64, &SlotKey)| self.watchers[**key].flags.has(Flags::PROGRESS);
         let watchers: Vec<(i64, SlotKey)> = state.watchers.iter().filter(wants).map(|(id, key)| (*id, *key)).collect();
+        let has_credit = state.sink.credit() > 0;
         for (watch_id, key) in watchers {
             let watcher = &self.watchers[key];
-            let is_due = watcher.flags.has(Flags::QUIET) && watcher.has_seen(self.cursor);
-            if is_due && self.streams[stream.0].sink.credit() > 0 {
+            if has_credit && watcher.flags.has(Flags::QUIET) && watcher.has_seen(self.cursor) {
                 self.respond(stream.0, self.headers.progress(self.cursor, watch_id));
             }
             self.watchers[key].flags.set(Flags::QUIET, true);

@@ -13,11 +13,14 @@ use super::rewind::Source;
 use super::{Keyspace, ReadError, ReadResult};
 use crate::backend::Direction;
 
+/// The bytes of a record that count as one more key for [`KeyHistoryBounds::unchanged_keys_max`].
+const BYTES_PER_UNCHANGED_KEY: usize = 8 << 10;
+
 /// Limits on the work of [`Keyspace::history_by_key`], which gives up when it would exceed one of them.
 #[derive(Copy, Clone, Debug)]
 pub struct KeyHistoryBounds {
     /// The maximum number of keys in the range, including deleted ones, that have not changed since the first requested
-    /// revision.
+    /// revision. A key with a large value counts as several, because the value is read with it.
     pub unchanged_keys_max: usize,
     /// The maximum number of changes to look up.
     pub changes_max: usize,
@@ -79,7 +82,7 @@ impl Reader<'_> {
         let newest = self.source.shared.decode_record(key, record)?;
         let mut change = newest.modified().filter(|at| at.main >= from);
         if change.is_none() {
-            return spend(&mut bounds.unchanged_keys_max, 1);
+            return spend(&mut bounds.unchanged_keys_max, 1 + record.len() / BYTES_PER_UNCHANGED_KEY);
         }
         let (mut value, mut scratch) = (newest.value().to_vec(), Vec::new());
         while let Some(at) = change {
@@ -170,6 +173,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_large_unchanged_value_counts_as_many_keys() {
+        let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
+        let mut txn = writer.begin();
+        txn.put("large".into(), vec![0; 10 * BYTES_PER_UNCHANGED_KEY].into(), 0).unwrap();
+        txn.finish();
+        write(&mut writer, &[vec![(0, true)]]);
+        let is_read = |unchanged_keys_max| {
+            let bounds = KeyHistoryBounds { unchanged_keys_max, ..UNBOUNDED };
+            keyspace.history_by_key(&KeyRange::all(), 3..=3, false, bounds).unwrap().is_some()
+        };
+        assert_eq!([is_read(10), is_read(11)], [false, true]);
     }
 
     #[test]

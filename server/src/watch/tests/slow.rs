@@ -2,6 +2,7 @@
 //! nothing.
 
 use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
 
 use super::rules::from;
 use super::world::{Bounds, Client, World, on_key, on_range};
@@ -37,6 +38,32 @@ fn the_unread_bytes_of_all_streams_are_bounded() {
         assert_eq!(values.len(), 101, "nothing is lost");
     }
     assert_eq!(backlog(&world), 0);
+}
+
+#[test]
+fn the_fragments_of_a_large_revision_are_shared() {
+    let mut world = World::with(Bounds { fragment_bytes: 20_000, ..Bounds::default() });
+    let unread: Vec<Client> = (0..50).map(|_| world.open()).collect();
+    unread.iter().for_each(|client| client.create(pb::WatchCreateRequest { fragment: true, ..on_range("a", "b") }));
+    let keys: Vec<String> = (0..5000).map(|number| format!("a{number}")).collect();
+    world.write(&[&keys.iter().map(|key| (&key[..], Some("v"))).collect::<Vec<_>>()]);
+    world.run_until_idle();
+    let backlog_bytes = world.engine.borrow().stats().backlog_bytes;
+    assert!(backlog_bytes < 300_000, "{backlog_bytes}: the events have about 100 kB");
+    let responses: Vec<_> = std::iter::from_fn(|| unread[49].next()).collect();
+    assert!(responses.len() > 3 && responses.iter().map(|response| response.events.len()).sum::<usize>() == 5000);
+}
+
+#[test]
+fn progress_reaches_more_watchers_than_the_queue_holds() {
+    let world = World::new();
+    let client = world.open_with(500);
+    (0..20).for_each(|_| client.create(pb::WatchCreateRequest { progress_notify: true, ..on_key("a") }));
+    client.read();
+    client.on_progress_timeout();
+    // The queue is full now, so these add nothing.
+    client.on_progress_timeout();
+    assert_eq!(client.read().len(), 20);
 }
 
 #[test]
