@@ -4,6 +4,7 @@
 # robustness suite, and Kubernetes' tests of its storage layer; the released state of Daymark; and the clients of other languages
 # with the programs of tests/clients. All pinned; each into a cache directory of its own, where what is there already is left alone.
 # With the argument "measuring": only what scripts/compare.py compares with, etcd 3.7.1 and its load generator.
+# With the argument "api-server": only what the load of that name needs, kube-apiserver and openssl. No test needs kube-apiserver.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$here/scripts/common.sh"
@@ -278,6 +279,36 @@ install_packaging_tools() {
     fi
 }
 
+# conda-forge's build. It needs no library, so without micromamba it is taken straight out of its package.
+install_api_server() {
+    local version=1.34.3 build=h6950dcc_0 sha256=05062aeefc3ba1cd7cf8cbd5c8a69f03655f3b034c35a61f3e2fddc20993e5bb work
+    local dir="$tools_dir/kube-apiserver-$version" package="kubernetes-server-$version-$build"
+    [ -x "$dir/kube-apiserver" ] && return 0
+    [ "$(uname -m)" = x86_64 ] || fail "kube-apiserver is pinned for x86-64 only: give compare.py another with --kube-apiserver"
+    say "fetching kube-apiserver $version into $dir"
+    work=$(mktemp -d)
+    if command -v micromamba >/dev/null; then
+        micromamba create -q -y -p "$work/files" --no-deps --override-channels -c conda-forge "kubernetes-server=$version=$build" \
+            </dev/null >&2 || fail "$package could not be fetched"
+    else
+        install_packages ca-certificates curl unzip zstd
+        curl --proto '=https' -fsSL -o "$work/package.zip" "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" ||
+            fail "$package could not be fetched"
+        mkdir -p "$work/files/bin"
+        unzip -p "$work/package.zip" "pkg-$package.tar.zst" | tar --zstd -xO bin/kube-apiserver >"$work/files/bin/kube-apiserver" ||
+            fail "$package could not be unpacked"
+    fi
+    [ "$(stamp "$work/files/bin/kube-apiserver")" = "$sha256" ] || fail "kube-apiserver of $package has a wrong checksum"
+    install -D "$work/files/bin/kube-apiserver" "$dir/kube-apiserver.new"
+    mv "$dir/kube-apiserver.new" "$dir/kube-apiserver"
+    rm -rf "$work"
+}
+
+if [ "${1:-}" = api-server ]; then
+    install_packages openssl
+    install_api_server
+    exit
+fi
 if [ "${1:-}" = measuring ]; then
     go=$(find_go) || fail "measuring needs Go 1.26, on PATH or in /usr/local/go"
     install_etcd_3_7
