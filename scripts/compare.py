@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Compares Daymark with etcd 3.7.1 on this machine and prints the table of docs/benchmarks.md.
 
-    scripts/compare.py [--size quick] [--json FILE] [LOAD ...]
+    scripts/compare.py [--size quick] [--rounds N] [--json FILE] [LOAD ...]
 
 The two servers take turns under each load, on fresh data directories. The table shows medians, the ratio of Daymark to etcd, and
 the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build. Installs etcd and etcd's own load
-generator, `benchmark`, if they are missing. Without LOAD, all of these run:
+generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run, but size tiny
+leaves out the last two:
 
   updates                1,000 and 5,000 guarded updates a second, as Kubernetes makes them, on one member; and their floor
   three-members-updates  1,000 and 3,000 of them a second on three members; and their floor
@@ -22,10 +23,13 @@ generator, `benchmark`, if they are missing. Without LOAD, all of these run:
   resume                 1,000 watchers of different prefixes catch up with 100 events each, among many other changes
   progress               progress requests beside puts at full load
   slow-readers           puts and a watcher, without and with 100 watchers that never read
+  overwrites             puts of new keys at full load, then of the same keys again
+  api-server             a kube-apiserver on three members with TLS creates, then updates 150 objects a second
 """
 import argparse
 import concurrent.futures
 import contextlib
+import math
 import os
 import pathlib
 import re
@@ -38,6 +42,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+import apiserver
 from members import (
     Report,
     Results,
@@ -74,17 +79,21 @@ class Size(NamedTuple):
     watchers: int = 100_000
     missed_puts: int = 1_000_000
     watch_seconds: int = 60
+    overwritten_keys: int = 300_000
     rounds: int = 3
     # Every load runs once. It runs again only if that is expected to end within this time.
-    minutes: int = 60
+    minutes: float = 60
+    # The loads that run only if they are named.
+    left_out: tuple[str, ...] = ()
 
 
 SIZES = {
     "full": Size(),
     "quick": Size(reads=100_000, one_client_puts=10_000, update_seconds=10, listed_keys=200_000, leases=200_000,
                   idle_seconds=10, watch_seconds=20, minutes=11),
-    # Shows that the script works, and nothing about speed.
-    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, rounds=1),
+    # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
+    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, rounds=1,
+                 left_out=("overwrites", "api-server")),
 }
 
 
@@ -97,6 +106,8 @@ class Row(NamedTuple):
     ratio_max: float | None
     # What is compared with etcd.
     side: str = "daymark"
+    # An aim for Daymark's figure itself, whatever etcd's is.
+    value_max: float | None = None
 
 
 ROWS = (
@@ -143,6 +154,11 @@ ROWS = (
     Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None),
     Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None),
     Row("slow-readers", "growth_mb", "memory that they add, MB", None),
+    Row("overwrites", "cpu_times", "{overwritten_keys:,} keys put twice: server CPU of an update, times that of an insert", None,
+        value_max=1.2),
+    Row("api-server", "leader_cpu_us", "kube-apiserver on three members, 150 writes a second: leader's CPU for a write, us", 0.4),
+    Row("api-server", "create_us", "mean time of a create in the store, as the API server sees it, us", 0.6),
+    Row("api-server", "update_us", "of an update, us", 0.6),
 )
 
 
@@ -324,6 +340,26 @@ def slow_readers(side: Side) -> None:
                               "growth_mb": beside["resident_mb"] - without["resident_mb"]})
 
 
+def overwrites(side: Side) -> None:
+    total = side.size.overwritten_keys
+    with side.cluster() as [server]:
+        def put_all() -> float:
+            before = server.cpu_seconds()
+            # The keys depend only on the seed and the number of the operation, so both runs put the same keys once each.
+            side.bench([server], "put", *MANY_CLIENTS, "--total", total, "--seed", 1)
+            # Background work counts for the run that has caused it.
+            time.sleep(2)
+            return (server.cpu_seconds() - before) * 1e6 / total
+
+        insert_us, update_us = put_all(), put_all()
+        side.add("overwrites", {"insert_cpu_us": insert_us, "update_cpu_us": update_us, "cpu_times": update_us / insert_us})
+
+
+def api_server(side: Side) -> None:
+    side.add("api-server", apiserver.measure(side.name, side.binary, side.options.kube_apiserver, side.root,
+                                             side.size.update_seconds))
+
+
 LOADS: dict[str, Callable[[Side], None]] = {
     "updates": updates,
     "three-members-updates": three_members_updates,
@@ -340,6 +376,8 @@ LOADS: dict[str, Callable[[Side], None]] = {
     "resume": resume,
     "progress": progress,
     "slow-readers": slow_readers,
+    "overwrites": overwrites,
+    "api-server": api_server,
 }
 
 
@@ -370,21 +408,27 @@ def table(results: Results, size: Size) -> str:
         ratio = daymark / etcd if etcd else float("inf")
         shown = f"{ratio:.2g}" if row.ratio_max is None or ratio <= row.ratio_max else f"**{ratio:.2g}**"
         what = row.what.format(**size._asdict())
-        lines.append(f"| {what} | {number(etcd)} | {number(daymark)} | {shown} | {row.ratio_max or ''} |")
+        value = number(daymark) if row.value_max is None or daymark <= row.value_max else f"**{number(daymark)}**"
+        aim = f"{row.value_max} for Daymark itself" if row.value_max else row.ratio_max or ""
+        lines.append(f"| {what} | {number(etcd)} | {value} | {shown} | {aim} |")
     return "\n".join(lines)
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", choices=SIZES, default="full", help="full: over an hour; quick: half an hour (full)")
+    parser.add_argument("--rounds", metavar="N", type=int, help="run exactly N rounds, however long they take")
     parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds into this file")
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
     parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
     parser.add_argument("--benchmark", metavar="FILE", default=f"{TOOLS}/benchmark-3.7.1/benchmark", help="etcd's load generator")
+    parser.add_argument("--kube-apiserver", metavar="FILE", default=f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver")
     parser.add_argument("--dir", help="where data directories are made (a temporary one)")
     parser.add_argument("loads", nargs="*", metavar="LOAD")
     options = parser.parse_args()
-    options.loads = options.loads or list(LOADS)
+    options.loads = options.loads or [load for load in LOADS if load not in SIZES[options.size].left_out]
+    if options.rounds is not None and options.rounds < 1:
+        parser.error("--rounds must be at least 1")
     if unknown := set(options.loads) - set(LOADS):
         parser.error(f"unknown load {', '.join(sorted(unknown))}; choose from {', '.join(LOADS)}")
     if not os.path.exists(options.daymark):
@@ -398,7 +442,11 @@ def main() -> None:
     needed = [options.etcd, options.benchmark] if "official-puts" in options.loads else [options.etcd]
     if not all(map(os.path.exists, needed)):
         subprocess.run([INSTALL, "measuring"], check=True)
+    if "api-server" in options.loads and not (os.path.exists(options.kube_apiserver) and shutil.which("openssl")):
+        subprocess.run([INSTALL, "api-server"], check=True)
     results, size = Results(), SIZES[options.size]
+    if options.rounds:
+        size = size._replace(rounds=options.rounds, minutes=math.inf)
     root = tempfile.mkdtemp(prefix="daymark-compare-", dir=options.dir)
     try:
         sides = [Side(name, getattr(options, name), options, results, root) for name in ("etcd", "daymark")]

@@ -64,6 +64,7 @@ def version_of(binary: str) -> str:
 
 class Server:
     """One member on free loopback ports with its data directory."""
+    scheme = "http"
 
     def __init__(self, kind: str, binary: str, root: str, name: str = "m", quota_bytes: int = 8 << 30,
                  flags: Iterable[str] = ()) -> None:
@@ -76,7 +77,14 @@ class Server:
         self.log: BinaryIO | None = None
 
     def peer_url(self) -> str:
-        return f"http://127.0.0.1:{self.peer}"
+        return f"{self.scheme}://127.0.0.1:{self.peer}"
+
+    def client_url(self) -> str:
+        return f"{self.scheme}://{self.address()}"
+
+    def metrics_url(self) -> str:
+        """Where it serves /health and /metrics."""
+        return self.client_url()
 
     def address(self) -> str:
         return f"127.0.0.1:{self.client}"
@@ -96,7 +104,7 @@ class Server:
         self.process = subprocess.Popen(self.command(), stdout=self.log, stderr=self.log, stdin=subprocess.DEVNULL)
 
     def command(self) -> list[str]:
-        client = f"http://{self.address()}"
+        client = self.client_url()
         return [self.binary, "--name", self.name, "--data-dir", self.dir, "--listen-client-urls", client,
                 "--advertise-client-urls", client, "--listen-peer-urls", self.peer_url(),
                 "--initial-advertise-peer-urls", self.peer_url(), "--initial-cluster", self.cluster,
@@ -108,10 +116,10 @@ class Server:
         return self.process
 
     def wait(self) -> None:
-        client, started = f"http://127.0.0.1:{self.client}", time.monotonic()
+        started = time.monotonic()
         while True:
             try:
-                with urllib.request.urlopen(client + "/health", timeout=2) as answer:
+                with urllib.request.urlopen(self.metrics_url() + "/health", timeout=2) as answer:
                     if json.load(answer).get("health") in ("true", True):
                         return
             except OSError:
@@ -162,9 +170,12 @@ class Server:
             raise OSError(error, os.strerror(error))
         return time.clock_gettime(clock.value)
 
+    def metrics(self) -> str:
+        with urllib.request.urlopen(self.metrics_url() + "/metrics", timeout=10) as answer:
+            return answer.read().decode()
+
     def leads(self) -> bool:
-        with urllib.request.urlopen(f"http://{self.address()}/metrics", timeout=10) as answer:
-            return b"etcd_server_is_leader 1\n" in answer.read()
+        return "etcd_server_is_leader 1\n" in self.metrics()
 
     def resident_bytes(self) -> int:
         return self.status_number("VmRSS") * 1024
