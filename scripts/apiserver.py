@@ -1,6 +1,6 @@
-"""The load `api-server` of compare.py: a kube-apiserver on three members, with TLS and client certificates as kubeadm sets
-them up. Clients create ConfigMaps at a fixed rate and then update each once, while watchers check every event. It treats etcd
-and Daymark alike."""
+"""The load `api-server` of compare.py: a kube-apiserver on three members, with TLS and client certificates as
+kubeadm sets them up. Clients create ConfigMaps at a fixed rate and then update each once, while watchers check every
+event. It treats etcd and Daymark alike."""
 import base64
 import concurrent.futures
 import contextlib
@@ -28,7 +28,7 @@ WATCHERS = 3
 DATA_BYTES = 768
 # Objects that are written before the measurement, while connections open and the API server finishes its start.
 WARM_UP_OBJECTS = 150
-# The share by which the writes may take longer than their schedule. Beyond it, the two stores did not get the same load.
+# The share by which the writes may exceed their schedule. Beyond it, the two stores did not get the same load.
 DELAY_MAX = 0.1
 ANSWER_SECONDS_MAX = 30
 START_SECONDS_MAX = 120
@@ -70,8 +70,10 @@ class TlsMember(Server):
         self.flags += [f"--listen-metrics-urls={self.metrics_url()}", "--snapshot-count=10000",
                        "--watch-progress-notify-interval=5s"]
         for prefix in ("--", "--peer-"):
-            self.flags += [f"{prefix}cert-file={certificates.cert('member')}", f"{prefix}key-file={certificates.key('member')}",
-                           f"{prefix}trusted-ca-file={certificates.cert('ca')}", f"{prefix}client-cert-auth=true"]
+            self.flags += [f"{prefix}cert-file={certificates.cert('member')}",
+                           f"{prefix}key-file={certificates.key('member')}",
+                           f"{prefix}trusted-ca-file={certificates.cert('ca')}",
+                           f"{prefix}client-cert-auth=true"]
 
     def metrics_url(self) -> str:
         return f"http://127.0.0.1:{self.metrics_port}"
@@ -88,7 +90,8 @@ class ApiServer(Server):
         self.tls.load_cert_chain(certificates.cert("client"), certificates.key("client"))
 
     def command(self) -> list[str]:
-        ca, cert, key = self.certificates.cert("ca"), self.certificates.cert("api-server"), self.certificates.key("api-server")
+        ca = self.certificates.cert("ca")
+        cert, key = self.certificates.cert("api-server"), self.certificates.key("api-server")
         return [self.binary, "--etcd-servers", ",".join(member.client_url() for member in self.members),
                 "--etcd-cafile", ca, "--etcd-certfile", cert, "--etcd-keyfile", key,
                 "--bind-address", "127.0.0.1", "--secure-port", str(self.client),
@@ -122,7 +125,8 @@ class ApiServer(Server):
             return request(connection, "GET", "/metrics").read().decode()
 
 
-def request(connection: http.client.HTTPConnection, method: str, path: str, body: object = None) -> http.client.HTTPResponse:
+def request(connection: http.client.HTTPConnection, method: str, path: str,
+            body: object = None) -> http.client.HTTPResponse:
     """Ends the script unless the request succeeds."""
     connection.request(method, path, json.dumps(body).encode() if body else None, {"Content-Type": "application/json"})
     answer = connection.getresponse()
@@ -153,15 +157,16 @@ class Writer:
     def write(self, name: str) -> None:
         """Creates the object, or updates it on condition that it is unchanged since this client wrote it."""
         known = self.metadata.get(name)
-        method, path, event_type = ("PUT", f"{CONFIG_MAPS}/{name}", "MODIFIED") if known else ("POST", CONFIG_MAPS, "ADDED")
+        method, path = ("PUT", f"{CONFIG_MAPS}/{name}") if known else ("POST", CONFIG_MAPS)
         data = {"value": base64.b64encode(random.randbytes(DATA_BYTES)).decode()[:DATA_BYTES]}
         body = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": known or {"name": name}, "data": data}
         written = json.load(request(self.connection, method, path, body))
         self.metadata[name] = written["metadata"]
-        self.changes.append(change_of(event_type, written))
+        self.changes.append(change_of("MODIFIED" if known else "ADDED", written))
 
 
-def create_and_update(threads: concurrent.futures.Executor, writers: Sequence[Writer], prefix: str, objects: int) -> float:
+def create_and_update(threads: concurrent.futures.Executor, writers: Sequence[Writer], prefix: str,
+                      objects: int) -> float:
     """Creates the objects and then updates each once, on one schedule. Returns the seconds that this took."""
     began = time.monotonic()
 
@@ -198,7 +203,7 @@ def metric(metrics: str, name: str, *labels: str) -> float:
 
 
 def mean_us(before: str, after: str, operation: str, count_min: int) -> float:
-    """The mean time that the API server has waited for its store in one operation on a ConfigMap, between two scrapes."""
+    """The mean time that the API server waited for its store in an operation on a ConfigMap, between scrapes."""
     def growth(suffix: str) -> float:
         series = (f"etcd_request_duration_seconds_{suffix}", f'operation="{operation}"', 'resource="configmaps"')
         return metric(after, *series) - metric(before, *series)
@@ -221,7 +226,8 @@ def apply_load(api: ApiServer, threads: concurrent.futures.Executor, connections
     writers = [Writer(connect()) for _ in range(WRITERS)]
     create_and_update(threads, writers, "warm-up", WARM_UP_OBJECTS)
     revision = max(change.revision for writer in writers for change in writer.changes)
-    streams = [request(connect(), "GET", f"{CONFIG_MAPS}?watch=true&resourceVersion={revision}") for _ in range(WATCHERS)]
+    watch = f"{CONFIG_MAPS}?watch=true&resourceVersion={revision}"
+    streams = [request(connect(), "GET", watch) for _ in range(WATCHERS)]
     watchers = [threads.submit(receive, stream, writes) for stream in streams]
 
     elections = leader_changes(members)
@@ -237,9 +243,9 @@ def apply_load(api: ApiServer, threads: concurrent.futures.Executor, connections
     written = sorted(change for writer in writers for change in writer.changes if change.revision > revision)
     for watcher in watchers:
         if (seen := watcher.result()) != written:
-            api.give_up(f"on {leader.kind} sent a watcher {len(seen)} events that differ from the {len(written)} writes")
+            api.give_up(f"on {leader.kind} sent a watcher {len(seen)} events that do not match {writes} writes")
     if seconds > writes / WRITES_PER_SECOND * (1 + DELAY_MAX):
-        sys.exit(f"the API server on {leader.kind} took {writes / seconds:.0f} writes a second, not {WRITES_PER_SECOND}")
+        sys.exit(f"the API server on {leader.kind} sustained only {writes / seconds:.0f} writes a second")
     return {
         "per_second": writes / seconds,
         "leader_cpu_us": cpu_us[leader],

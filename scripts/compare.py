@@ -5,8 +5,8 @@
 
 The two servers take turns under each load, on fresh data directories. The table shows medians, the ratio of Daymark to etcd, and
 the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build. Installs etcd and etcd's own load
-generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run, but size tiny
-leaves out the last two:
+generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run,
+but size tiny leaves out the last two:
 
   updates                1,000 and 5,000 guarded updates a second, as Kubernetes makes them, on one member; and their floor
   three-members-updates  1,000 and 3,000 of them a second on three members; and their floor
@@ -154,9 +154,10 @@ ROWS = (
     Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None),
     Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None),
     Row("slow-readers", "growth_mb", "memory that they add, MB", None),
-    Row("overwrites", "cpu_times", "{overwritten_keys:,} keys put twice: server CPU of an update, times that of an insert", None,
-        value_max=1.2),
-    Row("api-server", "leader_cpu_us", "kube-apiserver on three members, 150 writes a second: leader's CPU for a write, us", 0.4),
+    Row("overwrites", "cpu_times",
+        "{overwritten_keys:,} keys put twice: server CPU of an update, times that of an insert", None, value_max=1.2),
+    Row("api-server", "leader_cpu_us",
+        "kube-apiserver on three members, 150 writes a second: leader's CPU for a write, us", 0.4),
     Row("api-server", "create_us", "mean time of a create in the store, as the API server sees it, us", 0.6),
     Row("api-server", "update_us", "of an update, us", 0.6),
 )
@@ -345,14 +346,15 @@ def overwrites(side: Side) -> None:
     with side.cluster() as [server]:
         def put_all() -> float:
             before = server.cpu_seconds()
-            # The keys depend only on the seed and the number of the operation, so both runs put the same keys once each.
+            # A key depends only on the seed and the operation's number, so both runs put the same keys once each.
             side.bench([server], "put", *MANY_CLIENTS, "--total", total, "--seed", 1)
             # Background work counts for the run that has caused it.
             time.sleep(2)
             return (server.cpu_seconds() - before) * 1e6 / total
 
         insert_us, update_us = put_all(), put_all()
-        side.add("overwrites", {"insert_cpu_us": insert_us, "update_cpu_us": update_us, "cpu_times": update_us / insert_us})
+        side.add("overwrites", {"insert_cpu_us": insert_us, "update_cpu_us": update_us,
+                                "cpu_times": update_us / insert_us})
 
 
 def api_server(side: Side) -> None:

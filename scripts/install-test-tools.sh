@@ -4,7 +4,7 @@
 # robustness suite, and Kubernetes' tests of its storage layer; the released state of Daymark; and the clients of other languages
 # with the programs of tests/clients. All pinned; each into a cache directory of its own, where what is there already is left alone.
 # With the argument "measuring": only what scripts/compare.py compares with, etcd 3.7.1 and its load generator.
-# With the argument "api-server": only what the load of that name needs, kube-apiserver and openssl. No test needs kube-apiserver.
+# With the argument "api-server": only openssl and kube-apiserver, for the load of that name. No test runs that load.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$here/scripts/common.sh"
@@ -284,21 +284,22 @@ install_api_server() {
     local version=1.34.3 build=h6950dcc_0 sha256=05062aeefc3ba1cd7cf8cbd5c8a69f03655f3b034c35a61f3e2fddc20993e5bb work
     local dir="$tools_dir/kube-apiserver-$version" package="kubernetes-server-$version-$build"
     [ -x "$dir/kube-apiserver" ] && return 0
-    [ "$(uname -m)" = x86_64 ] || fail "kube-apiserver is pinned for x86-64 only: give compare.py another with --kube-apiserver"
+    [ "$(uname -m)" = x86_64 ] ||
+        fail "kube-apiserver is pinned for x86-64 only: give compare.py another with --kube-apiserver"
     say "fetching kube-apiserver $version into $dir"
     work=$(mktemp -d)
     if command -v micromamba >/dev/null; then
-        micromamba create -q -y -p "$work/files" --no-deps --override-channels -c conda-forge "kubernetes-server=$version=$build" \
-            </dev/null >&2 || fail "$package could not be fetched"
+        micromamba create -q -y -p "$work/files" --no-deps --override-channels -c conda-forge \
+            "kubernetes-server=$version=$build" </dev/null >&2 || fail "$package could not be fetched"
     else
         install_packages ca-certificates curl unzip zstd
-        curl --proto '=https' -fsSL -o "$work/package.zip" "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" ||
-            fail "$package could not be fetched"
+        curl --proto '=https' -fsSL -o "$work/package.zip" \
+            "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" || fail "$package could not be fetched"
         mkdir -p "$work/files/bin"
-        unzip -p "$work/package.zip" "pkg-$package.tar.zst" | tar --zstd -xO bin/kube-apiserver >"$work/files/bin/kube-apiserver" ||
-            fail "$package could not be unpacked"
+        unzip -p "$work/package.zip" "pkg-$package.tar.zst" |
+            tar --zstd -xO bin/kube-apiserver >"$work/files/bin/kube-apiserver" || fail "$package could not be unpacked"
     fi
-    [ "$(stamp "$work/files/bin/kube-apiserver")" = "$sha256" ] || fail "kube-apiserver of $package has a wrong checksum"
+    [ "$(stamp "$work/files/bin/kube-apiserver")" = "$sha256" ] || fail "kube-apiserver has a wrong checksum"
     install -D "$work/files/bin/kube-apiserver" "$dir/kube-apiserver.new"
     mv "$dir/kube-apiserver.new" "$dir/kube-apiserver"
     rm -rf "$work"
