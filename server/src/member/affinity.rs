@@ -18,9 +18,12 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The load is light if the threads together run for at most this share of the time...
 const RUN_SHARE_MAX: f64 = 0.75;
-/// ...and wait for a core at most this many times as long as they run. They wait longer if they delay each other, or if
-/// another process competes for their core.
-const WAIT_PER_RUN_MAX: f64 = 1.25;
+/// ...and, while they are pinned, wait for their core at most this many times as long as they run. They wait longer if
+/// they delay each other, or if another process competes for that core.
+const PINNED_WAIT_PER_RUN_MAX: f64 = 1.25;
+/// The same bound while they are not pinned. They then wait only if no core is idle. On such a machine they are better
+/// off with whichever core becomes free first.
+const UNPINNED_WAIT_PER_RUN_MAX: f64 = 0.5;
 /// After a heavy load, the threads are pinned again only after this many steps with a light one. So a load that is
 /// heavy only on one core spends little time there.
 const LIGHT_STEPS_MIN: u32 = 10;
@@ -62,7 +65,7 @@ impl Affinity {
     pub(super) fn step(&mut self, quiet_for: Duration) {
         let now = (Instant::now(), CpuTimes::of(&self.threads));
         let (then, times_then) = std::mem::replace(&mut self.last, now);
-        let may_pin = self.policy.may_pin(now.1.since(times_then), now.0 - then);
+        let may_pin = self.policy.may_pin(now.1.since(times_then), now.0 - then, self.core.is_some());
         self.set_pinned(may_pin && quiet_for < QUIET_MAX);
     }
 
@@ -102,12 +105,13 @@ struct Policy {
 
 impl Policy {
     /// `used` are the times of the threads in the last step, which has lasted `elapsed`.
-    fn may_pin(&mut self, used: CpuTimes, elapsed: Duration) -> bool {
+    fn may_pin(&mut self, used: CpuTimes, elapsed: Duration, were_pinned: bool) -> bool {
+        let wait_per_run_max = if were_pinned { PINNED_WAIT_PER_RUN_MAX } else { UNPINNED_WAIT_PER_RUN_MAX };
         // The kernel counts a wait only when it ends. So threads that have not run at all may be waiting still, for
         // example behind a real-time task.
         let is_light = !used.ran.is_zero()
             && used.ran <= elapsed.mul_f64(RUN_SHARE_MAX)
-            && used.waited <= used.ran.mul_f64(WAIT_PER_RUN_MAX);
+            && used.waited <= used.ran.mul_f64(wait_per_run_max);
         self.light_steps_missing = if is_light { self.light_steps_missing.saturating_sub(1) } else { LIGHT_STEPS_MIN };
         self.light_steps_missing == 0
     }
@@ -162,7 +166,7 @@ mod tests {
 
     fn may_pin(policy: &mut Policy, ran_ms: u64, waited_ms: u64) -> bool {
         let used = CpuTimes { ran: Duration::from_millis(ran_ms), waited: Duration::from_millis(waited_ms) };
-        policy.may_pin(used, INTERVAL)
+        policy.may_pin(used, INTERVAL, true)
     }
 
     #[test]
@@ -170,6 +174,12 @@ mod tests {
         for (ran_ms, waited_ms, is_light) in [(0, 0, false), (35, 30, true), (80, 0, false), (5, 20, false)] {
             assert_eq!(may_pin(&mut Policy::default(), ran_ms, waited_ms), is_light, "{ran_ms} {waited_ms}");
         }
+    }
+
+    #[test]
+    fn threads_are_not_pinned_on_a_machine_without_an_idle_core() {
+        let used = |waited| CpuTimes { ran: Duration::from_millis(30), waited: Duration::from_millis(waited) };
+        assert_eq!([5, 25].map(|waited| Policy::default().may_pin(used(waited), INTERVAL, false)), [true, false]);
     }
 
     #[test]
