@@ -18,6 +18,7 @@ use std::{
 use daymark_client::{
     Client, Config, KeyRange, Result,
     auth::Access,
+    bookmark::Bookmark,
     kv::{DeleteOptions, GetOptions, PutOptions},
     lease::Keeper,
     txn::{Compare, Op, Txn},
@@ -259,6 +260,18 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     );
 }
 
+/// Whether `Advance` and `Delete` both answer that the bookmark does not exist.
+async fn finds_no_bookmark(endpoint: &str) -> bool {
+    let bookmarks = Client::new(Config::new([endpoint])).expect("an endpoint").bookmarks();
+    let bookmark = Bookmark { name: "one".into(), ..Default::default() };
+    let answers = [bookmarks.advance(&bookmark, 1).await.map(drop), bookmarks.delete("one").await];
+    answers.into_iter().all(|answer| answer.is_err_and(|error| error.to_string().contains("bookmark not found")))
+}
+
+async fn serves_reads(endpoint: &str) -> bool {
+    Client::new(Config::new([endpoint])).expect("an endpoint").kv().get("a").await.is_ok()
+}
+
 /// A released member would stop at a command of bookmarks, and would not keep their events.
 #[test]
 fn bookmarks_wait_for_the_end_of_an_upgrade() {
@@ -276,6 +289,11 @@ fn bookmarks_wait_for_the_end_of_an_upgrade() {
             eventually("the bookmark is refused", || {
                 create().expect_err("one member is old").to_string().contains("in a version that has bookmarks")
             });
+            eventually("there is no bookmark to advance or delete", || {
+                runtime().block_on(finds_no_bookmark(&endpoint))
+            });
+            // An old member that has stopped at a command answers no read that comes after it.
+            eventually("the old member still serves", || runtime().block_on(serves_reads(&cluster.endpoint(2))));
         }
         cluster.terminate(member);
         cluster.restart(member);

@@ -268,8 +268,8 @@ impl Frontend {
             Request::MoveLeader(request) => self.maintenance.move_leader(&request).await.map(Reply::MoveLeader),
             Request::Downgrade(request) => self.maintenance.downgrade(&request).await.map(Reply::Downgrade),
             Request::BookmarkCreate(request) => self.bookmarks.create(identity, request).await,
-            Request::BookmarkAdvance(request) => self.proposer.propose(Kind::BookmarkAdvance, identity, &request).await,
-            Request::BookmarkDelete(request) => self.proposer.propose(Kind::BookmarkDelete, identity, &request).await,
+            Request::BookmarkAdvance(request) => self.bookmarks.advance(identity, &request).await,
+            Request::BookmarkDelete(request) => self.bookmarks.delete(identity, &request).await,
             Request::BookmarkList(request) => self.bookmarks.list(caller, &request).await.map(Reply::BookmarkList),
             // As in etcd, these services are clients of the others, and hide the codes of their errors.
             Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),

@@ -1,9 +1,9 @@
-//! The `Create` and `List` methods of the Bookmarks service, which is Daymark's extension of etcd's API. A bookmark is
-//! a named, replicated position in the events of a key range. The cluster keeps the events after it in spite of
-//! compactions, so a client can always resume its watch there, unless it exceeds the bookmark's maximum lag.
+//! The unary methods of the Bookmarks service, which is Daymark's extension of etcd's API. A bookmark is a named,
+//! replicated position in the events of a key range. The cluster keeps the events after it in spite of compactions, so
+//! a client can always resume its watch there, unless it exceeds the bookmark's maximum lag.
 //!
-//! The front end calls [`Bookmarks`] after it has authorized a request, and proposes `Advance` and `Delete` to Raft
-//! itself. `Watch` is in [`bookmark_watch`](super::bookmark_watch).
+//! The front end calls [`Bookmarks`] after it has authorized a request. `Watch` is in
+//! [`bookmark_watch`](super::bookmark_watch).
 
 use std::rc::Rc;
 
@@ -26,7 +26,11 @@ use crate::request::Reply;
 /// The maximum lag in bytes if the request gives none: an hour of events at 100 changes of 700 bytes per second.
 const LAG_BYTES_DEFAULT: i64 = 256 << 20;
 
-/// Creates and lists bookmarks. Each net thread (a thread that serves client connections) has its own instance.
+/// Creates, advances, deletes and lists bookmarks. Each net thread (a thread that serves client connections) has its
+/// own instance.
+///
+/// A member of a version without bookmarks stops at any bookmark command, even at one that would fail. So a command is
+/// proposed only if the cluster has had a bookmark, or if all members have just answered that they support bookmarks.
 pub struct Bookmarks {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
@@ -40,19 +44,41 @@ impl Bookmarks {
         if max_lag.bytes == 0 {
             max_lag.bytes = LAG_BYTES_DEFAULT;
         }
-        if self.reader.keyspace().meta(rows::LAST_ID)?.is_none() {
+        if !self.was_any_created().await? {
             self.check_members().await?;
         }
         self.proposer.propose(Kind::BookmarkCreate, identity, &request).await
     }
 
-    /// Checks before the first bookmark that all members know bookmarks. An older member would stop at the command.
+    /// Acknowledges the events of a bookmark up to a revision.
+    pub async fn advance(&self, identity: Option<Identity>, request: &pb::AdvanceRequest) -> Result<Reply, Error> {
+        if !self.was_any_created().await? {
+            return Err(Error::BookmarkNotFound);
+        }
+        self.proposer.propose(Kind::BookmarkAdvance, identity, request).await
+    }
+
+    /// Deletes a bookmark.
+    pub async fn delete(&self, identity: Option<Identity>, request: &pb::DeleteRequest) -> Result<Reply, Error> {
+        if !self.was_any_created().await? {
+            return Err(Error::BookmarkNotFound);
+        }
+        self.proposer.propose(Kind::BookmarkDelete, identity, request).await
+    }
+
+    /// Whether the cluster has ever had a bookmark. It waits for a read barrier before it says no, because this member
+    /// may not have applied the first bookmark yet.
+    async fn was_any_created(&self) -> Result<bool, Error> {
+        if self.reader.keyspace().meta(rows::LAST_ID)?.is_some() {
+            return Ok(true);
+        }
+        self.reader.read_barrier().await?;
+        Ok(self.reader.keyspace().meta(rows::LAST_ID)?.is_some())
+    }
+
+    /// Checks that all members support bookmarks. Call it after a read barrier, so that the member list is current.
     async fn check_members(&self) -> Result<(), Error> {
         let Reader { published, raft, settings, .. } = &*self.reader;
-        self.reader.read_barrier().await?;
-        if published.keyspace.meta(rows::LAST_ID)?.is_some() {
-            return Ok(());
-        }
         let deadline = Instant::now() + 2 * settings.election;
         let members = published.members.load_full();
         let others = members.members.iter().filter(|member| member.id != published.member_id);
