@@ -12,7 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use daymark_api::mvccpb::Event;
+use daymark_api::{
+    etcdserverpb::{AlarmMember, AlarmType},
+    mvccpb::Event,
+};
 use daymark_client::{
     Client, ClientError, Config, KeyRange,
     auth::Access,
@@ -153,6 +156,30 @@ async fn acknowledged_events_are_not_sent_again() {
     for gone in [first, later[1] + 2] {
         assert!(must_list_again(&next(&mut bookmarks.watch_from(&found, gone)).await.expect_err("not kept")));
     }
+}
+
+#[tokio::test]
+async fn a_consumer_resumes_under_the_alarm_nospace() {
+    let (_server, client) = start();
+    let bookmarks = client.bookmarks();
+    let bounded =
+        |revisions| BookmarkOptions { max_lag: Lag { revisions, ..Default::default() }, ..Default::default() };
+    let created = bookmarks.create("one", "a", bounded(10)).await.expect("created");
+    bookmarks.create("lost", "a", bounded(1)).await.expect("created");
+    let written = [put(&client, "a", "1").await, put(&client, "a", "2").await];
+    let member_id = client.kv().get("a").await.expect("read").header.expect("a header").member_id;
+    let alarm = AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
+    client.maintenance().alarm_activate(alarm).await.expect("raised");
+    for name in ["new", "lost"] {
+        let refused = bookmarks.create(name, "a", bounded(10)).await.expect_err("it adds data");
+        assert!(refused.to_string().contains("database space exceeded"), "{name}: {refused}");
+    }
+    let found = bookmarks.create("one", "a", bounded(20)).await.expect("it adds nothing");
+    assert_eq!((found.id, found.max_lag.map(|lag| lag.revisions)), (created.id, Some(20)));
+    let mut watcher = bookmarks.watch(&found);
+    assert_eq!(revisions(&missed(&mut watcher).await), written);
+    watcher.acknowledge();
+    wait_until("advanced", async || bookmarks.get("one").await.expect("found").revision == written[1]).await;
 }
 
 #[tokio::test]

@@ -207,8 +207,11 @@ impl Frontend {
     }
 
     async fn answer(&self, context: &Context, request: Request) -> Result<Reply, Error> {
-        let Some(added_bytes) = self.check(context, &request)? else {
-            return Err(Box::pin(self.refuse_for_quota(context, &request)).await);
+        let added_bytes = match self.check(context, &request) {
+            Ok(Some(added_bytes)) => added_bytes,
+            Ok(None) | Err(Error::NoSpace) if Box::pin(self.resumes_bookmark(&request)).await? => 0,
+            Ok(None) => return Err(Box::pin(self.refuse_for_quota(context, &request)).await),
+            Err(error) => return Err(error),
         };
         // The rights of the caller are part of the state that must be current.
         if check::needs_read_barrier(&request) {
@@ -322,6 +325,15 @@ impl Frontend {
     /// Like `check_context`, but also fails if this member is a learner. For streams that a learner does not serve.
     pub fn check_stream_context(&self, context: &Context) -> Result<(), Error> {
         if self.reader.published.is_learner() { Err(Error::NotForLearners) } else { self.check_context(context) }
+    }
+
+    /// Whether the request is a valid `Create` of a bookmark that exists and is not lost. It adds no data, so neither
+    /// the quota nor a full disk refuses it. A consumer begins with this request, and frees space only afterwards, when
+    /// it acknowledges events.
+    async fn resumes_bookmark(&self, request: &Request) -> Result<bool, Error> {
+        let Request::BookmarkCreate(create) = request else { return Ok(false) };
+        let is_valid = check::request(request, self.shared.settings.max_txn_ops).is_ok();
+        Ok(is_valid && self.bookmarks.is_live(&create.name).await?)
     }
 
     /// Refuses a request that exceeds the quota. The alarm stops all writes of the cluster, so it is raised only if the

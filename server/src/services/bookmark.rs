@@ -12,7 +12,7 @@ use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::apply::state::bookmarks::rows;
+use crate::apply::state::bookmarks::{live, rows};
 use crate::auth::authorize;
 use crate::background::bookmark_ticks::listing;
 use crate::command::{Identity, Kind};
@@ -64,6 +64,12 @@ impl Bookmarks {
             return Err(Error::BookmarkNotFound);
         }
         self.proposer.propose(Kind::BookmarkDelete, identity, request).await
+    }
+
+    /// Whether a bookmark with this name exists and is not lost. Waits for a read barrier first.
+    pub async fn is_live(&self, name: &str) -> Result<bool, Error> {
+        self.reader.read_barrier().await?;
+        Ok(live(rows::record(self.reader.keyspace(), name)?.as_ref(), 0).is_ok())
     }
 
     /// Whether the cluster has ever had a bookmark. It waits for a read barrier before it says no, because this member

@@ -233,7 +233,9 @@ impl ReplicatedState {
             Command::Put(_) | Command::LeaseGrant(_) => true,
             Command::Txn(txn) => query::contains_put(txn),
             Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseRevoke(_) | Command::LeaseExpire(_) => false,
-            Command::Bookmark(command) => matches!(command, BookmarkCommand::Create(_)),
+            // A consumer repeats `Create` at each start, and must get past it to acknowledge events and free space.
+            Command::Bookmark(BookmarkCommand::Create(create)) => !self.bookmarks.is_live(&create.name),
+            Command::Bookmark(_) => false,
             Command::LeaseCheckpoint(_) | Command::Alarm(_) | Command::Auth(_) => return Ok(()),
             Command::MemberAttributes(_) | Command::MemberUpdate(_) => return Ok(()),
         };

@@ -104,6 +104,11 @@ impl Bookmarks {
         self.records.get(name).map(|record| &record.bookmark)
     }
 
+    /// Whether a bookmark with this name exists and is not lost.
+    pub fn is_live(&self, name: &str) -> bool {
+        live(self.records.get(name), 0).is_ok()
+    }
+
     /// Returns the bookmarks that are attached to the lease with the id `lease`. They are deleted when it ends.
     pub fn of_lease(&self, lease: i64) -> impl Iterator<Item = &Bookmark> {
         let attached = self.leased.range((lease, String::new())..).take_while(move |(of, _)| *of == lease);
