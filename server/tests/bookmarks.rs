@@ -1,10 +1,11 @@
-//! Bookmark requests that the front end admits or refuses before it proposes them.
+//! What the front end admits or refuses because of bookmarks, before it proposes a command.
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_server::command::Kind;
 use daymark_server::config::requests::Settings;
 use daymark_server::error::Error;
+use daymark_server::limits;
 use daymark_server::published::DiskSpace;
 use daymark_server::request::Request;
 
@@ -63,5 +64,63 @@ fn an_exceeded_quota_refuses_only_new_bookmarks() {
     let alarms = member.frontend.shared.published.alarms.load_full();
     assert!(alarms.iter().any(|alarm| alarm.alarm == pb::AlarmType::Nospace as i32));
     assert_eq!(call(&member, create("old", "a", "b", false)), Ok(()));
+    member.stop();
+}
+
+const DELETE_MEMORY_BYTES: u64 = 16 << 20;
+
+/// A member with 2 MB of values under each of the prefixes `a` and `k`. The keys under `k` have the lease 7.
+fn member_with_values() -> TestMember {
+    let settings = Settings { delete_memory_bytes_max: DELETE_MEMORY_BYTES, ..Settings::default() };
+    let member = TestMember::with_settings(settings);
+    assert_eq!(call(&member, Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 1000 })), Ok(()));
+    for (prefix, lease) in [("a", 0), ("k", 7)] {
+        for n in 0..20 {
+            let (key, value) = (format!("{prefix}{n:02}").into(), vec![b'v'; 100_000].into());
+            assert_eq!(call(&member, Request::Put(pb::PutRequest { key, value, lease, ..Default::default() })), Ok(()));
+        }
+    }
+    member
+}
+
+/// Creates the bookmarks `0` to `7`. Their ranges differ, and each contains the prefix `k`.
+fn create_eight_journals(member: &TestMember, prev_kv: bool) {
+    for n in 0..8 {
+        assert_eq!(call(member, create(&n.to_string(), "k", &format!("l{n}"), prev_kv)), Ok(()));
+    }
+}
+
+fn delete_range(key: &'static str, end: &'static str) -> Request {
+    Request::DeleteRange(pb::DeleteRangeRequest { key: key.into(), range_end: end.into(), ..Default::default() })
+}
+
+/// The values alone need 4 MB of memory or disk space, and each journal needs as much again.
+#[test]
+fn the_copies_in_journals_count_for_a_delete() {
+    let member = member_with_values();
+    create_eight_journals(&member, true);
+    let too_large = Err(Error::DeleteTooLarge(DELETE_MEMORY_BYTES));
+    assert_eq!(call(&member, delete_range("k", "l")), too_large);
+    assert_eq!(call(&member, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 })), too_large);
+    member.flush();
+    let member = member.kill();
+    // A real member takes this measurement at its start.
+    let published = member.frontend.shared.published.clone();
+    published.size.begin(&published.keyspace).expect("measured");
+    assert_eq!(call(&member, delete_range("k", "l")), too_large, "a start finds the journals again");
+    assert_eq!(call(&member, delete_range("a", "b")), Ok(()), "no journal has these keys");
+    (2..8).for_each(|n| assert_eq!(call(&member, delete(&n.to_string())), Ok(())));
+    published.set_free_bytes(limits::DISK_HARD_RESERVE_BYTES + (8 << 20));
+    assert_eq!(call(&member, delete_range("k", "l")), Err(Error::NoSpace));
+    published.set_free_bytes(u64::MAX);
+    assert_eq!(call(&member, delete_range("k", "l")), Ok(()), "the copies for two journals fit");
+    member.stop();
+}
+
+#[test]
+fn journals_without_prev_kv_count_no_values() {
+    let member = member_with_values();
+    create_eight_journals(&member, false);
+    assert_eq!(call(&member, delete_range("k", "l")), Ok(()));
     member.stop();
 }

@@ -289,6 +289,9 @@ impl Applier {
         if let Some(members) = effects.members {
             self.published.publish_members(members);
         }
+        if let Some(journals) = effects.journals {
+            self.published.journals.store(journals);
+        }
         if effects.has_bookmark_ended {
             self.published.bookmark_ended.send_replace(());
         }
@@ -333,6 +336,7 @@ impl Applier {
     fn publish_tables(&self) {
         self.published.alarms.store(self.state.alarms().list());
         self.published.publish_members(self.state.members().list());
+        self.published.journals.store(self.state.journal_ranges());
         self.published.leases.request_reload();
         self.published.bookmark_ended.send_replace(());
         self.publish_applied();

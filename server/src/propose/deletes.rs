@@ -5,9 +5,13 @@
 //! write batch of the database. Both must be checked before the proposal: every member has to apply a committed
 //! command, and a member that crashes on it would find it in its log again after each start.
 //!
+//! The same write batch also gets a row for each key and each journal whose range contains the key. A journal is a
+//! stored copy of the events in the range of a bookmark. These rows count, too.
+//!
 //! A reservation is either estimated, from a cheap upper bound, or measured, by reading the keys. An estimate never
 //! causes a refusal: if it does not fit, the keys are measured.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::rc::Rc;
@@ -18,30 +22,45 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Proposer;
-use crate::apply::state::lease;
+use crate::apply::state::{bookmarks, lease};
 use crate::command::LeaseExpire;
 use crate::error::Error;
 use crate::limits;
 use crate::pool::long_work::LongWork;
 use crate::pool::{CancelCheck, CancelOnDrop};
+use crate::published::journals::{JournalRanges, Overlap};
 use crate::query;
 use crate::read::Reader;
 use crate::request::Request;
 
-/// The size of a delete: its keys, and the bytes of the keys and their values.
+/// The memory of a journal's row until it is written, in addition to twice the size of the keys and the value in it.
+const JOURNAL_ROW_MEMORY_BYTES: u64 = 400;
+
+/// The size of a delete.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 struct DeleteSize {
     keys: u64,
+    /// The rows that the delete adds to journals.
+    journal_rows: u64,
+    /// The bytes of the keys and their values, and of their copies in journals.
     bytes: u64,
 }
 
 impl DeleteSize {
     fn plus(self, other: Self) -> Self {
-        Self { keys: self.keys.saturating_add(other.keys), bytes: self.bytes.saturating_add(other.bytes) }
+        Self {
+            keys: self.keys.saturating_add(other.keys),
+            journal_rows: self.journal_rows.saturating_add(other.journal_rows),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
     }
 
     fn minus(self, other: Self) -> Self {
-        Self { keys: self.keys - other.keys, bytes: self.bytes - other.bytes }
+        Self {
+            keys: self.keys - other.keys,
+            journal_rows: self.journal_rows - other.journal_rows,
+            bytes: self.bytes - other.bytes,
+        }
     }
 }
 
@@ -54,14 +73,17 @@ struct Capacity {
 
 impl Capacity {
     /// Fails if a delete of this size does not fit.
-    fn check(&self, DeleteSize { keys, bytes }: DeleteSize) -> Result<(), Error> {
-        let sum = |each: u64, times: u64| keys.saturating_mul(each).saturating_add(bytes.saturating_mul(times));
+    fn check(&self, DeleteSize { keys, journal_rows, bytes }: DeleteSize) -> Result<(), Error> {
+        let sum = |per_key: u64, per_row: u64| {
+            let overhead = keys.saturating_mul(per_key).saturating_add(journal_rows.saturating_mul(per_row));
+            overhead.saturating_add(bytes.saturating_mul(2))
+        };
         // The data takes disk space twice: once for the flush, and once for the merge that follows, which removes the
         // old files last.
-        if sum(2 * limits::DELETED_KEY_DISK_BYTES, 2) > self.disk_bytes {
+        if sum(2 * limits::DELETED_KEY_DISK_BYTES, 2 * limits::DELETED_KEY_DISK_BYTES) > self.disk_bytes {
             return Err(Error::NoSpace);
         }
-        match sum(limits::DELETED_KEY_MEMORY_BYTES, 2) > self.memory_bytes {
+        match sum(limits::DELETED_KEY_MEMORY_BYTES, JOURNAL_ROW_MEMORY_BYTES) > self.memory_bytes {
             true => Err(Error::DeleteTooLarge(self.memory_bytes)),
             false => Ok(()),
         }
@@ -155,7 +177,9 @@ impl Deletes {
             return Ok(None);
         }
         let in_ranges = ranges.iter().map(|range| self.reader.keyspace().keys_at_most(range)).sum::<Option<i64>>();
-        let reservation = in_ranges.and_then(|in_ranges| self.estimate(in_ranges.unsigned_abs() + keys as u64));
+        let overlap = self.overlap_of(&ranges, keys);
+        let reservation =
+            in_ranges.and_then(|in_ranges| self.estimate(in_ranges.unsigned_abs() + keys as u64, overlap));
         let is_much = in_ranges.is_some_and(|keys| self.usual_bytes(keys) >= limits::DELETE_READ_FIRST_BYTES);
         if reservation.is_some() && !is_much {
             return Ok(reservation);
@@ -165,6 +189,16 @@ impl Deletes {
             ranges = query::replaced_ranges(request, true);
         }
         Box::pin(self.measure(Deleted::Ranges(ranges))).await.map(Some)
+    }
+
+    /// The most journals that contain one key of a request. It deletes `ranges`, and writes `keys` single keys, which
+    /// may be anywhere.
+    fn overlap_of(&self, ranges: &[KeyRange], keys: usize) -> Overlap {
+        let journals = self.reader.published.journals.load();
+        if keys > 0 {
+            return journals.overlap();
+        }
+        ranges.iter().map(|range| journals.overlap_in(range)).fold(Overlap::default(), Overlap::max)
     }
 
     /// The bytes of this many keys of average size.
@@ -180,7 +214,10 @@ impl Deletes {
     pub fn keys_per_batch(&self) -> usize {
         let capacity =
             Capacity { disk_bytes: u64::MAX, memory_bytes: self.reader.settings.delete_memory_bytes_max / 2 };
-        let fits = |keys: &usize| capacity.check(self.size_at_most(*keys as u64)).is_ok();
+        // Only journals with `prev_kv` copy the replaced values. All else that journals copy is in the commands, whose
+        // size is limited.
+        let copies = self.reader.published.journals.load().overlap().with_prev_kv;
+        let fits = |keys: &usize| capacity.check(self.size_at_most(*keys as u64, copies, copies)).is_ok();
         let halves = std::iter::successors(Some(limits::COMMAND_BATCH_COUNT_MAX), |keys| Some(keys / 2));
         let keys = halves.take_while(|keys| *keys > 0).find(fits).unwrap_or(1);
         if keys < limits::COMMAND_BATCH_COUNT_MAX {
@@ -196,8 +233,9 @@ impl Deletes {
     /// read. Otherwise the keys of the leases are counted, up to a small limit.
     pub fn estimate_leases(&self, ids: &[i64], most: u64) -> Result<Option<Reservation>, Error> {
         let keyspace = self.reader.keyspace();
+        let overlap = self.reader.published.journals.load().overlap();
         let all = keyspace.keys_at_most(&KeyRange::all()).map(i64::unsigned_abs);
-        if let Some(reservation) = all.filter(|keys| *keys <= most).and_then(|keys| self.estimate(keys)) {
+        if let Some(reservation) = all.filter(|keys| *keys <= most).and_then(|keys| self.estimate(keys, overlap)) {
             return Ok(Some(reservation));
         }
         let (mut keys, keys_max) = (0, limits::LEASE_KEYS_COUNTED_INLINE_MAX.saturating_sub(ids.len()));
@@ -210,12 +248,13 @@ impl Deletes {
                 if keys < keys_max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
         }
-        Ok(if keys < keys_max { self.estimate(keys as u64) } else { None })
+        Ok(if keys < keys_max { self.estimate(keys as u64, overlap) } else { None })
     }
 
-    /// Reserves the upper bound for deleting this many keys, if it fits.
-    fn estimate(&self, keys: u64) -> Option<Reservation> {
-        let size = self.size_at_most(keys);
+    /// Reserves the upper bound for deleting this many keys, if it fits. `overlap` bounds the journals of each key.
+    fn estimate(&self, keys: u64, overlap: Overlap) -> Option<Reservation> {
+        // Each journal copies the key, which may be most of the pair. With `prev_kv` it copies the whole pair as well.
+        let size = self.size_at_most(keys, overlap.journals, overlap.journals + overlap.with_prev_kv);
         let mut totals = self.reserved.totals.lock();
         let estimated = totals.estimated.plus(size);
         if self.capacity().check(totals.measured.plus(estimated)).is_err() {
@@ -226,13 +265,16 @@ impl Deletes {
         Some(Reservation { reserved: self.reserved.clone(), size, is_estimate: true })
     }
 
-    /// The upper bound for this many keys. Some values may be larger than the current limit on requests: they were
-    /// written under another limit, through another member, or in the etcd cluster that the data comes from.
-    fn size_at_most(&self, keys: u64) -> DeleteSize {
+    /// The upper bound for `keys` keys. Each key adds `rows` rows to journals, and its pair is copied `copies` times.
+    ///
+    /// Some values may be larger than the current limit on requests: they were written under another limit, through
+    /// another member, or in the etcd cluster that the data comes from.
+    fn size_at_most(&self, keys: u64, rows: u64, copies: u64) -> DeleteSize {
         let keyspace = self.reader.keyspace();
         let largest = keyspace.largest_record_bytes().max(self.reader.settings.max_request_bytes as u64);
         let everything = self.reader.published.size.uncompressed_bytes(keyspace);
-        DeleteSize { keys, bytes: keys.saturating_mul(largest).min(everything) }
+        let bytes = keys.saturating_mul(largest).min(everything).saturating_mul(1 + copies);
+        DeleteSize { keys, journal_rows: keys.saturating_mul(rows), bytes }
     }
 
     /// Reads the keys on another thread to get their exact size, and reserves what deleting them needs. Fails with
@@ -240,8 +282,9 @@ impl Deletes {
     /// `TooManyRequests` if other deletes are using that memory at the moment.
     pub async fn measure(&self, deleted: Deleted) -> Result<Reservation, Error> {
         let (keyspace, capacity) = (self.reader.published.keyspace.clone(), self.capacity());
-        let size =
-            self.reader.pool.run(move |caller: &CancelCheck| measure(&keyspace, &deleted, capacity, caller)).await?;
+        let journals = self.reader.published.journals.load_full();
+        let work = move |caller: &CancelCheck| measure(&keyspace, &journals, &deleted, capacity, caller);
+        let size = self.reader.pool.run(work).await?;
         self.reserve(size).await
     }
 
@@ -252,9 +295,10 @@ impl Deletes {
     /// all of its keys at once could stop every member.
     pub async fn measure_expired(&self, due: LeaseExpire) -> Result<(ExpiryStep, Option<Reservation>), Error> {
         let (keyspace, capacity) = (self.reader.published.keyspace.clone(), self.capacity());
+        let journals = self.reader.published.journals.load_full();
         let (_waits, caller) = CancelOnDrop::begin();
         // This does not run on the pool, because all expired leases of the cluster would wait there behind long reads.
-        let portion = self.expired.run(move || measure_expired(&keyspace, &due, capacity, &caller)).await?;
+        let portion = self.expired.run(move || measure_expired(&keyspace, &journals, &due, capacity, &caller)).await?;
         match self.reserve(portion.size).await {
             Ok(reservation) => Ok((portion, Some(reservation))),
             Err(Error::TooManyRequests) => Ok((portion, None)),
@@ -296,12 +340,13 @@ impl Deletes {
 /// The size of the deleted keys. Stops reading as soon as they do not fit.
 fn measure(
     keyspace: &Keyspace,
+    journals: &JournalRanges,
     deleted: &Deleted,
     capacity: Capacity,
     caller: &CancelCheck,
 ) -> Result<DeleteSize, Error> {
     keyspace.read_current(|now| {
-        let mut scale = SizeMeter { capacity, caller, size: DeleteSize::default() };
+        let mut scale = SizeMeter::new(journals, capacity, caller);
         let verdict = match deleted {
             Deleted::Ranges(ranges) => scale.add_ranges(now, ranges)?,
             Deleted::Lease(id) => scale.add_lease(keyspace, now, *id)?,
@@ -312,12 +357,13 @@ fn measure(
 
 fn measure_expired(
     keyspace: &Keyspace,
+    journals: &JournalRanges,
     due: &LeaseExpire,
     capacity: Capacity,
     caller: &CancelCheck,
 ) -> Result<ExpiryStep, Error> {
     keyspace.read_current(|now| {
-        let mut scale = SizeMeter { capacity, caller, size: DeleteSize::default() };
+        let mut scale = SizeMeter::new(journals, capacity, caller);
         let mut expire = LeaseExpire { term: due.term, ..LeaseExpire::default() };
         let mut without_space = Vec::new();
         for (id, grant) in due.ids.iter().zip(&due.grants) {
@@ -348,14 +394,31 @@ fn measure_expired(
 
 /// Adds up the sizes of keys as long as they fit.
 struct SizeMeter<'a> {
+    journals: &'a JournalRanges,
     capacity: Capacity,
     caller: &'a CancelCheck,
     size: DeleteSize,
+    /// The bytes that the current revision copies into each journal, by the journal's id.
+    copied_bytes: BTreeMap<i64, u64>,
 }
 
-impl SizeMeter<'_> {
+impl<'a> SizeMeter<'a> {
+    fn new(journals: &'a JournalRanges, capacity: Capacity, caller: &'a CancelCheck) -> Self {
+        Self { journals, capacity, caller, size: DeleteSize::default(), copied_bytes: BTreeMap::new() }
+    }
+
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let size = self.size.plus(DeleteSize { keys: 1, bytes: (key.len() + value.len()) as u64 });
+        let pair_bytes = (key.len() + value.len()) as u64;
+        let mut size = self.size.plus(DeleteSize { keys: 1, journal_rows: 0, bytes: pair_bytes });
+        for journal in self.journals.of_key(key) {
+            let copied_bytes = self.copied_bytes.entry(journal.id).or_default();
+            // Above this limit, the bookmarks of the journal become lost, and it gets no more rows.
+            if *copied_bytes <= bookmarks::REVISION_BYTES_MAX.unsigned_abs() {
+                let bytes = key.len() as u64 + if journal.prev_kv { pair_bytes } else { 0 };
+                *copied_bytes += bytes;
+                size = size.plus(DeleteSize { keys: 0, journal_rows: 1, bytes });
+            }
+        }
         self.capacity.check(size)?;
         self.size = size;
         self.caller.check()
@@ -376,11 +439,30 @@ impl SizeMeter<'_> {
     }
 
     fn add_lease(&mut self, keyspace: &Keyspace, now: &ReadTxn, id: i64) -> Result<Result<(), Error>, ReadError> {
+        // The keys of each lease are deleted in a revision of their own.
+        self.copied_bytes.clear();
         let mut verdict = Ok(Ok(()));
         lease::visit_keys_of(keyspace, id, &mut |key| {
             verdict = now.get(key).map(|kv| kv.map_or(Ok(()), |kv| self.add(key, &kv.value)));
             if matches!(verdict, Ok(Ok(()))) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         verdict
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::published::journals::JournalRef;
+
+    #[test]
+    fn a_journal_counts_only_up_to_its_limit_for_a_revision() {
+        let journals = JournalRanges::new(&[(&KeyRange::all(), JournalRef { id: 1, prev_kv: true })]);
+        let (_waits, caller) = CancelOnDrop::begin();
+        let mut meter = SizeMeter::new(&journals, Capacity { disk_bytes: u64::MAX, memory_bytes: u64::MAX }, &caller);
+        // With the key twice, each row has 1 MiB.
+        let value = vec![0; (1 << 20) - 2];
+        (0..200).for_each(|_| meter.add(b"k", &value).expect("it fits"));
+        assert_eq!(meter.size, DeleteSize { keys: 200, journal_rows: 65, bytes: ((200 + 65) << 20) - 200 });
     }
 }

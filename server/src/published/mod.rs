@@ -10,6 +10,7 @@ pub mod activity;
 pub mod data_size;
 pub mod diagnosis;
 pub mod durability_lag;
+pub mod journals;
 pub mod leases;
 pub mod mailbox;
 pub mod members;
@@ -32,6 +33,7 @@ use crate::metrics::{AppliedCounters, FailureCounters, MemberDurations, Promotio
 use activity::Activity;
 use data_size::DataSize;
 use diagnosis::Diagnosis;
+use journals::JournalRanges;
 use leases::LeaseFeed;
 use mailbox::Mailbox;
 use members::MemberList;
@@ -100,6 +102,8 @@ pub struct Published {
     /// Notified whenever a bookmark (a named position from which a watch resumes) may have been deleted, or lost
     /// because it lagged too far. The streams that read from bookmarks then check theirs.
     pub bookmark_ended: watch::Sender<()>,
+    /// The key ranges whose events are copied for bookmarks.
+    pub journals: ArcSwap<JournalRanges>,
     /// Active alarms, ordered by member and type.
     pub alarms: ArcSwap<Vec<pb::AlarmMember>>,
     /// The members, and the ids of removed ones.
@@ -154,6 +158,7 @@ impl Published {
             promotions: PromotionCounters::default(),
             leases: LeaseFeed::new(leases::CHANGES_MAX),
             bookmark_ended: watch::Sender::new(()),
+            journals: ArcSwap::default(),
             alarms: ArcSwap::default(),
             members: ArcSwap::default(),
             initial_members: ArcSwap::default(),

@@ -32,6 +32,7 @@ use crate::auth::authorize;
 use crate::auth::table::AuthTable;
 use crate::command::{BookmarkCommand, Command, Identity, LeaseCheckpoint, LeaseExpire, MemberPeerUrls};
 use crate::error::Error;
+use crate::published::journals::JournalRanges;
 use crate::published::leases::{LeaseChange, LeaseRecord};
 use crate::published::mailbox::CommandResult;
 use crate::published::members::MemberList;
@@ -80,6 +81,8 @@ pub struct Effects {
     /// Whether a bookmark (a named position from which a watch can resume) was deleted, or was lost because it lagged
     /// too far.
     pub has_bookmark_ended: bool,
+    /// The key ranges whose events are copied for bookmarks, if they may have changed.
+    pub journals: Option<Arc<JournalRanges>>,
 }
 
 /// The state machine. It owns the replicated tables (leases, alarms, members, auth, bookmarks), and changes them and
@@ -133,6 +136,9 @@ impl ReplicatedState {
     pub fn take_effects(&mut self) -> Effects {
         self.effects.auth = self.auth.take_changed();
         self.effects.has_bookmark_ended = self.bookmarks.take_ended();
+        if self.bookmarks.take_new_journal() || self.effects.has_bookmark_ended {
+            self.effects.journals = Some(self.journal_ranges());
+        }
         mem::take(&mut self.effects)
     }
 
@@ -149,6 +155,11 @@ impl ReplicatedState {
     /// Returns the members of the cluster.
     pub fn members(&self) -> &Members {
         &self.members
+    }
+
+    /// Returns the key ranges whose events are copied for bookmarks.
+    pub fn journal_ranges(&self) -> Arc<JournalRanges> {
+        Arc::new(self.bookmarks.journal_ranges())
     }
 
     /// Applies a membership entry of the log. `bytes` is the membership as raft has encoded it.

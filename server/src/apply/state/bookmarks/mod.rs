@@ -29,6 +29,7 @@ use super::Outcome;
 use super::rows::undecodable;
 use crate::error::Error;
 use crate::matcher::Matcher;
+use crate::published::journals::{JournalRanges, JournalRef};
 use journal::{Journal, TRIM_BYTES_MAX};
 use rows::{JournalRecord, Listing, Record, Totals};
 
@@ -40,7 +41,7 @@ const BOOKMARKS_MAX: usize = 10_000;
 const JOURNALS_OF_KEY_MAX: usize = 8;
 /// If one revision adds more bytes than this to a journal, the journal's bookmarks become lost. All events of a
 /// revision have to be in memory at once, in the write batch and in each response.
-const REVISION_BYTES_MAX: i64 = 64 << 20;
+pub const REVISION_BYTES_MAX: i64 = 64 << 20;
 
 /// The bookmarks, and the journals that hold their events.
 ///
@@ -70,6 +71,8 @@ pub struct Bookmarks {
     last_id: i64,
     /// Whether a bookmark was lost or deleted since [`Bookmarks::take_ended`].
     has_ended: bool,
+    /// Whether a journal was created since [`Bookmarks::take_new_journal`].
+    has_new_journal: bool,
 }
 
 impl Bookmarks {
@@ -97,6 +100,19 @@ impl Bookmarks {
     /// Whether a bookmark was lost or deleted since the last call.
     pub fn take_ended(&mut self) -> bool {
         mem::take(&mut self.has_ended)
+    }
+
+    /// Whether a journal was created since the last call.
+    pub fn take_new_journal(&mut self) -> bool {
+        mem::take(&mut self.has_new_journal)
+    }
+
+    /// Returns the ranges of the journals that receive events. They change only when a journal is created, or when a
+    /// bookmark is lost or deleted.
+    pub fn journal_ranges(&self) -> JournalRanges {
+        let in_use = self.journals.iter().filter(|(_, journal)| !journal.readers.is_empty());
+        let in_use = in_use.map(|(&id, journal)| (&journal.range, JournalRef { id, prev_kv: journal.record.prev_kv }));
+        JournalRanges::new(&in_use.collect::<Vec<_>>())
     }
 
     /// Returns the bookmark with this name. Its field `lag` is not filled in.
@@ -187,6 +203,7 @@ impl Bookmarks {
         if self.last_id == 0 {
             writer.raise_format();
         }
+        self.has_new_journal |= shared.is_none();
         self.last_id += 1;
         let id = self.last_id;
         writer.table_put(Family::Meta, rows::LAST_ID, &id.to_be_bytes());
