@@ -10,14 +10,14 @@ use std::{
 };
 
 use daymark_api::{
-    daymark::v1::{CreateRequest, DeleteRequest, bookmarks_client::BookmarksClient},
+    daymark::v1::{CreateRequest, DeleteRequest, ListRequest, bookmarks_client::BookmarksClient},
     etcdserverpb::RangeRequest,
 };
 use tonic::{Code, transport::Channel};
 
 use crate::{
     attempt::Effect,
-    bookmark::{Bookmark, BookmarkWatcher, Bookmarks, must_list_again},
+    bookmark::{Bookmark, BookmarkWatcher, Bookmarks, State, must_list_again},
     entry::Key,
     events::Event,
     failure::Error,
@@ -106,6 +106,9 @@ impl Namespace {
 pub struct Feed {
     namespace: Namespace,
     position_key: Key,
+    /// The `create_revision` of the position; 0 before its first read. Another value means that somebody has deleted
+    /// the feed and created it again.
+    create_revision: i64,
     bookmark: Bookmark,
     watcher: BookmarkWatcher,
     /// The events that the watcher has returned, from the stored position on. It acknowledges only when this is empty.
@@ -143,7 +146,13 @@ impl Batch {
 impl Feed {
     async fn open(namespace: Namespace, name: String, range: KeyRange) -> Result<Self, Error> {
         let ((key, range_end), position_key) = (range.into_wire(), Key::new(format!("{POSITIONS}{name}")));
-        let request = CreateRequest { name: bookmark_name(&namespace, &name), key, range_end, ..Default::default() };
+        let name = bookmark_name(&namespace, &name);
+        // A backup has the position but no bookmarks, and ids count from 1 again after a restore. So a new bookmark
+        // could get the id of the missing one, and a running copy of the consumer would take it for its own.
+        if namespace.get(&position_key).await?.is_some() && !has_bookmark(&namespace, &name).await? {
+            return Err(Error::Compacted);
+        }
+        let request = CreateRequest { name, key, range_end, ..Default::default() };
         let send = |channel: Channel, request| async { BookmarksClient::new(channel).create(request).await };
         // A repetition has no further effect, so it is sent as a read.
         let created = namespace.caller.call("BookmarkCreate", Effect::Read, request, send).await?;
@@ -155,7 +164,8 @@ impl Feed {
             Err(error) => return Err(error),
         }
         let watcher = Bookmarks::new(namespace.caller.pool.clone()).watch(&bookmark);
-        let mut feed = Self { namespace, position_key, bookmark, watcher, received: VecDeque::new() };
+        let mut feed =
+            Self { namespace, position_key, create_revision: 0, bookmark, watcher, received: VecDeque::new() };
         feed.read_position().await?;
         Ok(feed)
     }
@@ -164,8 +174,9 @@ impl Feed {
     /// without loss.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if events are missing, because the consumer lagged too far or the feed was deleted. The
-    /// error persists until [`Namespace::delete_feed`] is called. Other errors mean that the server refuses the feed.
+    /// [`Error::Compacted`] if events are missing: the consumer lagged too far, the feed was deleted, or the cluster
+    /// was restored from a backup or migrated. The error persists until [`Namespace::delete_feed`] is called. Other
+    /// errors mean that the server refuses the feed.
     pub async fn next(&mut self) -> Result<Batch, Error> {
         loop {
             let (guard, handled) = self.read_position().await?;
@@ -187,13 +198,22 @@ impl Feed {
         let caller = &self.namespace.caller;
         let request = RangeRequest { key: self.namespace.full_key(&self.position_key), ..Default::default() };
         let answer = caller.persist(|| caller.range(request.clone())).await?;
-        // The cluster was restored from a backup, and so were the position and the bookmark.
+        // The cluster has gone back to an older state, so the received events are void. A new stream tells whether the
+        // bookmark still exists.
         if revision_of(answer.header.as_ref()) < self.watcher.revision() {
             self.reopen();
         }
-        let position = self.namespace.entry(answer.kvs.first().ok_or(Error::Compacted)?).json::<Position>()?;
-        let (bookmark_id, handled) = position.value;
-        if bookmark_id == self.bookmark.id { Ok((position.mod_revision, handled)) } else { Err(Error::Compacted) }
+        let pair = answer.kvs.first().ok_or(Error::Compacted)?;
+        let (bookmark_id, handled) = self.namespace.entry(pair).json::<Position>()?.value;
+        if self.create_revision == 0 {
+            self.create_revision = pair.create_revision;
+        }
+        // The feed's own bookmark is older than its position. One that was made after a restore may have the same id.
+        let is_newer = self.bookmark.state() == State::New && self.bookmark.revision >= pair.create_revision;
+        if bookmark_id != self.bookmark.id || is_newer || pair.create_revision != self.create_revision {
+            return Err(Error::Compacted);
+        }
+        Ok((pair.mod_revision, handled))
     }
 
     fn batch(&self, guard: i64) -> Option<Batch> {
@@ -227,6 +247,16 @@ impl Feed {
     fn reopen(&mut self) {
         self.watcher = Bookmarks::new(self.namespace.caller.pool.clone()).watch(&self.bookmark);
         self.received.clear();
+    }
+}
+
+/// Whether a bookmark with this name exists, even a lost one.
+async fn has_bookmark(namespace: &Namespace, name: &str) -> Result<bool, Error> {
+    let send = |channel: Channel, request| async { BookmarksClient::new(channel).list(request).await };
+    match namespace.caller.call("BookmarkList", Effect::Read, ListRequest { name: name.to_owned() }, send).await {
+        Ok(_) => Ok(true),
+        Err(Error::Refused { code: Code::NotFound, .. }) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

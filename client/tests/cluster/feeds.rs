@@ -1,6 +1,6 @@
 //! Feeds, which only Daymark has: each event has its effect once.
 
-use daymark_client::{Error, Feed, Namespace};
+use daymark_client::{Error, Feed, KeyRange, Namespace};
 
 use crate::members::{Cluster, Program, pairs, run, set, until};
 
@@ -72,6 +72,61 @@ async fn a_feed_that_has_lost_events_says_so() {
         let mut feed = client.feed("all", "").await.unwrap();
         set(&client, "new", "").await;
         assert_eq!(feed.next().await.unwrap().events[0].key, "new", "its own position is no event");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_feed_misses_the_restore_of_a_snapshot() {
+    run(Program::daymark(), async |program| {
+        for flags in [&[][..], &["--bump-revision=1000", "--mark-compacted"]] {
+            let mut cluster = Cluster::start(&program, 1).await;
+            let client = cluster.client();
+            let mut first = client.feed("count", "jobs/").await.unwrap();
+            set(&client, "jobs/handled", "").await;
+            count(&mut first, &client).await.unwrap();
+            drop(first);
+            let mut running = client.feed("count", "jobs/").await.unwrap();
+            set(&client, "jobs/missed", "").await;
+            let snapshot = cluster.data(0).with_extension("db").display().to_string();
+            cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+            cluster.restore(&snapshot, flags).await;
+
+            for start in ["first", "second"] {
+                let opened = client.feed("count", "jobs/").await;
+                assert!(matches!(opened, Err(Error::Compacted)), "at the {start} start, with {flags:?}");
+            }
+            set(&client, "jobs/later", "").await;
+            assert!(matches!(running.next().await, Err(Error::Compacted)), "with {flags:?}");
+            // This bookmark gets the id of the missing one.
+            client.bookmarks().create("count", KeyRange::prefix("jobs/"), Default::default()).await.unwrap();
+            assert!(matches!(client.feed("count", "jobs/").await, Err(Error::Compacted)), "with {flags:?}");
+
+            client.delete_feed("count").await.unwrap();
+            let mut feed = client.feed("count", "jobs/").await.unwrap();
+            set(&client, "jobs/new", "").await;
+            assert_eq!(feed.next().await.unwrap().events[0].key, "jobs/new");
+        }
+    })
+    .await;
+}
+
+/// The new feed has the same name, and its bookmark has the same id.
+#[tokio::test]
+async fn an_old_copy_does_not_join_a_feed_after_a_restore() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = Cluster::start(&program, 1).await;
+        let client = cluster.client();
+        let mut old = client.feed("count", "jobs/").await.unwrap();
+        set(&client, "jobs/handled", "").await;
+        count(&mut old, &client).await.unwrap();
+        let snapshot = cluster.data(0).with_extension("db").display().to_string();
+        cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+        cluster.restore(&snapshot, &[]).await;
+        set(&client, "other", "").await;
+        client.delete_feed("count").await.unwrap();
+        client.feed("count", "jobs/").await.unwrap();
+        assert!(matches!(old.next().await, Err(Error::Compacted)));
     })
     .await;
 }
