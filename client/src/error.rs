@@ -6,6 +6,17 @@ use std::time::Duration;
 use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
+/// The text with which a learner refuses nearly all calls and streams. A voter serves them.
+const NOT_FOR_LEARNERS: &str = "etcdserver: rpc not supported for learner";
+
+/// Texts with which a member refuses a call before it executes anything, although another attempt may succeed.
+pub(crate) const NOT_NOW: [&str; 4] = [
+    "etcdserver: too many requests",
+    NOT_FOR_LEARNERS,
+    "daymark: too many streams",
+    "daymark: the answers under way need more than",
+];
+
 /// Result of a client call.
 ///
 /// ```
@@ -90,7 +101,16 @@ impl ClientError {
     /// Whether the failure is temporary, so that another attempt may succeed. For a write, this does not mean that a
     /// retry is safe: see [`outcome_unknown`](Self::outcome_unknown).
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Self::Unreachable(_) | Self::Unavailable(_) | Self::TimedOut(_))
+        match self {
+            Self::Unreachable(_) | Self::Unavailable(_) | Self::TimedOut(_) => true,
+            Self::Refused { message, .. } => NOT_NOW.iter().any(|text| message.contains(text)),
+            _ => false,
+        }
+    }
+
+    /// Whether the member has refused the call because it is a learner. The code depends on the version of etcd.
+    pub(crate) fn is_from_learner(&self) -> bool {
+        matches!(self, Self::Refused { message, .. } | Self::Unavailable(message) if message == NOT_FOR_LEARNERS)
     }
 }
 

@@ -6,19 +6,12 @@ use tonic::Code;
 
 use crate::{
     entry::{Entry, Key},
-    error::ClientError,
+    error::{ClientError, NOT_NOW},
 };
 
 /// The text with which a member without a leader refuses a call that requires one.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
-/// Texts with which a member refuses a call before it executes anything, although another attempt may succeed.
-const NOT_NOW: [&str; 4] = [
-    "etcdserver: too many requests",
-    "etcdserver: rpc not supported for learner",
-    "daymark: too many streams",
-    "daymark: the answers under way need more than",
-];
 const DENIED: [&str; 4] = [
     "etcdserver: permission denied",
     "etcdserver: user name is empty",

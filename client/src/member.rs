@@ -88,8 +88,8 @@ impl Member {
         self.rank() == LOST
     }
 
-    /// Marks the member as lost, because it has been silent for too long or has no leader. Calls prefer other members
-    /// until it accepts a connection or serves a call again.
+    /// Marks the member as lost, because it has been silent for too long, has no leader or is a learner. Calls prefer
+    /// other members until it accepts a connection or serves a call again.
     pub(crate) fn suspect(&self) {
         self.rank.store(LOST, Ordering::Relaxed);
     }

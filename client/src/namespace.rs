@@ -81,8 +81,8 @@ impl Namespace {
         namespace
     }
 
-    /// The endpoints that calls avoid, because their members were unreachable, silent or without a leader when they
-    /// were last asked.
+    /// The endpoints that calls avoid, because their members were unreachable, silent, without a leader or
+    /// learners when they were last asked.
     ///
     /// ```no_run
     /// # fn example(client: daymark_client::Client) {

@@ -2,9 +2,9 @@
 //! [`write()`] or [`wait`] a closure that sends one request on a given channel, and get back the response message. The
 //! high-level API combines the smaller functions in its own way, in `attempt`.
 //!
-//! Three kinds of calls are retried: reads that no member could serve, calls that were certainly not sent, and calls
-//! whose auth token was refused. Any other write is attempted once, because only the caller knows whether it may happen
-//! twice.
+//! Four kinds of calls are retried: reads that no member could serve, calls that were certainly not sent, calls that a
+//! learner has refused, and calls whose auth token was refused. Any other write is attempted once, because only the
+//! caller knows whether it may happen twice.
 
 use std::{future::Future, pin::pin, time::Duration};
 
@@ -146,8 +146,8 @@ fn has_time(pool: &Pool, begun: Instant, pause: Duration) -> bool {
     pool.config().request_timeout.is_none_or(|limit| passed + pause + next < limit)
 }
 
-/// Runs `attempt` with the next member, and without a pause with further members while they are unreachable. It makes
-/// at most as many attempts as there are members.
+/// Runs `attempt` with the next member, and without a pause with further members while they are unreachable or refuse
+/// it as learners. It makes at most as many attempts as there are members.
 pub(crate) async fn reach<T, F, Fut>(pool: &Pool, attempt: F) -> Result<T>
 where
     F: Fn(Route) -> Fut,
@@ -155,7 +155,14 @@ where
 {
     let mut others = pool.members() - 1;
     loop {
-        match attempt(pool.next()).await {
+        let route = pool.next();
+        let member = route.member.clone();
+        match attempt(route).await {
+            Err(error) if others > 0 && error.is_from_learner() => {
+                // Concurrent calls share the round robin, so it could pick the learner again.
+                member.suspect();
+                others -= 1;
+            }
             Err(ClientError::Unreachable(_)) if others > 0 && !pool.is_lost() => others -= 1,
             outcome => return outcome,
         }
