@@ -32,7 +32,7 @@ const POSITIONS: &str = ".feed/";
 /// The most events in a batch. Three writes for each event still fit into the server's default limit of 128 operations
 /// in a transaction.
 const BATCH_EVENTS_MAX: usize = 32;
-/// Time without events after which the feed opens another stream, because its member may be frozen.
+/// Time without a response after which the feed opens another stream, because its member may be frozen.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// What the position key holds: the id of the bookmark, and the [`EventId`] of the last handled event.
@@ -113,6 +113,9 @@ pub struct Feed {
     watcher: BookmarkWatcher,
     /// The events that the watcher has returned, from the stored position on. It acknowledges only when this is empty.
     received: VecDeque<(EventId, Event)>,
+    /// How long the next response may take. It begins at [`SILENCE_MAX`], and doubles with each timeout until a response
+    /// arrives. A revision may have 64 MiB, and each new stream sends it from its beginning.
+    silence_max: Duration,
 }
 
 /// The events that one call of [`Feed::next`] returns. See [`Feed`] for an example.
@@ -164,8 +167,15 @@ impl Feed {
             Err(error) => return Err(error),
         }
         let watcher = Bookmarks::new(namespace.caller.pool.clone()).watch(&bookmark);
-        let mut feed =
-            Self { namespace, position_key, create_revision: 0, bookmark, watcher, received: VecDeque::new() };
+        let mut feed = Self {
+            namespace,
+            position_key,
+            create_revision: 0,
+            bookmark,
+            watcher,
+            received: VecDeque::new(),
+            silence_max: SILENCE_MAX,
+        };
         feed.read_position().await?;
         Ok(feed)
     }
@@ -226,13 +236,24 @@ impl Feed {
 
     /// Receives one response. Returns `false` if that needs another stream.
     async fn receive(&mut self) -> Result<bool, Error> {
-        let events = match tokio::time::timeout(SILENCE_MAX, self.watcher.next()).await {
-            Ok(Ok(Update::Events(events))) => events,
-            Ok(Ok(Update::Progress(_))) => return Ok(true),
+        let Ok(update) = tokio::time::timeout(self.silence_max, self.watcher.next()).await else {
+            // One timeout is normal for a quiet range. But a new stream has a response at once.
+            if self.silence_max > SILENCE_MAX {
+                tracing::warn!(feed = self.bookmark.name, waited = ?self.silence_max, "no response; trying again");
+            }
+            self.silence_max = self.silence_max.saturating_mul(2);
+            return Ok(false);
+        };
+        if update.is_ok() {
+            self.silence_max = SILENCE_MAX;
+        }
+        let events = match update {
+            Ok(Update::Events(events)) => events,
+            Ok(Update::Progress(_)) => return Ok(true),
             // A stream that resumes is also refused if a second copy has acknowledged more. A new stream is not.
-            Ok(Err(error)) if must_list_again(&error) && self.watcher.revision() == 0 => return Err(Error::Compacted),
-            Ok(Err(error)) if !must_list_again(&error) => return Err(Error::of_read(error)),
-            Ok(Err(_)) | Err(_) => return Ok(false),
+            Err(error) if must_list_again(&error) && self.watcher.revision() == 0 => return Err(Error::Compacted),
+            Err(error) if !must_list_again(&error) => return Err(Error::of_read(error)),
+            Err(_) => return Ok(false),
         };
         let events = events.iter().filter_map(|event| Event::from_wire(event, &self.namespace));
         // A response has whole revisions, so each stream gives an event the same id.

@@ -105,3 +105,18 @@ async fn watches_wait_for_a_member_that_refuses_them_for_now() {
         assert_eq!(in_time(feed.next()).await.unwrap().events[0].key, "jobs/1");
     }
 }
+
+#[tokio::test]
+async fn a_feed_gets_a_response_that_takes_long() {
+    let server = FakeServer::start(async |call: Call| {
+        if !call.path.ends_with("/Watch") {
+            return serve(call).await;
+        }
+        let stream = create_watch(call);
+        // A slow line: on each stream, the response takes longer than the 5 s that a feed waits at first.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        send_event(stream).await;
+    });
+    let mut feed = Client::new(config(&[&server])).unwrap().feed("count", "jobs/").await.unwrap();
+    assert_eq!(in_time(feed.next()).await.unwrap().events[0].key, "jobs/1");
+}
