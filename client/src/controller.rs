@@ -125,8 +125,8 @@ impl<T: Send + Sync + 'static> Controller<T> {
         self
     }
 
-    /// Runs the controller, through all outages, until it is shut down. `reconcile` gets an entry, and the namespace to
-    /// write through.
+    /// Runs the controller, through all outages and times without space, until it is shut down. `reconcile` gets an
+    /// entry, and the namespace to write through.
     ///
     /// # Errors
     /// An error that no new attempt can fix, such as [`Error::Denied`] for a store or the election.
@@ -140,20 +140,41 @@ impl<T: Send + Sync + 'static> Controller<T> {
         let Some(Candidacy { name, identity, ttl }) = election else {
             return reconciler.work(namespace, &reconcile, shutdown).await;
         };
+        let (mut lacks_space, mut failures) = (false, 0);
         loop {
+            let open = async {
+                // Space comes back: a nearly full disk may recover by itself, and an operator disarms an alarm.
+                if std::mem::take(&mut lacks_space) {
+                    namespace.caller.pause(&mut failures, &Error::NoSpace).await;
+                }
+                namespace.caller.persist(|| namespace.session(ttl)).await
+            };
             let session = tokio::select! {
                 biased;
                 () = shutdown.clone() => return Ok(()),
-                session = namespace.caller.persist(|| namespace.session(ttl)) => session?,
+                session = open => session,
+            };
+            let session = match session {
+                Err(Error::NoSpace) => {
+                    lacks_space = true;
+                    continue;
+                }
+                session => session?,
             };
             let term = tokio::select! {
                 biased;
                 () = shutdown.clone() => return close(session, Ok(())).await,
                 term = session.lead(&name, &identity) => match term {
                     Err(Error::LeaseGone | Error::TermOver) => continue,
+                    // The key may have been written. It goes with this session, so it cannot block the next attempt.
+                    Err(Error::NoSpace) => {
+                        lacks_space = true;
+                        continue;
+                    }
                     term => term?,
                 },
             };
+            failures = 0;
             tracing::info!(election = %name, %identity, token = term.token(), "leading");
             let fenced = namespace.fenced(&term);
             let work = reconciler.work(&fenced, &reconcile, shutdown.clone());

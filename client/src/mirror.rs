@@ -36,7 +36,8 @@ impl Namespace {
     /// ```
     ///
     /// # Errors
-    /// It ends only with an error that no new attempt can fix, such as [`Error::Denied`].
+    /// It ends only with an error that no new attempt can fix, such as [`Error::Denied`]. It waits while the target
+    /// has no space.
     pub fn mirror<P: AsRef<[u8]>>(
         &self,
         prefix: P,
@@ -70,7 +71,7 @@ impl Mirror {
             if self.guard != guard {
                 failures = 0;
             }
-            if !error.is_fault() && !matches!(error, Error::Conflict(_) | Error::Compacted) {
+            if !error.is_fault() && !matches!(error, Error::Conflict(_) | Error::Compacted | Error::NoSpace) {
                 return Err(error);
             }
             self.source.caller.pause(&mut failures, &error).await;

@@ -15,7 +15,10 @@ use std::{
     time::Duration,
 };
 
-use daymark_client::{Client, Config, Namespace};
+use daymark_client::{
+    Client, Config, Namespace,
+    api::etcdserverpb::{AlarmMember, AlarmType},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -229,6 +232,13 @@ impl Cluster {
 
     pub async fn follower(&self) -> usize {
         (self.leader().await + 1) % self.members.len()
+    }
+
+    /// Raises the alarm NOSPACE, and returns it.
+    pub async fn raise_no_space(&self) -> AlarmMember {
+        let alarm = AlarmMember { member_id: self.leader_known_to(0).await, alarm: AlarmType::Nospace.into() };
+        self.client().maintenance().alarm_activate(alarm).await.expect("the alarm is raised");
+        alarm
     }
 
     pub fn kill(&mut self, member: usize) {

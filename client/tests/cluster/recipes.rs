@@ -1,9 +1,17 @@
 //! Transactions, the registry and mirrors, with lost and delayed requests.
 
-use std::{cell::Cell, pin::pin, time::Duration};
+use std::{
+    cell::Cell,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use daymark_client::{
-    Client, Config, Error, Namespace,
+    Client, Config, Controller, Error, Namespace, Next,
     api::etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
 use futures_util::future::join_all;
@@ -19,6 +27,7 @@ against_both!(
     a_channel_follows_the_instances,
     a_registration_survives_the_loss_of_its_first_lease,
     a_mirror_resumes_and_repairs_its_copy,
+    controllers_and_mirrors_wait_for_space,
 );
 
 /// Adds 1 to a counter, and returns the new value.
@@ -180,4 +189,34 @@ async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
     let mirror = start();
     equal().await;
     assert!(!mirror.is_finished() && copy.get("other").await.unwrap().is_some());
+}
+
+async fn controllers_and_mirrors_wait_for_space(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let client = cluster.client();
+    set(&client, "apps/a", "1").await;
+    let alarm = cluster.raise_no_space().await;
+    let refusals = [(); 2].map(|()| Arc::new(AtomicU32::new(0)));
+    let [of_controller, of_mirror] = refusals.clone().map(|refusals| {
+        client.on_call(move |call| {
+            refusals.fetch_add(u32::from(matches!(call.error, Some(Error::NoSpace))), Ordering::Relaxed);
+        })
+    });
+    let apps = of_controller.store("apps/").await.unwrap();
+    let controller = Controller::new(&apps).elect("c", "me", LONG).run(async |app, client| {
+        client.put("done", &app.value).await?;
+        Ok(Next::OnChange)
+    });
+    let script = async {
+        until("both try again", async || refusals.iter().all(|count| count.load(Ordering::Relaxed) >= 2)).await;
+        client.maintenance().alarm_disarm(alarm).await.unwrap();
+        until("the controller works", async || pairs(&client, "done").await == ["done=1"]).await;
+        until("the mirror works", async || pairs(&client, "copy/apps/").await == ["copy/apps/a=1"]).await;
+    };
+    let mirror = client.mirror("apps/", &of_mirror.namespace("copy/"));
+    tokio::select! {
+        ended = controller => panic!("the controller has ended: {ended:?}"),
+        ended = mirror => panic!("the mirror has ended: {ended:?}"),
+        () = script => {}
+    }
 }
