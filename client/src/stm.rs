@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use daymark_api::etcdserverpb::RangeRequest;
+use daymark_api::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use serde_core::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
@@ -30,6 +30,7 @@ use crate::{
 const MARKER_TTL_SECS: i64 = 1200;
 /// The age up to which a marker is used. The rest of the TTL is the longest outage that its outcome survives.
 const MARKER_AGE_MAX: Duration = Duration::from_secs(600);
+const UNUSED: &str = "unused";
 const COMMITTED: &str = "committed";
 const ABORTED: &str = "aborted";
 
@@ -38,7 +39,8 @@ impl Namespace {
     ///
     /// # Errors
     /// An error of `body`, or the error with which the server refuses the writes. [`Error::OutcomeUnknown`] only if the
-    /// outcome cannot be read any more: after an outage of over ten minutes, or if somebody deleted the marker.
+    /// outcome cannot be read any more: after an outage of over ten minutes, after a restore from a backup, or if
+    /// somebody deleted the marker.
     pub fn stm<R, F, Fut>(&self, body: F) -> impl Future<Output = Result<R, Error>> + use<R, F, Fut>
     where
         F: FnMut(Stm) -> Fut,
@@ -244,6 +246,9 @@ pub(crate) struct Markers(Mutex<Vec<Marker>>);
 /// transaction requires the same revision, and writes `aborted`. Only one of the two can succeed, in whichever order
 /// they arrive, and the marker says which. A plain read would not do, because the commit could still arrive after it.
 /// Once the marker has expired, both fail for their lease.
+///
+/// The key is written once before its first commit. Otherwise a missing key could mean that this commit has not
+/// arrived, or that it has and somebody has deleted the key since.
 #[derive(Debug)]
 struct Marker {
     /// The prefix of its namespace.
@@ -251,12 +256,33 @@ struct Marker {
     key: Bytes,
     lease: i64,
     granted_at: Instant,
-    /// 0 before its first use.
+    /// 0 until its key is written.
     mod_revision: i64,
 }
 
 impl Marker {
+    /// Returns a marker whose key has been written.
     async fn take(namespace: &Namespace) -> Result<Self, Error> {
+        let marker = Self::idle_or_new(namespace).await?;
+        if marker.mod_revision > 0 {
+            return Ok(marker);
+        }
+        let mut plan = Plan::new(namespace);
+        plan.steps.push(Step::Put { key: marker.key.clone(), value: UNUSED.into(), lease: marker.lease });
+        match plan.commit().await {
+            Ok(written) => Ok(Self { mod_revision: written.revision, ..marker }),
+            // The next attempt gets another marker, because a put without an answer may still arrive.
+            Err(error @ (Error::OutcomeUnknown(_) | Error::LeaseGone)) => {
+                Err(Error::Unavailable(format!("cannot write a marker: {error}")))
+            }
+            Err(error) => {
+                lock(&namespace.markers.0).push(marker);
+                Err(error)
+            }
+        }
+    }
+
+    async fn idle_or_new(namespace: &Namespace) -> Result<Self, Error> {
         {
             let mut idle = lock(&namespace.markers.0);
             idle.retain(|marker| marker.granted_at.elapsed() < MARKER_AGE_MAX);
@@ -279,10 +305,23 @@ impl Marker {
             .or_else([read]);
         let caller = &namespace.caller;
         let answer = caller.persist(|| caller.txn(Effect::Write, txn.clone().into_wire())).await;
-        let unknown = |why: &dyn std::fmt::Display| Error::OutcomeUnknown(format!("cannot read its marker: {why}"));
-        let answer = answer.map_err(|error| unknown(&error))?;
-        let marker = pair_of(answer.responses.last()).ok_or_else(|| unknown(&"it is gone"))?;
-        self.mod_revision = marker.mod_revision;
-        Ok(marker.value == COMMITTED)
+        let answer = answer.map_err(unreadable)?;
+        Ok(self.outcome(pair_of(answer.responses.last()))? == Some(true))
     }
+
+    /// Whether the last commit took effect, judged by the marker's current pair. `None` if the marker has not changed.
+    fn outcome(&mut self, pair: Option<&KeyValue>) -> Result<Option<bool>, Error> {
+        let pair = pair.ok_or_else(|| unreadable("it is gone"))?;
+        // An older value tells the outcome of an earlier commit.
+        if pair.mod_revision < self.mod_revision {
+            return Err(unreadable("the cluster was restored from a backup"));
+        }
+        let has_changed = pair.mod_revision > self.mod_revision;
+        self.mod_revision = pair.mod_revision;
+        Ok(has_changed.then(|| pair.value == COMMITTED))
+    }
+}
+
+fn unreadable(why: impl std::fmt::Display) -> Error {
+    Error::OutcomeUnknown(format!("cannot read its marker: {why}"))
 }

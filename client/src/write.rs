@@ -245,7 +245,8 @@ impl Plan {
         self.failure = self.failure.take().or(other.failure);
     }
 
-    async fn commit(self) -> Result<Written, Error> {
+    /// Sends the transaction. A condition that does not hold becomes [`Error::Conflict`].
+    pub(crate) async fn commit(self) -> Result<Written, Error> {
         self.try_commit().await?.map_err(|violation| Error::Conflict(violation.entry))
     }
 

@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 
 use crate::{
     link::Link,
-    members::{Cluster, LONG, Program, pairs, set, until},
+    members::{Cluster, LONG, Program, pairs, run, set, until},
 };
 
 against_both!(
@@ -90,6 +90,47 @@ async fn a_transaction_happens_once_without_an_answer(program: Program) {
     link.lose_answer("committed");
     let outcome = count(&far).await;
     assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+
+    // The same holds for the first commit of a new marker, if the marker is deleted right after it.
+    let outcome = count_without_answer(&far, &link, async { near.delete_prefix(".stm/").await.unwrap() }).await;
+    assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+    assert_eq!(pairs(&near, "counter").await, ["counter=2"]);
+
+    // If the first write of a marker has no answer, another marker takes its place.
+    let lost = link.lose_answer("unused");
+    assert_eq!(count(&far).await.unwrap(), 3);
+    lost.await;
+}
+
+/// Loses the answer to the commit of [`count`], and runs `meanwhile` before the client can ask for the outcome.
+async fn count_without_answer(far: &Namespace, link: &Link, meanwhile: impl Future) -> Result<u32, Error> {
+    let (lost, mut counting) = (link.lose_answer("committed"), pin!(count(far)));
+    tokio::select! {
+        biased;
+        () = lost => {}
+        outcome = &mut counting => panic!("the commit has no answer yet: {outcome:?}"),
+    }
+    meanwhile.await;
+    counting.await
+}
+
+/// Only Daymark has the commands for snapshots in the binary of the server.
+#[tokio::test]
+async fn a_restored_marker_confirms_no_later_transaction() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = Cluster::start(&program, 1).await;
+        let (far, link) = cluster.client_behind_link();
+        count(&far).await.unwrap();
+        let snapshot = cluster.data(0).with_extension("db").display().to_string();
+        cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+        count(&far).await.unwrap();
+        cluster.restore(&snapshot, &[]).await;
+        link.lose_answer("committed");
+        let outcome = count(&far).await;
+        assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+        assert_eq!(count(&far).await.unwrap(), 2);
+    })
+    .await;
 }
 
 async fn a_channel_follows_the_instances(program: Program) {
