@@ -40,7 +40,7 @@ impl Namespace {
     /// # Errors
     /// An error of `body`, or the error with which the server refuses the writes. [`Error::OutcomeUnknown`] only if the
     /// outcome cannot be read any more: after an outage of over ten minutes, after a restore from a backup, or if
-    /// somebody deleted the marker.
+    /// somebody deleted the marker. After [`Error::NoSpace`], the writes have not taken effect.
     pub fn stm<R, F, Fut>(&self, body: F) -> impl Future<Output = Result<R, Error>> + use<R, F, Fut>
     where
         F: FnMut(Stm) -> Fut,
@@ -188,7 +188,11 @@ impl Stm {
             Ok(Err(Violation { position: 0, .. })) | Err(Error::LeaseGone) => return Ok(false),
             Ok(Err(_)) => Ok(false),
             Err(Error::OutcomeUnknown(_)) => Ok(marker.settle(namespace).await?),
-            Err(error) if error.outcome_unknown() => return Err(error),
+            // The write that exceeds the quota is kept. Either way the server is done with it, so a read is enough.
+            Err(Error::NoSpace) => match marker.read(namespace).await? {
+                Some(true) => Ok(true),
+                _ => Err(Error::NoSpace),
+            },
             Err(error) => Err(error),
         };
         lock(&namespace.markers.0).push(marker);
@@ -303,10 +307,26 @@ impl Marker {
             .when([Compare::mod_revision(self.key.clone(), Is::Equal, self.mod_revision)])
             .then([abort, read.clone()])
             .or_else([read]);
-        let caller = &namespace.caller;
-        let answer = caller.persist(|| caller.txn(Effect::Write, txn.clone().into_wire())).await;
-        let answer = answer.map_err(unreadable)?;
-        Ok(self.outcome(pair_of(answer.responses.last()))? == Some(true))
+        let (caller, mut failures) = (&namespace.caller, 0);
+        loop {
+            let outcome = match caller.persist(|| caller.txn(Effect::Write, txn.clone().into_wire())).await {
+                Ok(answer) => self.outcome(pair_of(answer.responses.last()))?,
+                // Reads still work. If the marker is unchanged, the commit may yet arrive, so the abort has to wait.
+                Err(Error::NoSpace) => self.read(namespace).await?,
+                Err(error) => return Err(unreadable(error)),
+            };
+            match outcome {
+                Some(is_committed) => return Ok(is_committed),
+                None => caller.pause(&mut failures, &Error::NoSpace).await,
+            }
+        }
+    }
+
+    /// Reads the marker linearizably, and returns its [`outcome`](Self::outcome).
+    async fn read(&mut self, namespace: &Namespace) -> Result<Option<bool>, Error> {
+        let (caller, request) = (&namespace.caller, RangeRequest { key: self.key.clone(), ..Default::default() });
+        let answer = caller.persist(|| caller.range(request.clone())).await.map_err(unreadable)?;
+        self.outcome(answer.kvs.first())
     }
 
     /// Whether the last commit took effect, judged by the marker's current pair. `None` if the marker has not changed.

@@ -14,7 +14,8 @@ use std::{
 use daymark_api::{
     daymark::v1::{Bookmark, CreateResponse, ListResponse},
     etcdserverpb::{
-        AuthenticateResponse, LeaseKeepAliveResponse, RangeResponse, ResponseHeader, TxnResponse, WatchResponse,
+        AuthenticateResponse, LeaseGrantResponse, LeaseKeepAliveResponse, RangeResponse, ResponseHeader, TxnRequest,
+        TxnResponse, WatchResponse,
     },
     mvccpb::{Event, KeyValue},
     v3electionpb::LeaderResponse,
@@ -119,4 +120,22 @@ async fn a_feed_gets_a_response_that_takes_long() {
     });
     let mut feed = Client::new(config(&[&server])).unwrap().feed("count", "jobs/").await.unwrap();
     assert_eq!(in_time(feed.next()).await.unwrap().events[0].key, "jobs/1");
+}
+
+#[tokio::test]
+async fn the_transaction_that_exceeds_the_quota_succeeds() {
+    let server = FakeServer::start(async |mut call: Call| {
+        if call.path.ends_with("/LeaseGrant") {
+            call.answer(&LeaseGrantResponse { id: 7, ttl: 1200, ..Default::default() });
+        } else if call.path.ends_with("/Range") {
+            call.answer(&found("committed", 3));
+        } else if call.incoming.message::<TxnRequest>().await.expect("a transaction").compare.is_empty() {
+            // The first write of the marker.
+            serve(call).await;
+        } else {
+            call.refuse(Code::ResourceExhausted as u32, "etcdserver: mvcc: database space exceeded");
+        }
+    });
+    let client = Client::new(config(&[&server])).unwrap();
+    in_time(client.stm(async |tx| tx.put_json("k", &1))).await.unwrap();
 }

@@ -24,6 +24,7 @@ use crate::{
 against_both!(
     a_transaction_sees_one_revision_and_its_writes,
     a_transaction_happens_once_without_an_answer,
+    a_transaction_knows_its_outcome_without_space,
     a_channel_follows_the_instances,
     a_registration_survives_the_loss_of_its_first_lease,
     a_mirror_resumes_and_repairs_its_copy,
@@ -112,6 +113,15 @@ async fn count_without_answer(far: &Namespace, link: &Link, meanwhile: impl Futu
     }
     meanwhile.await;
     counting.await
+}
+
+async fn a_transaction_knows_its_outcome_without_space(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let (far, link) = cluster.client_behind_link();
+    assert_eq!(count_without_answer(&far, &link, cluster.raise_no_space()).await.unwrap(), 1);
+    let outcome = count(&far).await;
+    assert!(matches!(outcome, Err(Error::NoSpace)), "the marker still tells of the first commit: {outcome:?}");
+    assert_eq!(pairs(&far, "counter").await, ["counter=1"]);
 }
 
 /// Only Daymark has the commands for snapshots in the binary of the server.
