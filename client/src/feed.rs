@@ -113,8 +113,8 @@ pub struct Feed {
     watcher: BookmarkWatcher,
     /// The events that the watcher has returned, from the stored position on. It acknowledges only when this is empty.
     received: VecDeque<(EventId, Event)>,
-    /// How long the next response may take. It begins at [`SILENCE_MAX`], and doubles with each timeout until a response
-    /// arrives. A revision may have 64 MiB, and each new stream sends it from its beginning.
+    /// How long the next response may take. It begins at [`SILENCE_MAX`], and doubles with each timeout until a
+    /// response arrives. A revision may have 64 MiB, and each new stream sends it from its beginning.
     silence_max: Duration,
 }
 

@@ -94,7 +94,9 @@ async fn streams_and_logins_pass_a_learner() {
 
 #[tokio::test]
 async fn watches_wait_for_a_member_that_refuses_them_for_now() {
-    for (code, text) in [(Code::FailedPrecondition, LEARNER), (Code::ResourceExhausted, "daymark: too many streams")] {
+    for (code, text) in
+        [(Code::FailedPrecondition, LEARNER), (Code::ResourceExhausted, "etcdserver: too many requests")]
+    {
         let streams = Arc::new(AtomicU32::new(0));
         let server = FakeServer::start(move |call: Call| {
             let is_refused = call.path.ends_with("/Watch") && streams.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
