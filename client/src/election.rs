@@ -11,7 +11,7 @@ use tonic::{Streaming, transport::Channel};
 
 use crate::{
     channel::{ANSWER_BYTES_MAX, Pool},
-    error::Result,
+    error::{ClientError, Result},
     retry,
 };
 
@@ -111,8 +111,18 @@ impl Election {
             return Err(error);
         }
         let call = |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).observe(request).await }
+            let request = || self.pool.request(message.clone());
+            async move {
+                let mut client = client(channel);
+                // A learner's refusal would also come too late to try another member. So a unary call asks first.
+                if self.pool.members() > 1
+                    && let Err(status) = client.leader(request()).await
+                    && ClientError::from(status.clone()).is_from_learner()
+                {
+                    return Err(status);
+                }
+                client.observe(request()).await
+            }
         };
         Ok(Observer { answers: retry::wait(&self.pool, call).await? })
     }

@@ -188,6 +188,15 @@ impl Outgoing {
         let _ = self.stream.send_trailers(trailers);
     }
 
+    /// Ends the call with an error.
+    #[allow(dead_code, reason = "not every test that shares this file needs it")]
+    pub fn fail(mut self, code: u32, text: &str) {
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", HeaderValue::from(code));
+        trailers.insert("grpc-message", HeaderValue::from_str(text).expect("plain text"));
+        let _ = self.stream.send_trailers(trailers);
+    }
+
     /// Breaks the stream.
     pub fn reset(self) {
         self.reset_for(Reason::INTERNAL_ERROR);

@@ -78,7 +78,8 @@ async fn serve(call: Call) {
 
 #[tokio::test]
 async fn streams_and_logins_pass_a_learner() {
-    let learner = FakeServer::start(async |call: Call| call.refuse(Code::FailedPrecondition as u32, LEARNER));
+    // Daymark sends the headers of a stream before it refuses the stream.
+    let learner = FakeServer::start(async |call: Call| call.open().fail(Code::FailedPrecondition as u32, LEARNER));
     let voter = FakeServer::start(serve);
     let config = config(&[&learner, &voter]);
     for config in [config.clone(), config.with_user("alice", "secret")] {
