@@ -6,19 +6,12 @@ use tonic::Code;
 
 use crate::{
     entry::{Entry, Key},
-    error::ClientError,
+    error::{ClientError, NOT_NOW},
 };
 
 /// The text with which a member without a leader refuses a call that requires one.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
-/// Texts with which a member refuses a call before it executes anything, although another attempt may succeed.
-const NOT_NOW: [&str; 4] = [
-    "etcdserver: too many requests",
-    "etcdserver: rpc not supported for learner",
-    "daymark: too many streams",
-    "daymark: the answers under way need more than",
-];
 const DENIED: [&str; 4] = [
     "etcdserver: permission denied",
     "etcdserver: user name is empty",
@@ -78,7 +71,8 @@ pub enum Error {
     /// The login failed, or the user lacks a permission.
     #[error("denied: {0}")]
     Denied(String),
-    /// The cluster has exceeded its quota. The one write that exceeds it is executed and gets this error, too.
+    /// The cluster has exceeded its quota, or the disk of a member is nearly full. The one write that exceeds the quota
+    /// is executed and gets this error, too.
     #[error("the cluster has exceeded its quota")]
     NoSpace,
     /// A value could not be decoded or encoded.

@@ -1,24 +1,34 @@
 //! Transactions, the registry and mirrors, with lost and delayed requests.
 
-use std::{cell::Cell, pin::pin, time::Duration};
+use std::{
+    cell::Cell,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use daymark_client::{
-    Client, Config, Error, Namespace,
+    Client, Config, Controller, Error, Namespace, Next,
     api::etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
 use futures_util::future::join_all;
 
 use crate::{
     link::Link,
-    members::{Cluster, LONG, Program, pairs, set, until},
+    members::{Cluster, LONG, Program, pairs, run, set, until},
 };
 
 against_both!(
     a_transaction_sees_one_revision_and_its_writes,
     a_transaction_happens_once_without_an_answer,
+    a_transaction_knows_its_outcome_without_space,
     a_channel_follows_the_instances,
     a_registration_survives_the_loss_of_its_first_lease,
     a_mirror_resumes_and_repairs_its_copy,
+    controllers_and_mirrors_wait_for_space,
 );
 
 /// Adds 1 to a counter, and returns the new value.
@@ -81,6 +91,56 @@ async fn a_transaction_happens_once_without_an_answer(program: Program) {
     link.lose_answer("committed");
     let outcome = count(&far).await;
     assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+
+    // The same holds for the first commit of a new marker, if the marker is deleted right after it.
+    let outcome = count_without_answer(&far, &link, async { near.delete_prefix(".stm/").await.unwrap() }).await;
+    assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+    assert_eq!(pairs(&near, "counter").await, ["counter=2"]);
+
+    // If the first write of a marker has no answer, another marker takes its place.
+    let lost = link.lose_answer("unused");
+    assert_eq!(count(&far).await.unwrap(), 3);
+    lost.await;
+}
+
+/// Loses the answer to the commit of [`count`], and runs `meanwhile` before the client can ask for the outcome.
+async fn count_without_answer(far: &Namespace, link: &Link, meanwhile: impl Future) -> Result<u32, Error> {
+    let (lost, mut counting) = (link.lose_answer("committed"), pin!(count(far)));
+    tokio::select! {
+        biased;
+        () = lost => {}
+        outcome = &mut counting => panic!("the commit has no answer yet: {outcome:?}"),
+    }
+    meanwhile.await;
+    counting.await
+}
+
+async fn a_transaction_knows_its_outcome_without_space(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let (far, link) = cluster.client_behind_link();
+    assert_eq!(count_without_answer(&far, &link, cluster.raise_no_space()).await.unwrap(), 1);
+    let outcome = count(&far).await;
+    assert!(matches!(outcome, Err(Error::NoSpace)), "the marker still tells of the first commit: {outcome:?}");
+    assert_eq!(pairs(&far, "counter").await, ["counter=1"]);
+}
+
+/// Only Daymark has the commands for snapshots in the binary of the server.
+#[tokio::test]
+async fn a_restored_marker_confirms_no_later_transaction() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = Cluster::start(&program, 1).await;
+        let (far, link) = cluster.client_behind_link();
+        count(&far).await.unwrap();
+        let snapshot = cluster.data(0).with_extension("db").display().to_string();
+        cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+        count(&far).await.unwrap();
+        cluster.restore(&snapshot, &[]).await;
+        link.lose_answer("committed");
+        let outcome = count(&far).await;
+        assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
+        assert_eq!(count(&far).await.unwrap(), 2);
+    })
+    .await;
 }
 
 async fn a_channel_follows_the_instances(program: Program) {
@@ -180,4 +240,34 @@ async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
     let mirror = start();
     equal().await;
     assert!(!mirror.is_finished() && copy.get("other").await.unwrap().is_some());
+}
+
+async fn controllers_and_mirrors_wait_for_space(program: Program) {
+    let cluster = Cluster::start(&program, 1).await;
+    let client = cluster.client();
+    set(&client, "apps/a", "1").await;
+    let alarm = cluster.raise_no_space().await;
+    let refusals = [(); 2].map(|()| Arc::new(AtomicU32::new(0)));
+    let [of_controller, of_mirror] = refusals.clone().map(|refusals| {
+        client.on_call(move |call| {
+            refusals.fetch_add(u32::from(matches!(call.error, Some(Error::NoSpace))), Ordering::Relaxed);
+        })
+    });
+    let apps = of_controller.store("apps/").await.unwrap();
+    let controller = Controller::new(&apps).elect("c", "me", LONG).run(async |app, client| {
+        client.put("done", &app.value).await?;
+        Ok(Next::OnChange)
+    });
+    let script = async {
+        until("both try again", async || refusals.iter().all(|count| count.load(Ordering::Relaxed) >= 2)).await;
+        client.maintenance().alarm_disarm(alarm).await.unwrap();
+        until("the controller works", async || pairs(&client, "done").await == ["done=1"]).await;
+        until("the mirror works", async || pairs(&client, "copy/apps/").await == ["copy/apps/a=1"]).await;
+    };
+    let mirror = client.mirror("apps/", &of_mirror.namespace("copy/"));
+    tokio::select! {
+        ended = controller => panic!("the controller has ended: {ended:?}"),
+        ended = mirror => panic!("the mirror has ended: {ended:?}"),
+        () = script => {}
+    }
 }
