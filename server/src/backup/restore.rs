@@ -14,7 +14,7 @@ use clap::Args;
 use daymark_api::mvccpb::event::EventType;
 use daymark_storage::mvcc::Revision;
 
-use super::catalog::{Catalog, Entry, Time};
+use super::catalog::{Catalog, Entry, Span, Time};
 use super::changes::{Changes, Mark};
 use super::place::Place;
 use super::s3;
@@ -122,26 +122,41 @@ fn choose(place: &Place, catalog: &Catalog, args: &RestoreArgs) -> anyhow::Resul
     let span = span.with_context(|| format!("the backups begin after {time}; {see}"))?;
     let (end, last) = (span.to_time, span.to_revision);
     ensure!(time <= end, "the backups do not have {time}; the last one before it is of {end}: --revision {last}");
-    // A file has the marks (pairs of time and revision) that were made since the previous file.
-    let mut files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();
-    files.truncate(files.partition_point(|entry| entry.time <= time) + 1);
-    let mut next = None::<Mark>;
-    for file in files.into_iter().rev() {
-        for mark in Changes::read(place, file)?.marks.into_iter().rev() {
-            let (at, revision) = (Time(mark.unix_millis), mark.revision);
-            if at > time {
-                next = Some(mark);
-                continue;
-            }
-            if let Some(next) = next.filter(|next| next.revision != revision && time.since(at) > MARK_AGE_MAX) {
-                let (next_at, last) = (Time(next.unix_millis), next.revision);
-                bail!("no backup was running at {time}; give --revision, from {revision} ({at}) to {last} ({next_at})");
-            }
-            eprintln!("the last state that is known at {time} is of {at}, revision {revision}");
-            return Ok((span.series, revision.max(span.from_revision)));
+    let (before, after) = marks_around(place, catalog, span, time)?;
+    let (at, revision) = (Time(before.unix_millis), before.revision);
+    if time.since(at) > MARK_AGE_MAX && after.is_none_or(|after| after.revision != revision) {
+        let (next_at, last) = after.map_or((end, last), |after| (Time(after.unix_millis), after.revision));
+        bail!("no backup was running at {time}; give --revision, from {revision} ({at}) to {last} ({next_at})");
+    }
+    eprintln!("the last state that is known at {time} is of {at}, revision {revision}");
+    Ok((span.series, revision.max(span.from_revision)))
+}
+
+/// Returns the last mark (a pair of time and revision) up to `time`, and the first one after it, if there is one. The
+/// start of `span` counts as a mark.
+fn marks_around(place: &Place, catalog: &Catalog, span: &Span, time: Time) -> anyhow::Result<(Mark, Option<Mark>)> {
+    // A file has the marks that were made since the previous file. It has none if it was written while a run was still
+    // fetching older changes, so the search may need several files in both directions.
+    let files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();
+    let (earlier, later) = files.split_at(files.partition_point(|entry| entry.time <= time));
+    let is_before = |mark: &Mark| mark.unix_millis <= time.0;
+    let (mut before, mut after) = (None, None);
+    for file in later {
+        let marks = Changes::read(place, file)?.marks;
+        before = marks.iter().copied().rfind(is_before).or(before);
+        after = marks.into_iter().find(|mark| !is_before(mark));
+        if after.is_some() {
+            break;
         }
     }
-    Ok((span.series, span.from_revision))
+    for file in earlier.iter().rev() {
+        if before.is_some() || file.time < span.from_time {
+            break;
+        }
+        before = Changes::read(place, file)?.marks.into_iter().rfind(is_before);
+    }
+    let start = Mark { unix_millis: span.from_time.0, revision: span.from_revision };
+    Ok((before.filter(|mark| mark.unix_millis >= start.unix_millis).unwrap_or(start), after))
 }
 
 /// Fills `directory` from the newest full backup that leads to the wanted revision. If that file is unusable, tries

@@ -343,6 +343,10 @@ fn a_restore_does_not_guess_what_no_run_has_seen() {
         let lease = original.lease().grant(86_400, 0).await.expect("granted").id;
         backups.once(&server, &[]).await;
         original.kv().put_with("leased", "", PutOptions { lease, ..PutOptions::default() }).await.expect("put");
+        // More than one file holds, so the next run writes a file before it notes a time.
+        for n in 0..34 {
+            original.kv().put("large", vec![n; 1_000_000]).await.expect("put");
+        }
         sleep(Duration::from_millis(5_100)).await;
         let unseen = now_as_text();
         original.lease().revoke(lease).await.expect("revoked");
@@ -352,6 +356,11 @@ fn a_restore_does_not_guess_what_no_run_has_seen() {
         let restored = backups.restore(&["--revision", "2"]).await.expect("restored");
         let lease = client(&restored).lease().time_to_live(lease, true).await.expect("known");
         assert_eq!((lease.granted_ttl, lease.keys.len()), (86_400, 1), "the TTL is that of the full backup");
+
+        // As if the second run had been killed before its last file.
+        fs::remove_file(backups.files("changes").last().expect("a file")).expect("removed");
+        let refused = backups.restore(&["--time", &unseen]).await.err().expect("refused");
+        assert!(refused.contains("no backup was running"), "{refused}");
     });
 }
 
