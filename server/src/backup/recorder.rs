@@ -45,6 +45,8 @@ const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The deletion of expired files gives up after this many failures, because each may take long if the place is down.
+const FAILED_DELETES_MAX: usize = 8;
 
 /// The message for a backup that ends before it has saved everything.
 pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
@@ -139,20 +141,33 @@ impl Recorder {
     /// deletes expired files.
     pub fn run_once(mut self) -> anyhow::Result<()> {
         let mut run = || {
-            // First, because the place may be full.
-            delete_expired(&self.place, self.schedule.keep)?;
+            // First, because the place may be full. A failure must not keep the changes from being saved. If it lasts,
+            // it fails the run at the end.
+            try_to_delete_expired(&self.place, self.schedule.keep);
             let mut series = self.open_series()?;
-            self.catch_up(&mut series)?;
-            self.begin_full_if_due(&series)?;
-            let full = self.end_full(&mut series);
-            // The changes are written even if the full backup has failed.
-            self.catch_up(&mut series)?;
-            self.write(&mut series)?;
-            full?;
+            let fetched = self.fetch_once(&mut series);
+            // Also after a failure: if the cluster is lost, these are its last changes.
+            fetched.and(self.write(&mut series))?;
             println!("backed up to revision {} in {}", series.written_revision, self.place);
             delete_expired(&self.place, self.schedule.keep)
         };
         run().map_err(|error| self.explain(error))
+    }
+
+    /// Fetches the changes since the last run, and makes a full backup if one is due. The caller writes the changes
+    /// that are still pending afterwards.
+    fn fetch_once(&mut self, series: &mut Series) -> anyhow::Result<()> {
+        self.catch_up(series)?;
+        // A full backup takes long, and the run may be killed meanwhile.
+        if !series.pending.events.is_empty() {
+            self.write_or_keep(series)?;
+        }
+        self.begin_full_if_due(series)?;
+        if self.full.is_none() {
+            return Ok(());
+        }
+        let full = self.end_full(series);
+        full.and(self.catch_up(series))
     }
 
     /// Records until `stopped` receives a message. SIGTERM and SIGINT send one through `stop`, the other end of that
@@ -391,9 +406,7 @@ impl Recorder {
     fn begin_expiry(&mut self) {
         if self.expiry.as_ref().is_none_or(JoinHandle::is_finished) {
             let (place, keep) = (self.place.clone(), self.schedule.keep);
-            let delete =
-                move || delete_expired(&place, keep).unwrap_or_else(|error| eprintln!("{} {error:#}", Time::now()));
-            self.expiry = Some(std::thread::spawn(delete));
+            self.expiry = Some(std::thread::spawn(move || try_to_delete_expired(&place, keep)));
         }
     }
 
@@ -419,8 +432,19 @@ impl Recorder {
     }
 }
 
+/// Deletes the expired files. One that cannot be deleted is skipped, so that the place does not fill up behind it.
+/// Returns the first error.
 fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
-    Catalog::read(place)?.expired(Time::now(), keep).iter().try_for_each(|name| place.delete(name))
+    let expired = Catalog::read(place)?.expired(Time::now(), keep);
+    let errors: Vec<_> = expired.iter().filter_map(|name| place.delete(name).err()).take(FAILED_DELETES_MAX).collect();
+    errors.into_iter().next().map_or(Ok(()), Err)
+}
+
+/// Like [`delete_expired`], but only prints the error.
+fn try_to_delete_expired(place: &Place, keep: Duration) {
+    if let Err(error) = delete_expired(place, keep) {
+        eprintln!("{} {error:#}", Time::now());
+    }
 }
 
 /// Returns why the backup cannot continue from `position` with this cluster, or `None` if it can.

@@ -265,6 +265,34 @@ fn single_runs_add_changes_unless_the_history_is_another() {
 }
 
 #[test]
+fn a_single_run_writes_changes_before_its_full_backup() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        backups.once(&server, &[]).await;
+        let last = change(&client(&server), 0).await;
+        backups.once(&server, &["--full-every", "1ms"]).await;
+        // Names begin with the time.
+        let (changes, full) = (&backups.files("changes")[1], &backups.files("db")[1]);
+        assert!(path(changes).ends_with(&format!("-1-{last}.changes")) && changes < full, "{changes:?}, {full:?}");
+    });
+}
+
+#[test]
+fn a_file_that_cannot_be_deleted_stops_no_backup() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        backups.once(&server, &[]).await;
+        // Not even root can delete a directory as a file.
+        fs::create_dir(Path::new(&backups.place).join("20010101T000000.000Z-00000001-1-1.changes")).expect("created");
+        let last = change(&client(&server), 0).await;
+        let mut command = backups.command(&["run", "--once", "--keep=0s", "--full-every=1ms"]);
+        let said = run(command.args(["--endpoints", &server.endpoint()])).await.expect_err("the failure is reported");
+        assert!(said.contains("could not delete") && said.contains(&format!("backed up to revision {last}")), "{said}");
+        assert_eq!(backups.files("db").len(), 1, "the other expired files are deleted");
+    });
+}
+
+#[test]
 fn damaged_and_missing_files_are_named() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
