@@ -178,14 +178,17 @@ impl Recorder {
         self.watch_signals(stop)?;
         eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
         self.begin_expiry();
+        let mut series = None;
         let outcome = loop {
-            let Err(error) = self.open_series().and_then(|series| self.record(series)) else { break Ok(()) };
+            let Err(error) = self.resume(&mut series) else { break Ok(()) };
             let error = self.explain(error);
-            if !self.is_stopped_within(Duration::ZERO) {
-                eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
-            }
-            if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
+            if self.is_stopped_within(Duration::ZERO) {
                 break Err(error.context(INCOMPLETE));
+            }
+            eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
+                let written = series.as_mut().map_or(Ok(()), |series| self.write(series));
+                break written.and(Err(error)).context(INCOMPLETE);
             }
         };
         if let Some(full) = &self.full {
@@ -195,35 +198,58 @@ impl Recorder {
         outcome
     }
 
-    fn record(&mut self, mut series: Series) -> anyhow::Result<()> {
+    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next. It is
+    /// replaced only after its pending changes are written, because the cluster may no longer have them.
+    fn resume(&mut self, current: &mut Option<Series>) -> anyhow::Result<()> {
+        if let Some(series) = current
+            && let Err(error) = self.write(series)
+        {
+            // The place may be full.
+            self.begin_expiry();
+            let position = &series.pending.position;
+            if series.pending_bytes >= PENDING_BYTES_MAX
+                || self.runtime.wait(obstacle(&self.client, position))?.is_some()
+            {
+                return Err(error);
+            }
+            // Collect more changes in memory. The old watch may have ended, or returned events that were not added.
+            series.watcher = self.watch_after(position.revision)?;
+            return self.record(series);
+        }
+        *current = None;
+        let series = current.insert(self.open_series()?);
+        self.record(series)
+    }
+
+    fn record(&mut self, series: &mut Series) -> anyhow::Result<()> {
         let mut follow = || {
             let mut written_at = None::<Instant>;
             loop {
-                self.catch_up(&mut series)?;
+                self.catch_up(series)?;
                 let has_full_ended = self.full.as_ref().is_some_and(|full| full.thread.is_finished());
                 if has_full_ended || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every) {
                     written_at = Some(Instant::now());
                     // Neither failure stops the changes, which continue the older backups.
                     let upkeep = match has_full_ended {
-                        true => self.end_full(&mut series),
-                        false => self.begin_full_if_due(&series),
+                        true => self.end_full(series),
+                        false => self.begin_full_if_due(series),
                     };
                     if let Err(error) = upkeep {
                         eprintln!("{} {:#}", Time::now(), self.explain(error));
                     }
-                    self.write_or_keep(&mut series)?;
+                    self.write_or_keep(series)?;
                     if has_full_ended || series.failed_at.is_some() {
                         self.begin_expiry();
                     }
                 }
                 if self.is_stopped_within(MARK_INTERVAL.min(self.schedule.every)) {
-                    return self.catch_up(&mut series);
+                    return self.catch_up(series);
                 }
             }
         };
         let followed = follow();
         // If the cluster is lost, these are its last changes.
-        followed.and(self.write(&mut series))
+        followed.and(self.write(series))
     }
 
     /// Continues the newest series, or begins one.
@@ -258,11 +284,10 @@ impl Recorder {
                 (rand::random(), position)
             }
         };
-        let options = WatchOptions { start_revision: position.revision + 1, ..WatchOptions::default() };
         let full = catalog.series(id).rfind(|entry| entry.is_full());
         Ok(Series {
             id,
-            watcher: self.runtime.wait(self.client.watch().start(KeyRange::All, options))?,
+            watcher: self.watch_after(position.revision)?,
             written_revision: position.revision,
             full: full.copied().filter(|full| catalog.span_of(full).to_revision >= position.revision),
             pending: Changes::after(position),
@@ -270,6 +295,11 @@ impl Recorder {
             pending_bytes: 0,
             failed_at: None,
         })
+    }
+
+    fn watch_after(&self, revision: i64) -> Result<Watcher, ClientError> {
+        let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
+        self.runtime.wait(self.client.watch().start(KeyRange::All, options))
     }
 
     /// Receives all events up to the cluster's current revision, and records that revision with the current time.

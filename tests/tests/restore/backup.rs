@@ -337,6 +337,33 @@ fn changes_outlast_a_failing_place_and_a_compaction() {
 }
 
 #[test]
+fn changes_in_memory_outlast_an_outage_of_the_cluster() {
+    let (backups, mut server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let (original, away) = (client(&server), backups.dir.path().join("away"));
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=100ms", "--endpoints", &server.endpoint()]));
+        recorder.says("saved the full backup", 1).await;
+        fs::rename(&backups.place, &away).expect("moved");
+        for round in 0..2 {
+            if round == 1 {
+                server.kill();
+                recorder.says("tries again", 1).await;
+                server.restart();
+            }
+            let last = change(&original, round).await;
+            // Each attempt follows a look at the cluster.
+            let attempts = recorder.said().matches("wait in memory").count();
+            recorder.says("wait in memory", attempts + 2).await;
+            original.kv().compact(last, true).await.expect("compacted");
+        }
+        fs::rename(&away, &backups.place).expect("moved");
+        backups.wait_for(revision(&original).await).await;
+        assert_eq!((backups.spans().await.len(), backups.files("db").len()), (1, 1));
+    });
+}
+
+#[test]
 fn the_timeout_variable_does_not_end_a_backup() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
