@@ -4,10 +4,11 @@
 //! A file is one [`Changes`] message in protobuf, compressed with gzip. The checksum of gzip detects damage. See
 //! `docs/formats/backup.md`.
 
+use std::collections::HashSet;
 use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
-use daymark_api::mvccpb::{Event, KeyValue};
+use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -15,6 +16,7 @@ use sha2::{Digest, Sha256};
 use super::catalog::Entry;
 use super::place::Place;
 use crate::etcd_snapshot::writer::Lease;
+use crate::source::ANY_KEY;
 
 /// The version of this format.
 const FORMAT: u32 = 1;
@@ -47,9 +49,9 @@ pub struct Position {
     /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// A key that serves as a sample of the history, normally the one that changed last. A cluster that was rebuilt may
-    /// have the same id and revision but another history. So a later run reads this key at `revision` and compares it
-    /// with `witness_digest`.
+    /// A key that serves as a sample of the history, normally the last one that was put and still exists. A cluster
+    /// that was rebuilt may have the same id and revision but another history. So a later run reads this key at
+    /// `revision` and compares it with `witness_digest`. [`ANY_KEY`] with an empty digest means that there are no keys.
     #[prost(bytes = "bytes", tag = "3")]
     pub witness_key: bytes::Bytes,
     /// The [`digest`] of `witness_key` at `revision`.
@@ -77,6 +79,42 @@ pub struct Mark {
 /// exist, the result is empty.
 pub fn digest(kv: Option<&KeyValue>) -> Vec<u8> {
     kv.map(|kv| Sha256::digest(kv.encode_to_vec()).to_vec()).unwrap_or_default()
+}
+
+impl Position {
+    /// Makes `kv` the witness. `None` means that the cluster has no keys at this revision.
+    pub fn set_witness(&mut self, kv: Option<&KeyValue>) {
+        self.witness_key = kv.map_or(ANY_KEY, |kv| kv.key.clone());
+        self.witness_digest = digest(kv);
+    }
+
+    /// Whether the witness has been deleted. It then proves little, because another history may lack that key, too.
+    pub fn is_witness_deleted(&self) -> bool {
+        self.witness_digest.is_empty() && self.witness_key != ANY_KEY
+    }
+
+    /// Moves the position past `events`, which follow it without a gap.
+    pub fn advance(&mut self, events: &[Event]) {
+        let changed = || events.iter().filter_map(|event| event.kv.as_ref());
+        self.revision = changed().next_back().map_or(self.revision, |kv| kv.mod_revision);
+        match last_live_put(events) {
+            Some(kv) => self.set_witness(Some(kv)),
+            None if changed().any(|kv| kv.key == self.witness_key) => self.witness_digest.clear(),
+            None => {}
+        }
+    }
+}
+
+/// Returns the last put in `events` whose key no later one of them deletes.
+pub fn last_live_put(events: &[Event]) -> Option<&KeyValue> {
+    let mut deleted = HashSet::new();
+    events.iter().rev().find_map(|event| {
+        let kv = event.kv.as_ref()?;
+        if event.r#type() == EventType::Delete {
+            deleted.insert(&kv.key[..]);
+        }
+        (!deleted.contains(&kv.key[..])).then_some(kv)
+    })
 }
 
 impl Changes {

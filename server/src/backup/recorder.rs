@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use daymark_api::etcdserverpb::ResponseHeader;
-use daymark_api::mvccpb::{Event, event::EventType};
+use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::kv::GetOptions;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, ClientError, KeyRange};
@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::catalog::{Catalog, Content, Entry, Time};
-use super::changes::{Changes, Mark, Position, digest};
+use super::changes::{Changes, Mark, Position, digest, last_live_put};
 use super::place::Place;
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
@@ -272,15 +272,9 @@ impl Recorder {
         let (id, position) = match continued {
             Some(continued) => continued,
             None => {
-                let options = GetOptions { limit: 1, revision: now.revision, ..GetOptions::default() };
-                let first = self.runtime.wait(self.client.kv().get_with(KeyRange::All, options))?.kvs.pop();
-                let position = Position {
-                    cluster_id: now.cluster_id,
-                    revision: now.revision,
-                    witness_key: first.as_ref().map_or(source::ANY_KEY, |kv| kv.key.clone()),
-                    witness_digest: digest(first.as_ref()),
-                    ..Position::default()
-                };
+                let mut position =
+                    Position { cluster_id: now.cluster_id, revision: now.revision, ..Position::default() };
+                position.set_witness(self.first_key(now.revision)?.as_ref());
                 (rand::random(), position)
             }
         };
@@ -320,7 +314,30 @@ impl Recorder {
             }
         }
         series.pending.marks.push(mark);
+        Ok(self.replace_deleted_witness(&mut series.pending)?)
+    }
+
+    /// If the witness of `pending` has been deleted, chooses a key that exists instead.
+    fn replace_deleted_witness(&self, pending: &mut Changes) -> Result<(), ClientError> {
+        if !pending.position.is_witness_deleted() {
+            return Ok(());
+        }
+        let live = match last_live_put(&pending.events) {
+            Some(kv) => Some(kv.clone()),
+            None => match self.first_key(pending.position.revision) {
+                // The next call tries again at a later revision.
+                Err(error) if source::is_compacted(&error) => return Ok(()),
+                first => first?,
+            },
+        };
+        pending.position.set_witness(live.as_ref());
         Ok(())
+    }
+
+    /// Reads the smallest key that exists at `revision`.
+    fn first_key(&self, revision: i64) -> Result<Option<KeyValue>, ClientError> {
+        let options = GetOptions { limit: 1, revision, ..GetOptions::default() };
+        Ok(self.runtime.wait(self.client.kv().get_with(KeyRange::All, options))?.kvs.pop())
     }
 
     /// Adds `events` and the TTLs of their leases to the pending changes. After an error, none of the events is added.
@@ -330,11 +347,7 @@ impl Recorder {
             series.pending_leases.insert(id, Lease { id, ttl, remaining_ttl: 0 });
         }
         let position = &mut series.pending.position;
-        if let Some((last, kv)) = events.last().and_then(|last| Some((last, last.kv.as_ref()?))) {
-            position.revision = kv.mod_revision;
-            position.witness_key = kv.key.clone();
-            position.witness_digest = digest((last.r#type() == EventType::Put).then_some(kv));
-        }
+        position.advance(&events);
         let bytes: usize = events.iter().map(Message::encoded_len).sum();
         position.bytes_since_full += bytes as u64;
         series.pending_bytes += bytes;
@@ -480,8 +493,11 @@ fn try_to_delete_expired(place: &Place, keep: Duration) {
 /// Returns why the backup cannot continue from `position` with this cluster, or `None` if it can.
 async fn obstacle(client: &Client, position: &Position) -> Result<Option<&'static str>, ClientError> {
     const OTHER: Option<&str> = Some("it is of another cluster, or this one was restored since");
-    let options = GetOptions { revision: position.revision, ..GetOptions::default() };
-    match client.kv().get_with(KeyRange::Key(position.witness_key.clone()), options).await {
+    let options = GetOptions { limit: 1, revision: position.revision, ..GetOptions::default() };
+    // If the cluster had no keys, any key shows another history.
+    let key = position.witness_key.clone();
+    let range = if key == source::ANY_KEY { KeyRange::All } else { KeyRange::Key(key) };
+    match client.kv().get_with(range, options).await {
         Ok(answer) if answer.header.is_none_or(|header| header.cluster_id != position.cluster_id) => Ok(OTHER),
         Ok(answer) => Ok(OTHER.filter(|_| digest(answer.kvs.first()) != position.witness_digest)),
         Err(error) if source::is_compacted(&error) => Ok(Some("the changes since then are compacted")),

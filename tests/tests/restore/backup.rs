@@ -265,6 +265,38 @@ fn single_runs_add_changes_unless_the_history_is_another() {
 }
 
 #[test]
+fn another_history_is_noticed_after_a_delete() {
+    // The steps of a cluster, and those of the one that is rebuilt with its id and reaches the same revision.
+    let cases: [[&[&str]; 2]; 3] = [
+        [&["back up", "put a", "put gone", "delete gone"], &["put b", "put gone", "delete gone"]],
+        [&["put a", "back up", "put gone", "delete gone"], &["put b", "put gone", "delete gone"]],
+        [&["back up", "put gone", "delete gone"], &["put a", "put b"]],
+    ];
+    for [first, rebuilt] in cases {
+        let (backups, mut server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+        let take = async |steps: &[&'static str], server: &Server| {
+            let kv = client(server).kv();
+            for step in steps {
+                match step.split_once(' ').expect("two words") {
+                    ("put", key) => drop(kv.put(key, "").await.expect("put")),
+                    ("delete", key) => drop(kv.delete(key).await.expect("deleted")),
+                    _ => drop(backups.once(server, &[]).await),
+                }
+            }
+            backups.once(server, &[]).await
+        };
+        runtime().block_on(async {
+            take(first, &server).await;
+            assert!(!backups.once(&server, &[]).await.contains("cannot be continued"), "{first:?}");
+            server.kill();
+            fs::remove_dir_all(server.data_dir()).expect("removed");
+            server.restart();
+            assert!(take(rebuilt, &server).await.contains("of another cluster"), "{first:?}");
+        });
+    }
+}
+
+#[test]
 fn a_single_run_writes_changes_before_its_full_backup() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
