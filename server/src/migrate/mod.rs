@@ -72,6 +72,7 @@ struct Clusters {
     old: Client,
     old_endpoints: Vec<String>,
     new: Client,
+    new_endpoints: Vec<String>,
     /// The alarm that this command has raised to stop the old cluster, until it is disarmed.
     fence: Cell<Option<AlarmMember>>,
 }
@@ -97,6 +98,7 @@ impl MigrateArgs {
             old_endpoints: old.endpoints.clone(),
             old: source::connect(old, token)?,
             new: source::connect(new.clone(), new_token)?,
+            new_endpoints: new.endpoints.clone(),
             fence: Cell::default(),
         };
         // Transactions keep their order only on one connection.
@@ -220,7 +222,7 @@ impl Clusters {
     async fn save(&self, path: &Path) -> anyhow::Result<EtcdFile> {
         let output = Output::open(path)?;
         ensure!(output.dir().is_some(), "--snapshot needs a file");
-        let (receive, path) = (self.snapshot().await?, path.to_owned());
+        let (receive, path) = (self.snapshot(&self.old, &self.old_endpoints).await?, path.to_owned());
         let save = move || {
             save::save_to(output, receive)?;
             Ok(EtcdFile::open(&path, Checksum::Ignored)?.0)
@@ -228,12 +230,14 @@ impl Clusters {
         tokio::task::spawn_blocking(save).await?
     }
 
-    /// A blocking function that receives a current snapshot of the old cluster.
+    /// A blocking function that receives a current snapshot of `cluster` from one of its `endpoints`.
     async fn snapshot(
         &self,
+        cluster: &Client,
+        endpoints: &[String],
     ) -> anyhow::Result<impl FnOnce(&mut save::PieceWriter) -> anyhow::Result<()> + Send + use<>> {
-        let endpoint = source::member_with(&self.old, &self.old_endpoints, &source::header(&self.old).await?).await?;
-        let (runtime, client) = (self.runtime.clone(), self.old.clone());
+        let endpoint = source::member_with(cluster, endpoints, &source::header(cluster).await?).await?;
+        let (runtime, client) = (self.runtime.clone(), cluster.clone());
         Ok(move |write: &mut save::PieceWriter| runtime.wait(save::receive(&client, &endpoint, write)).map(drop))
     }
 

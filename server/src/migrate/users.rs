@@ -13,6 +13,7 @@ use daymark_client::{Client, KeyRange};
 use prost::Message;
 
 use super::Clusters;
+use super::replay::START_AGAIN;
 use crate::apply::state::auth::StoredAuth;
 use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::reader::Checksum;
@@ -55,16 +56,15 @@ impl Users {
             return Ok(());
         }
         eprintln!("reading users and roles from another snapshot");
-        let receive = clusters.snapshot().await?;
-        let read = move || {
-            let file = TemporaryFile::create(&std::env::temp_dir())?;
-            receive(&mut |piece, _| file.write(piece))?;
-            file.open(Checksum::Ignored)?.0.auth()
+        let wanted = read_auth(clusters, &clusters.old, &clusters.old_endpoints).await?;
+        // It is taken out, because a copy that fails halfway leaves the new cluster with unknown users.
+        let present = match self.copied.take() {
+            Some(copied) => copied,
+            None => read_auth(clusters, &clusters.new, &clusters.new_endpoints).await?,
         };
-        let wanted = tokio::task::spawn_blocking(read).await??;
         let copy = async {
             copy_roles(&wanted, &new).await?;
-            self.copy_users(&wanted, &clusters.new).await?;
+            copy_users(&wanted, &present, &clusters.new).await?;
             remove_others(&wanted, &new).await
         };
         copy.await.context("could not copy users and roles")?;
@@ -74,36 +74,62 @@ impl Users {
         *self = Self::copied(wanted);
         Ok(())
     }
+}
 
-    async fn copy_users(&self, wanted: &StoredAuth, cluster: &Client) -> anyhow::Result<()> {
-        let new = cluster.auth();
-        let existing = new.user_list().await?;
-        for (key, record) in &wanted.users {
-            let (user, name) = (authpb::User::decode(&record[..])?, str::from_utf8(key)?);
-            let known = self.copied.as_ref().and_then(|copied| authpb::User::decode(&copied.users.get(key)?[..]).ok());
-            let has_password = !user.options.is_some_and(|options| options.no_password);
-            if !existing.iter().any(|other| other == name) {
-                match has_password {
-                    true => new.user_add(name, &format!("{:x}", rand::random::<u128>())).await?,
-                    false => new.user_add_without_password(name).await?,
-                }
-            }
-            if has_password && known.is_none_or(|known| known.password != user.password) {
-                // etcd 3.4 would ignore the hash, and set an empty password.
-                let takes_hashes = source::auth_version(cluster).await?.is_some();
-                ensure!(takes_hashes, "etcd 3.4 cannot take the new password of {name}: start again with --snapshot");
-                new.user_change_password_hash(name, &BASE64_STANDARD.encode(&user.password)).await?;
-            }
-            let roles = new.user_get(name).await?;
-            for role in user.roles.iter().filter(|role| !roles.contains(role)) {
-                new.user_grant_role(name, role).await?;
-            }
-            for role in roles.iter().filter(|role| !user.roles.contains(role)) {
-                new.user_revoke_role(name, role).await?;
+/// Reads the users and roles of `cluster` from a snapshot. No other call shows whether a user has a password.
+async fn read_auth(clusters: &Clusters, cluster: &Client, endpoints: &[String]) -> anyhow::Result<StoredAuth> {
+    let receive = clusters.snapshot(cluster, endpoints).await?;
+    let read = move || {
+        let file = TemporaryFile::create(&std::env::temp_dir())?;
+        receive(&mut |piece, _| file.write(piece))?;
+        file.open(Checksum::Ignored)?.0.auth()
+    };
+    tokio::task::spawn_blocking(read).await?
+}
+
+/// Adds and changes users in `cluster`, which has those of `present`, until it has all of `wanted`.
+async fn copy_users(wanted: &StoredAuth, present: &StoredAuth, cluster: &Client) -> anyhow::Result<()> {
+    let new = cluster.auth();
+    let existing = new.user_list().await?;
+    for (key, record) in &wanted.users {
+        let (user, name) = (authpb::User::decode(&record[..])?, str::from_utf8(key)?);
+        let mut exists = existing.iter().any(|other| other == name);
+        let known = present.users.get(key).map(|record| authpb::User::decode(&record[..])).transpose()?;
+        // Whether a user has a password is fixed when the user is added.
+        if exists && known.as_ref().is_some_and(|known| has_password(known) != has_password(&user)) {
+            // The migration may be logged in as this user, and would lock itself out.
+            ensure!(
+                !present.is_enabled || !new.user_get(name).await?.iter().any(|role| role == "root"),
+                "{name} has the role root, and has a password in only one of the clusters; {START_AGAIN}"
+            );
+            new.user_delete(name).await?;
+            exists = false;
+        }
+        if !exists {
+            match has_password(&user) {
+                true => new.user_add(name, &format!("{:x}", rand::random::<u128>())).await?,
+                false => new.user_add_without_password(name).await?,
             }
         }
-        Ok(())
+        if has_password(&user) && (!exists || known.is_none_or(|known| known.password != user.password)) {
+            // etcd 3.4 would ignore the hash, and set an empty password.
+            let takes_hashes = source::auth_version(cluster).await?.is_some();
+            ensure!(takes_hashes, "etcd 3.4 cannot take the new password of {name}: start again with --snapshot");
+            new.user_change_password_hash(name, &BASE64_STANDARD.encode(&user.password)).await?;
+        }
+        let roles = new.user_get(name).await?;
+        for role in user.roles.iter().filter(|role| !roles.contains(role)) {
+            new.user_grant_role(name, role).await?;
+        }
+        for role in roles.iter().filter(|role| !user.roles.contains(role)) {
+            new.user_revoke_role(name, role).await?;
+        }
     }
+    Ok(())
+}
+
+fn has_password(user: &authpb::User) -> bool {
+    !user.options.is_some_and(|options| options.no_password)
 }
 
 async fn copy_roles(wanted: &StoredAuth, new: &Auth) -> anyhow::Result<()> {

@@ -252,6 +252,43 @@ fn a_repeated_migration_leaves_the_old_cluster_stopped() {
     });
 }
 
+#[test]
+fn a_user_gains_or_loses_the_password_in_the_copy() {
+    runtime().block_on(async {
+        let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &FLAGS));
+        let log_in = |server: &Server, user| {
+            Client::new(Config::new([server.endpoint()]).with_user(user, "secret")).expect("a client")
+        };
+        // As if these users had been deleted and added again in the old cluster while the migration was stopped.
+        for (server, with, without) in [(&old_server, "gains", "loses"), (&new_server, "loses", "gains")] {
+            let auth = client(server).auth();
+            auth.role_add("reader").await.expect("added");
+            auth.role_grant_permission("reader", Access::Read, KeyRange::All).await.expect("granted");
+            auth.user_add_without_password(without).await.expect("added");
+            for user in ["root", with] {
+                auth.user_add(user, "secret").await.expect("added");
+            }
+            for (user, role) in [("root", "root"), (with, "reader"), (without, "reader")] {
+                auth.user_grant_role(user, role).await.expect("granted");
+            }
+            auth.enable().await.expect("enabled");
+        }
+        let mut migrate = daymark(&["migrate", "--switch", "--user=root:secret"]);
+        migrate.args(["--endpoints", &old_server.endpoint(), "--to", &new_server.endpoint()]);
+
+        let auth = log_in(&new_server, "root").auth();
+        auth.user_grant_role("loses", "root").await.expect("granted");
+        let refused = run(&mut migrate).await.expect_err("it deletes no administrator");
+        assert!(refused.contains("loses has the role root"), "{refused}");
+        auth.user_revoke_role("loses", "root").await.expect("revoked");
+
+        run(&mut migrate).await.expect("switched");
+        log_in(&new_server, "gains").kv().get("any").await.expect("it has a password");
+        log_in(&new_server, "loses").kv().get("any").await.expect_err("it has no password");
+        assert_eq!(auth.user_get("loses").await.expect("it exists"), ["reader"]);
+    });
+}
+
 /// Enabling it changes no user, and no revision of etcd.
 #[test]
 fn authentication_that_is_enabled_meanwhile_is_copied() {
