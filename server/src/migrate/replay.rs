@@ -178,12 +178,12 @@ impl Replay {
         self.leases.grant(leases.filter(|id| *id != 0)).await?;
         let transactions = match self.next.front() {
             None => return Ok(()),
-            Some(large) if large.is_large() => match large.ended_lease(self.new_cluster()).await? {
+            Some(complex) if complex.is_complex() => match complex.ended_lease(self.new_cluster()).await? {
                 Some(id) => {
                     self.leases.revoke(id).await?;
                     return self.settle().await;
                 }
-                None => vec![large.large_transaction(self.new_cluster()).await?],
+                None => vec![complex.complex_transaction(self.new_cluster()).await?],
             },
             Some(_) => {
                 let previous = [None].into_iter().chain(batch().map(Some));
@@ -217,7 +217,7 @@ impl Replay {
         let (mut bytes, mut touched) = (0, BTreeSet::new());
         let candidates = || self.next.iter().take(self.pace.window);
         for (before, revision) in candidates().enumerate() {
-            if revision.is_large() || bytes > WINDOW_BYTES_MAX {
+            if revision.is_complex() || bytes > WINDOW_BYTES_MAX {
                 return before.max(1);
             }
             // The next transaction would check that this key is missing. But the key is also missing if its put in this

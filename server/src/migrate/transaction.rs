@@ -4,6 +4,12 @@
 //! Many transactions are in flight at once, a server may reorder them, and they are sent again after errors. So each
 //! has up to two comparisons as guards: it succeeds only after its predecessor, and only once. The guards test one
 //! changed key of a revision, its [witness](Revision::witness).
+//!
+//! A revision may change a key more than once, although servers refuse a transaction that puts and deletes the same
+//! key. Their check overlooks two things: a delete of all keys from some key on, and a delete in a nested transaction
+//! that follows the nested transaction with the put. The replay uses the same two forms.
+
+use std::collections::HashSet;
 
 use bytes::Bytes;
 use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
@@ -29,6 +35,8 @@ pub struct Change {
     /// The key as the watch event has it. For a delete, only `key` and `mod_revision` are set.
     pub kv: KeyValue,
     pub is_delete: bool,
+    /// Whether the same revision changes this key again later.
+    is_superseded: bool,
 }
 
 impl Revision {
@@ -36,10 +44,17 @@ impl Revision {
     pub fn split(events: Vec<Event>) -> Vec<Self> {
         let mut revisions: Vec<Self> = Vec::new();
         for event in events {
-            let change = Change { is_delete: event.r#type() == EventType::Delete, kv: event.kv.unwrap_or_default() };
+            let is_delete = event.r#type() == EventType::Delete;
+            let change = Change { is_delete, kv: event.kv.unwrap_or_default(), is_superseded: false };
             match revisions.last_mut().filter(|last| last.number == change.kv.mod_revision) {
                 Some(last) => last.changes.push(change),
                 None => revisions.push(Self { number: change.kv.mod_revision, changes: vec![change] }),
+            }
+        }
+        for revision in revisions.iter_mut().filter(|revision| revision.changes.len() > 1) {
+            let mut later_keys = HashSet::new();
+            for Change { kv, is_superseded, .. } in revision.changes.iter_mut().rev() {
+                *is_superseded = !later_keys.insert(&kv.key[..]);
             }
         }
         revisions
@@ -50,16 +65,17 @@ impl Revision {
         self.changes.iter().map(|change| change.kv.key.len() + change.kv.value.len() + size_of::<Change>()).sum()
     }
 
-    /// Whether the revision has more changes than a plain transaction may have. Such a revision is sent alone, with
-    /// [`Revision::large_transaction`].
-    pub fn is_large(&self) -> bool {
-        self.changes.len() > OPS_MAX
+    /// Whether a plain transaction cannot replay the revision, because it has too many changes or changes a key more
+    /// than once. Such a revision is sent alone, with [`Revision::complex_transaction`].
+    pub fn is_complex(&self) -> bool {
+        self.changes.len() > OPS_MAX || self.changes.iter().any(|change| change.is_superseded)
     }
 
     /// The change whose key is tested to see whether this revision has been applied: the first put, or else the first
-    /// delete.
+    /// delete. Only the last change of each key counts, because only its result can be read.
     pub fn witness(&self) -> &Change {
-        self.changes.iter().find(|change| !change.is_delete).unwrap_or(&self.changes[0])
+        let lasting = self.changes.iter().filter(|change| !change.is_superseded);
+        lasting.min_by_key(|change| change.is_delete).expect("the last change is not superseded")
     }
 
     /// Builds the transaction for this revision. Its comparisons fail if it has already been applied, or if `previous`,
@@ -69,21 +85,30 @@ impl Revision {
     /// Otherwise the missing key would not prove that `previous` has been applied.
     pub fn transaction(&self, previous: Option<&Self>) -> Txn {
         let after = previous.map(|previous| match previous.witness() {
-            Change { kv, is_delete: true } => Compare::missing(kv.key.clone()),
+            Change { kv, is_delete: true, .. } => Compare::missing(kv.key.clone()),
             Change { kv, .. } => Compare::mod_revision(KeyRange::Key(kv.key.clone()), Is::Equal, kv.mod_revision),
         });
         self.guarded(self.changes.iter().map(op).collect()).when(after)
     }
 
-    /// Builds the transaction for a revision that [is large](Revision::is_large). It replaces deletes of neighbouring
-    /// keys by range deletes, and nests transactions if there are still too many operations. It reads from `cluster`,
-    /// the new cluster, which must be at the previous revision.
-    pub async fn large_transaction(&self, cluster: &Client) -> Result<Txn, ClientError> {
+    /// Builds the transaction for a revision that [is complex](Revision::is_complex). It replaces deletes of
+    /// neighbouring keys by range deletes, and nests transactions if there are still too many operations. It reads from
+    /// `cluster`, the new cluster, which must be at the previous revision.
+    pub async fn complex_transaction(&self, cluster: &Client) -> Result<Txn, ClientError> {
         let mut ops = Vec::new();
         let ascend = |one: &Change, next: &Change| one.is_delete && next.is_delete && one.kv.key < next.kv.key;
         // A stack, with the first run on top.
         let mut runs: Vec<_> = self.changes.chunk_by(ascend).rev().collect();
         while let Some(run) = runs.pop() {
+            // A key that is put again can only have been deleted together with all keys above it. Those are the rest of
+            // the run.
+            if let Some(at) = run.iter().position(|change| change.is_delete && change.is_superseded) {
+                match at {
+                    0 => ops.push(Op::delete(KeyRange::From(run[0].kv.key.clone()), DeleteOptions::default())),
+                    _ => runs.extend([&run[at..], &run[..at]]),
+                }
+                continue;
+            }
             if run.len() < RANGE_KEYS_MIN {
                 ops.extend(run.iter().map(op));
                 continue;
@@ -100,7 +125,12 @@ impl Revision {
                 runs.extend([back, front]);
             }
         }
-        let levels = if ops.len() > OPS_MAX { OPS_OF_LEVEL } else { OPS_MAX };
+        // A put and a later delete of its key are accepted if each has a nested transaction of its own.
+        let deletes_own_put = self.changes.iter().any(|change| !change.is_delete && change.is_superseded);
+        if deletes_own_put {
+            ops = ops.into_iter().map(|op| Op::txn(Txn::new().then([op]))).collect();
+        }
+        let levels = if ops.len() + usize::from(deletes_own_put) > OPS_MAX { OPS_OF_LEVEL } else { OPS_MAX };
         while ops.len() > levels {
             ops = ops.chunks(OPS_OF_LEVEL).map(|ops| Op::txn(Txn::new().then(ops.iter().cloned()))).collect();
         }
@@ -119,18 +149,24 @@ impl Revision {
     }
 
     /// Wraps `ops` in a transaction whose comparison fails once this revision has been applied.
+    ///
+    /// That is impossible if the revision creates the witness and deletes it again. A repetition then takes a revision
+    /// of its own, which ends the migration with an error.
     fn guarded(&self, ops: Vec<Op>) -> Txn {
-        let Change { kv, is_delete } = self.witness();
-        let key = KeyRange::Key(kv.key.clone());
-        let once = match is_delete {
-            true => Compare::version(key, Is::Greater, 0),
-            false => Compare::version(key, Is::Equal, kv.version - 1),
+        let witness = self.witness();
+        // The first change of the key tells what it was before this revision.
+        let first = self.changes.iter().find(|change| change.kv.key == witness.kv.key).unwrap_or(witness);
+        let key = KeyRange::Key(witness.kv.key.clone());
+        let once = match (first.is_delete, witness.is_delete) {
+            (false, _) => Compare::version(key, Is::Equal, first.kv.version - 1),
+            (true, true) => Compare::version(key, Is::Greater, 0),
+            (true, false) => Compare::mod_revision(key, Is::Less, self.number),
         };
         Txn::new().when([once]).then(ops)
     }
 }
 
-fn op(Change { kv, is_delete }: &Change) -> Op {
+fn op(Change { kv, is_delete, .. }: &Change) -> Op {
     match is_delete {
         true => Op::delete(KeyRange::Key(kv.key.clone()), DeleteOptions::default()),
         false => Op::put(kv.key.clone(), kv.value.clone(), PutOptions { lease: kv.lease, ..PutOptions::default() }),

@@ -69,8 +69,26 @@ async fn write(client: Client, writer: u64, key_count: u64) -> (i64, Instant) {
     last
 }
 
-/// Revisions with more changes than fit into a transaction or a request, and a lease that expires.
+/// Revisions that change a key more than once. Their keys sort after all others.
+async fn repeated_keys(client: &Client) {
+    let put = |key: &'static str| Op::put(key, "", PutOptions::default());
+    let delete = |key: &'static str| Op::delete(key, DeleteOptions::default());
+    let delete_from = |key: &'static str| Op::delete(KeyRange::From(key.into()), DeleteOptions::default());
+    let nested = |op| Op::txn(Txn::new().then([op]));
+    for ops in [
+        vec![put("z/a"), put("z/b"), put("z/c")],
+        vec![delete_from("z/a"), put("z/b"), put("z/d")],
+        vec![nested(put("z/b")), nested(delete("z/b"))],
+        vec![put("z/e"), delete_from("z/e")],
+        vec![delete_from("z/a"), put("z/d"), put("z/a"), delete_from("z/b")],
+    ] {
+        client.kv().txn(Txn::new().then(ops)).await.expect("accepted");
+    }
+}
+
+/// Revisions with repeated keys or too many changes for a transaction or a request, and a lease that expires.
 async fn unusual_revisions(client: &Client) {
+    repeated_keys(client).await;
     let short = client.lease().grant(2, 0).await.expect("granted").id;
     client.kv().put_with("short", "", PutOptions { lease: short, ..PutOptions::default() }).await.expect("put");
     let lease = client.lease().grant(600, 0).await.expect("granted").id;
@@ -232,6 +250,19 @@ fn only_an_untouched_copy_is_switched_to() {
         assert!(!migration.end().await.success());
         assert!(migration.said().contains("a client has written to it"));
         old.kv().put("f", "old").await.expect("the old cluster takes writes again");
+    });
+}
+
+#[test]
+fn revisions_that_change_a_key_twice_are_replayed() {
+    let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let (old, new) = (client(&old_server), client(&new_server));
+        repeated_keys(&old).await;
+        let mut migrate = daymark(&["migrate", "--switch", "--endpoints", &old_server.endpoint()]);
+        run(migrate.args(["--to", &new_server.endpoint()])).await.expect("switched");
+        let last = revision(&old).await;
+        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
     });
 }
 
