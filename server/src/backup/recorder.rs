@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use daymark_api::etcdserverpb::ResponseHeader;
-use daymark_api::mvccpb::{Event, event::EventType};
+use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::kv::GetOptions;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, ClientError, KeyRange};
@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::catalog::{Catalog, Content, Entry, Time};
-use super::changes::{Changes, Mark, Position, digest};
+use super::changes::{Changes, Mark, Position, digest, last_live_put};
 use super::place::Place;
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
@@ -45,6 +45,8 @@ const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The deletion of expired files gives up after this many failures, because each may take long if the place is down.
+const FAILED_DELETES_MAX: usize = 8;
 
 /// The message for a backup that ends before it has saved everything.
 pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
@@ -139,20 +141,33 @@ impl Recorder {
     /// deletes expired files.
     pub fn run_once(mut self) -> anyhow::Result<()> {
         let mut run = || {
-            // First, because the place may be full.
-            delete_expired(&self.place, self.schedule.keep)?;
+            // First, because the place may be full. A failure must not keep the changes from being saved. If it lasts,
+            // it fails the run at the end.
+            try_to_delete_expired(&self.place, self.schedule.keep);
             let mut series = self.open_series()?;
-            self.catch_up(&mut series)?;
-            self.begin_full_if_due(&series)?;
-            let full = self.end_full(&mut series);
-            // The changes are written even if the full backup has failed.
-            self.catch_up(&mut series)?;
-            self.write(&mut series)?;
-            full?;
+            let fetched = self.fetch_once(&mut series);
+            // Also after a failure: if the cluster is lost, these are its last changes.
+            fetched.and(self.write(&mut series))?;
             println!("backed up to revision {} in {}", series.written_revision, self.place);
             delete_expired(&self.place, self.schedule.keep)
         };
         run().map_err(|error| self.explain(error))
+    }
+
+    /// Fetches the changes since the last run, and makes a full backup if one is due. The caller writes the changes
+    /// that are still pending afterwards.
+    fn fetch_once(&mut self, series: &mut Series) -> anyhow::Result<()> {
+        self.catch_up(series)?;
+        // A full backup takes long, and the run may be killed meanwhile.
+        if !series.pending.events.is_empty() {
+            self.write_or_keep(series)?;
+        }
+        self.begin_full_if_due(series)?;
+        if self.full.is_none() {
+            return Ok(());
+        }
+        let full = self.end_full(series);
+        full.and(self.catch_up(series))
     }
 
     /// Records until `stopped` receives a message. SIGTERM and SIGINT send one through `stop`, the other end of that
@@ -163,14 +178,17 @@ impl Recorder {
         self.watch_signals(stop)?;
         eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
         self.begin_expiry();
+        let mut series = None;
         let outcome = loop {
-            let Err(error) = self.open_series().and_then(|series| self.record(series)) else { break Ok(()) };
+            let Err(error) = self.resume(&mut series) else { break Ok(()) };
             let error = self.explain(error);
-            if !self.is_stopped_within(Duration::ZERO) {
-                eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
-            }
-            if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
+            if self.is_stopped_within(Duration::ZERO) {
                 break Err(error.context(INCOMPLETE));
+            }
+            eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
+                let written = series.as_mut().map_or(Ok(()), |series| self.write(series));
+                break written.and(Err(error)).context(INCOMPLETE);
             }
         };
         if let Some(full) = &self.full {
@@ -180,35 +198,58 @@ impl Recorder {
         outcome
     }
 
-    fn record(&mut self, mut series: Series) -> anyhow::Result<()> {
+    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next. It is
+    /// replaced only after its pending changes are written, because the cluster may no longer have them.
+    fn resume(&mut self, current: &mut Option<Series>) -> anyhow::Result<()> {
+        if let Some(series) = current
+            && let Err(error) = self.write(series)
+        {
+            // The place may be full.
+            self.begin_expiry();
+            let position = &series.pending.position;
+            if series.pending_bytes >= PENDING_BYTES_MAX
+                || self.runtime.wait(obstacle(&self.client, position))?.is_some()
+            {
+                return Err(error);
+            }
+            // Collect more changes in memory. The old watch may have ended, or returned events that were not added.
+            series.watcher = self.watch_after(position.revision)?;
+            return self.record(series);
+        }
+        *current = None;
+        let series = current.insert(self.open_series()?);
+        self.record(series)
+    }
+
+    fn record(&mut self, series: &mut Series) -> anyhow::Result<()> {
         let mut follow = || {
             let mut written_at = None::<Instant>;
             loop {
-                self.catch_up(&mut series)?;
+                self.catch_up(series)?;
                 let has_full_ended = self.full.as_ref().is_some_and(|full| full.thread.is_finished());
                 if has_full_ended || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every) {
                     written_at = Some(Instant::now());
                     // Neither failure stops the changes, which continue the older backups.
                     let upkeep = match has_full_ended {
-                        true => self.end_full(&mut series),
-                        false => self.begin_full_if_due(&series),
+                        true => self.end_full(series),
+                        false => self.begin_full_if_due(series),
                     };
                     if let Err(error) = upkeep {
                         eprintln!("{} {:#}", Time::now(), self.explain(error));
                     }
-                    self.write_or_keep(&mut series)?;
+                    self.write_or_keep(series)?;
                     if has_full_ended || series.failed_at.is_some() {
                         self.begin_expiry();
                     }
                 }
                 if self.is_stopped_within(MARK_INTERVAL.min(self.schedule.every)) {
-                    return self.catch_up(&mut series);
+                    return self.catch_up(series);
                 }
             }
         };
         let followed = follow();
         // If the cluster is lost, these are its last changes.
-        followed.and(self.write(&mut series))
+        followed.and(self.write(series))
     }
 
     /// Continues the newest series, or begins one.
@@ -231,23 +272,16 @@ impl Recorder {
         let (id, position) = match continued {
             Some(continued) => continued,
             None => {
-                let options = GetOptions { limit: 1, revision: now.revision, ..GetOptions::default() };
-                let first = self.runtime.wait(self.client.kv().get_with(KeyRange::All, options))?.kvs.pop();
-                let position = Position {
-                    cluster_id: now.cluster_id,
-                    revision: now.revision,
-                    witness_key: first.as_ref().map_or(source::ANY_KEY, |kv| kv.key.clone()),
-                    witness_digest: digest(first.as_ref()),
-                    ..Position::default()
-                };
+                let mut position =
+                    Position { cluster_id: now.cluster_id, revision: now.revision, ..Position::default() };
+                position.set_witness(self.first_key(now.revision)?.as_ref());
                 (rand::random(), position)
             }
         };
-        let options = WatchOptions { start_revision: position.revision + 1, ..WatchOptions::default() };
         let full = catalog.series(id).rfind(|entry| entry.is_full());
         Ok(Series {
             id,
-            watcher: self.runtime.wait(self.client.watch().start(KeyRange::All, options))?,
+            watcher: self.watch_after(position.revision)?,
             written_revision: position.revision,
             full: full.copied().filter(|full| catalog.span_of(full).to_revision >= position.revision),
             pending: Changes::after(position),
@@ -255,6 +289,11 @@ impl Recorder {
             pending_bytes: 0,
             failed_at: None,
         })
+    }
+
+    fn watch_after(&self, revision: i64) -> Result<Watcher, ClientError> {
+        let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
+        self.runtime.wait(self.client.watch().start(KeyRange::All, options))
     }
 
     /// Receives all events up to the cluster's current revision, and records that revision with the current time.
@@ -275,7 +314,30 @@ impl Recorder {
             }
         }
         series.pending.marks.push(mark);
+        Ok(self.replace_deleted_witness(&mut series.pending)?)
+    }
+
+    /// If the witness of `pending` has been deleted, chooses a key that exists instead.
+    fn replace_deleted_witness(&self, pending: &mut Changes) -> Result<(), ClientError> {
+        if !pending.position.is_witness_deleted() {
+            return Ok(());
+        }
+        let live = match last_live_put(&pending.events) {
+            Some(kv) => Some(kv.clone()),
+            None => match self.first_key(pending.position.revision) {
+                // The next call tries again at a later revision.
+                Err(error) if source::is_compacted(&error) => return Ok(()),
+                first => first?,
+            },
+        };
+        pending.position.set_witness(live.as_ref());
         Ok(())
+    }
+
+    /// Reads the smallest key that exists at `revision`.
+    fn first_key(&self, revision: i64) -> Result<Option<KeyValue>, ClientError> {
+        let options = GetOptions { limit: 1, revision, ..GetOptions::default() };
+        Ok(self.runtime.wait(self.client.kv().get_with(KeyRange::All, options))?.kvs.pop())
     }
 
     /// Adds `events` and the TTLs of their leases to the pending changes. After an error, none of the events is added.
@@ -285,11 +347,7 @@ impl Recorder {
             series.pending_leases.insert(id, Lease { id, ttl, remaining_ttl: 0 });
         }
         let position = &mut series.pending.position;
-        if let Some((last, kv)) = events.last().and_then(|last| Some((last, last.kv.as_ref()?))) {
-            position.revision = kv.mod_revision;
-            position.witness_key = kv.key.clone();
-            position.witness_digest = digest((last.r#type() == EventType::Put).then_some(kv));
-        }
+        position.advance(&events);
         let bytes: usize = events.iter().map(Message::encoded_len).sum();
         position.bytes_since_full += bytes as u64;
         series.pending_bytes += bytes;
@@ -391,9 +449,7 @@ impl Recorder {
     fn begin_expiry(&mut self) {
         if self.expiry.as_ref().is_none_or(JoinHandle::is_finished) {
             let (place, keep) = (self.place.clone(), self.schedule.keep);
-            let delete =
-                move || delete_expired(&place, keep).unwrap_or_else(|error| eprintln!("{} {error:#}", Time::now()));
-            self.expiry = Some(std::thread::spawn(delete));
+            self.expiry = Some(std::thread::spawn(move || try_to_delete_expired(&place, keep)));
         }
     }
 
@@ -419,15 +475,29 @@ impl Recorder {
     }
 }
 
+/// Deletes the expired files. One that cannot be deleted is skipped, so that the place does not fill up behind it.
+/// Returns the first error.
 fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
-    Catalog::read(place)?.expired(Time::now(), keep).iter().try_for_each(|name| place.delete(name))
+    let expired = Catalog::read(place)?.expired(Time::now(), keep);
+    let errors: Vec<_> = expired.iter().filter_map(|name| place.delete(name).err()).take(FAILED_DELETES_MAX).collect();
+    errors.into_iter().next().map_or(Ok(()), Err)
+}
+
+/// Like [`delete_expired`], but only prints the error.
+fn try_to_delete_expired(place: &Place, keep: Duration) {
+    if let Err(error) = delete_expired(place, keep) {
+        eprintln!("{} {error:#}", Time::now());
+    }
 }
 
 /// Returns why the backup cannot continue from `position` with this cluster, or `None` if it can.
 async fn obstacle(client: &Client, position: &Position) -> Result<Option<&'static str>, ClientError> {
     const OTHER: Option<&str> = Some("it is of another cluster, or this one was restored since");
-    let options = GetOptions { revision: position.revision, ..GetOptions::default() };
-    match client.kv().get_with(KeyRange::Key(position.witness_key.clone()), options).await {
+    let options = GetOptions { limit: 1, revision: position.revision, ..GetOptions::default() };
+    // If the cluster had no keys, any key shows another history.
+    let key = position.witness_key.clone();
+    let range = if key == source::ANY_KEY { KeyRange::All } else { KeyRange::Key(key) };
+    match client.kv().get_with(range, options).await {
         Ok(answer) if answer.header.is_none_or(|header| header.cluster_id != position.cluster_id) => Ok(OTHER),
         Ok(answer) => Ok(OTHER.filter(|_| digest(answer.kvs.first()) != position.witness_digest)),
         Err(error) if source::is_compacted(&error) => Ok(Some("the changes since then are compacted")),

@@ -265,6 +265,66 @@ fn single_runs_add_changes_unless_the_history_is_another() {
 }
 
 #[test]
+fn another_history_is_noticed_after_a_delete() {
+    // The steps of a cluster, and those of the one that is rebuilt with its id and reaches the same revision.
+    let cases: [[&[&str]; 2]; 3] = [
+        [&["back up", "put a", "put gone", "delete gone"], &["put b", "put gone", "delete gone"]],
+        [&["put a", "back up", "put gone", "delete gone"], &["put b", "put gone", "delete gone"]],
+        [&["back up", "put gone", "delete gone"], &["put a", "put b"]],
+    ];
+    for [first, rebuilt] in cases {
+        let (backups, mut server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+        let take = async |steps: &[&'static str], server: &Server| {
+            let kv = client(server).kv();
+            for step in steps {
+                match step.split_once(' ').expect("two words") {
+                    ("put", key) => drop(kv.put(key, "").await.expect("put")),
+                    ("delete", key) => drop(kv.delete(key).await.expect("deleted")),
+                    _ => drop(backups.once(server, &[]).await),
+                }
+            }
+            backups.once(server, &[]).await
+        };
+        runtime().block_on(async {
+            take(first, &server).await;
+            assert!(!backups.once(&server, &[]).await.contains("cannot be continued"), "{first:?}");
+            server.kill();
+            fs::remove_dir_all(server.data_dir()).expect("removed");
+            server.restart();
+            assert!(take(rebuilt, &server).await.contains("of another cluster"), "{first:?}");
+        });
+    }
+}
+
+#[test]
+fn a_single_run_writes_changes_before_its_full_backup() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        backups.once(&server, &[]).await;
+        let last = change(&client(&server), 0).await;
+        backups.once(&server, &["--full-every", "1ms"]).await;
+        // Names begin with the time.
+        let (changes, full) = (&backups.files("changes")[1], &backups.files("db")[1]);
+        assert!(path(changes).ends_with(&format!("-1-{last}.changes")) && changes < full, "{changes:?}, {full:?}");
+    });
+}
+
+#[test]
+fn a_file_that_cannot_be_deleted_stops_no_backup() {
+    let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        backups.once(&server, &[]).await;
+        // Not even root can delete a directory as a file.
+        fs::create_dir(Path::new(&backups.place).join("20010101T000000.000Z-00000001-1-1.changes")).expect("created");
+        let last = change(&client(&server), 0).await;
+        let mut command = backups.command(&["run", "--once", "--keep=0s", "--full-every=1ms"]);
+        let said = run(command.args(["--endpoints", &server.endpoint()])).await.expect_err("the failure is reported");
+        assert!(said.contains("could not delete") && said.contains(&format!("backed up to revision {last}")), "{said}");
+        assert_eq!(backups.files("db").len(), 1, "the other expired files are deleted");
+    });
+}
+
+#[test]
 fn damaged_and_missing_files_are_named() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
@@ -309,6 +369,33 @@ fn changes_outlast_a_failing_place_and_a_compaction() {
 }
 
 #[test]
+fn changes_in_memory_outlast_an_outage_of_the_cluster() {
+    let (backups, mut server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let (original, away) = (client(&server), backups.dir.path().join("away"));
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=100ms", "--endpoints", &server.endpoint()]));
+        recorder.says("saved the full backup", 1).await;
+        fs::rename(&backups.place, &away).expect("moved");
+        for round in 0..2 {
+            if round == 1 {
+                server.kill();
+                recorder.says("tries again", 1).await;
+                server.restart();
+            }
+            let last = change(&original, round).await;
+            // Each attempt follows a look at the cluster.
+            let attempts = recorder.said().matches("wait in memory").count();
+            recorder.says("wait in memory", attempts + 2).await;
+            original.kv().compact(last, true).await.expect("compacted");
+        }
+        fs::rename(&away, &backups.place).expect("moved");
+        backups.wait_for(revision(&original).await).await;
+        assert_eq!((backups.spans().await.len(), backups.files("db").len()), (1, 1));
+    });
+}
+
+#[test]
 fn the_timeout_variable_does_not_end_a_backup() {
     let (backups, server) = (Backups::in_directory(), Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
@@ -343,6 +430,10 @@ fn a_restore_does_not_guess_what_no_run_has_seen() {
         let lease = original.lease().grant(86_400, 0).await.expect("granted").id;
         backups.once(&server, &[]).await;
         original.kv().put_with("leased", "", PutOptions { lease, ..PutOptions::default() }).await.expect("put");
+        // More than one file holds, so the next run writes a file before it notes a time.
+        for n in 0..34 {
+            original.kv().put("large", vec![n; 1_000_000]).await.expect("put");
+        }
         sleep(Duration::from_millis(5_100)).await;
         let unseen = now_as_text();
         original.lease().revoke(lease).await.expect("revoked");
@@ -352,6 +443,11 @@ fn a_restore_does_not_guess_what_no_run_has_seen() {
         let restored = backups.restore(&["--revision", "2"]).await.expect("restored");
         let lease = client(&restored).lease().time_to_live(lease, true).await.expect("known");
         assert_eq!((lease.granted_ttl, lease.keys.len()), (86_400, 1), "the TTL is that of the full backup");
+
+        // As if the second run had been killed before its last file.
+        fs::remove_file(backups.files("changes").last().expect("a file")).expect("removed");
+        let refused = backups.restore(&["--time", &unseen]).await.err().expect("refused");
+        assert!(refused.contains("no backup was running"), "{refused}");
     });
 }
 

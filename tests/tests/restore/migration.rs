@@ -69,8 +69,26 @@ async fn write(client: Client, writer: u64, key_count: u64) -> (i64, Instant) {
     last
 }
 
-/// Revisions with more changes than fit into a transaction or a request, and a lease that expires.
+/// Revisions that change a key more than once. Their keys sort after all others.
+async fn repeated_keys(client: &Client) {
+    let put = |key: &'static str| Op::put(key, "", PutOptions::default());
+    let delete = |key: &'static str| Op::delete(key, DeleteOptions::default());
+    let delete_from = |key: &'static str| Op::delete(KeyRange::From(key.into()), DeleteOptions::default());
+    let nested = |op| Op::txn(Txn::new().then([op]));
+    for ops in [
+        vec![put("z/a"), put("z/b"), put("z/c")],
+        vec![delete_from("z/a"), put("z/b"), put("z/d")],
+        vec![nested(put("z/b")), nested(delete("z/b"))],
+        vec![put("z/e"), delete_from("z/e")],
+        vec![delete_from("z/a"), put("z/d"), put("z/a"), delete_from("z/b")],
+    ] {
+        client.kv().txn(Txn::new().then(ops)).await.expect("accepted");
+    }
+}
+
+/// Revisions with repeated keys or too many changes for a transaction or a request, and a lease that expires.
 async fn unusual_revisions(client: &Client) {
+    repeated_keys(client).await;
     let short = client.lease().grant(2, 0).await.expect("granted").id;
     client.kv().put_with("short", "", PutOptions { lease: short, ..PutOptions::default() }).await.expect("put");
     let lease = client.lease().grant(600, 0).await.expect("granted").id;
@@ -236,6 +254,19 @@ fn only_an_untouched_copy_is_switched_to() {
 }
 
 #[test]
+fn revisions_that_change_a_key_twice_are_replayed() {
+    let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let (old, new) = (client(&old_server), client(&new_server));
+        repeated_keys(&old).await;
+        let mut migrate = daymark(&["migrate", "--switch", "--endpoints", &old_server.endpoint()]);
+        run(migrate.args(["--to", &new_server.endpoint()])).await.expect("switched");
+        let last = revision(&old).await;
+        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+    });
+}
+
+#[test]
 fn a_repeated_migration_leaves_the_old_cluster_stopped() {
     let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &FLAGS));
     let to = format!("127.0.0.1:{},{}", daymark_tests::ports::free(), new_server.endpoint());
@@ -249,6 +280,43 @@ fn a_repeated_migration_leaves_the_old_cluster_stopped() {
         let refused = run(migrate().arg("--snapshot").arg(dir.path().join("file"))).await.expect_err("refused");
         assert!(refused.contains("which a snapshot would copy"), "{refused}");
         client(&old_server).kv().put("old", "").await.expect_err("it stays stopped");
+    });
+}
+
+#[test]
+fn a_user_gains_or_loses_the_password_in_the_copy() {
+    runtime().block_on(async {
+        let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &FLAGS));
+        let log_in = |server: &Server, user| {
+            Client::new(Config::new([server.endpoint()]).with_user(user, "secret")).expect("a client")
+        };
+        // As if these users had been deleted and added again in the old cluster while the migration was stopped.
+        for (server, with, without) in [(&old_server, "gains", "loses"), (&new_server, "loses", "gains")] {
+            let auth = client(server).auth();
+            auth.role_add("reader").await.expect("added");
+            auth.role_grant_permission("reader", Access::Read, KeyRange::All).await.expect("granted");
+            auth.user_add_without_password(without).await.expect("added");
+            for user in ["root", with] {
+                auth.user_add(user, "secret").await.expect("added");
+            }
+            for (user, role) in [("root", "root"), (with, "reader"), (without, "reader")] {
+                auth.user_grant_role(user, role).await.expect("granted");
+            }
+            auth.enable().await.expect("enabled");
+        }
+        let mut migrate = daymark(&["migrate", "--switch", "--user=root:secret"]);
+        migrate.args(["--endpoints", &old_server.endpoint(), "--to", &new_server.endpoint()]);
+
+        let auth = log_in(&new_server, "root").auth();
+        auth.user_grant_role("loses", "root").await.expect("granted");
+        let refused = run(&mut migrate).await.expect_err("it deletes no administrator");
+        assert!(refused.contains("loses has the role root"), "{refused}");
+        auth.user_revoke_role("loses", "root").await.expect("revoked");
+
+        run(&mut migrate).await.expect("switched");
+        log_in(&new_server, "gains").kv().get("any").await.expect("it has a password");
+        log_in(&new_server, "loses").kv().get("any").await.expect_err("it has no password");
+        assert_eq!(auth.user_get("loses").await.expect("it exists"), ["reader"]);
     });
 }
 
