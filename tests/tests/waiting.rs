@@ -1,10 +1,12 @@
 //! A member that waits, or whose clock differs, says so in its log. `startup.rs` has the wait for a first leader.
+//! An operation that needs a member whose disk hangs waits for it, and is then refused.
 
 use std::{
     fs,
     io::{self, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
     os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
     process::Command,
     sync::{
         Arc,
@@ -37,6 +39,61 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     if (result == 0 && clock == CLOCK_REALTIME) time->tv_sec -= 3600;
     return result;
 }";
+
+/// Makes `fdatasync` hang as long as the file `MARKER` exists.
+const HANGING_SYNC: &str = r#"
+#include <sys/syscall.h>
+#include <unistd.h>
+int fdatasync(int file) {
+    while (access("MARKER", F_OK) == 0) usleep(10000);
+    return syscall(SYS_fdatasync, file);
+}"#;
+
+/// Daymark with the functions of this C code in place of those of the C library. Its files are put into `directory`.
+fn daymark_with(code: &str, directory: &Path) -> Program {
+    let [source, library, wrapper] = ["preload.c", "preload.so", "daymark"].map(|name| directory.join(name));
+    fs::write(&source, code).expect("written");
+    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
+    assert!(compiled.expect("the build needs a C compiler, too").success());
+    let program = Program::daymark();
+    let script = format!("#!/bin/sh\nLD_PRELOAD='{}' exec '{}' \"$@\"\n", library.display(), program.binary.display());
+    fs::write(&wrapper, script).expect("written");
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("our own file");
+    Program { binary: wrapper, ..program }
+}
+
+/// Starts three members, of which m0 leads. The disk of m2 hangs until the returned file is removed. m2 answers
+/// heartbeats and calls, but lacks the last writes.
+fn start_with_hanging_disk(ctl: &Etcdctl, directory: &Path) -> (Cluster, PathBuf) {
+    let (all, marker) = ([0, 1, 2], directory.join("hangs"));
+    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    cluster.spawn(0);
+    cluster.spawn(1);
+    cluster.set_program(&daymark_with(&HANGING_SYNC.replace("MARKER", &marker.to_string_lossy()), directory));
+    cluster.spawn(2);
+    all.into_iter().for_each(|number| cluster.wait_healthy(number));
+    // A cluster accepts a new member only after its members have answered for five seconds. From then on, heartbeats
+    // are no reason to refuse a change.
+    let joiner = cluster.prepare_joiner(&all);
+    cluster.change(ctl, &all, &format!("member add m3 --learner --peer-urls={}", cluster.peer_url(joiner)));
+    let list = cluster.ctl_json(ctl, &all, "member list");
+    let learner = list["members"].as_array().expect("members").iter().find(|member| member["isLearner"] == true);
+    let id = learner.and_then(|learner| learner["ID"].as_u64()).expect("it was added");
+    cluster.change(ctl, &all, &format!("member remove {id:x}"));
+    eventually("m0 leads", || {
+        cluster.ctl(ctl, &all, &format!("move-leader {:x}", cluster.member_id(ctl, 0)));
+        cluster.wait_leader(ctl, &all) == 0
+    });
+    fs::write(&marker, "").expect("written");
+    runtime().block_on(async {
+        let kv = client(&cluster.endpoint(0)).kv();
+        // These are more entries than a leader sends to a member that acknowledges none.
+        for key in 0..100 {
+            kv.put(key.to_string(), "v").await.expect("two members are a quorum");
+        }
+    });
+    (cluster, marker)
+}
 
 fn client(endpoint: &str) -> Client {
     Client::new(Config::new([endpoint])).expect("a valid endpoint")
@@ -140,19 +197,23 @@ fn a_member_says_that_it_waits_for_a_snapshot() {
 #[test]
 fn members_warn_of_clocks_that_differ() {
     let directory = tempfile::tempdir().expect("a directory");
-    let [source, library, wrapper] = ["clock.c", "clock.so", "daymark"].map(|name| directory.path().join(name));
-    fs::write(&source, EARLIER_CLOCK).expect("written");
-    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
-    assert!(compiled.expect("the build needs a C compiler, too").success());
-    let program = Program::daymark();
-    let script = format!("#!/bin/sh\nLD_PRELOAD='{}' exec '{}' \"$@\"\n", library.display(), program.binary.display());
-    fs::write(&wrapper, script).expect("written");
-    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("our own file");
-
-    let mut cluster = Cluster::prepare(&program, 2, &[]);
+    let mut cluster = Cluster::prepare(&Program::daymark(), 2, &[]);
     cluster.spawn(0);
-    cluster.set_program(&Program { binary: wrapper, ..program });
+    cluster.set_program(&daymark_with(EARLIER_CLOCK, directory.path()));
     cluster.spawn(1);
     cluster.wait_logged(0, &["prober found high clock drift", "\"name\":\"m1\"", "\"is-ahead\":false"]);
     cluster.wait_logged(1, &["prober found high clock drift", "\"name\":\"m0\"", "\"is-ahead\":true"]);
+}
+
+#[test]
+fn a_voter_is_not_removed_while_the_rest_cannot_commit() {
+    let Some(ctl) = etcd::etcdctls("a_voter_is_not_removed_while_the_rest_cannot_commit").pop() else { return };
+    let directory = tempfile::tempdir().expect("a directory");
+    let (cluster, marker) = start_with_hanging_disk(&ctl, directory.path());
+    let remove = format!("member remove {:x} --command-timeout=30s", cluster.member_id(&ctl, 1));
+    let answer = cluster.ctl(&ctl, &[0], &remove);
+    assert!(answer.stderr.contains("unhealthy cluster"), "{} {}", answer.stdout, answer.stderr);
+    assert_eq!(cluster.ctl(&ctl, &[0], "put k v").code, Some(0));
+    fs::remove_file(marker).expect("it is there");
+    cluster.change(&ctl, &[0], &remove);
 }

@@ -20,6 +20,10 @@ use crate::machine::unix_secs;
 use crate::peers::{Change, Changed};
 use crate::published::members::MemberList;
 
+/// How long a removal waits until enough of the remaining voters have the committed entries. It is long enough for a
+/// slow disk, and shorter than the five seconds after which etcdctl gives up.
+const REMOVAL_WAIT: Duration = Duration::from_secs(2);
+
 /// etcd's rules for membership changes, with the facts about the cluster on which they depend.
 pub struct Rules<'a> {
     /// The current members.
@@ -137,6 +141,18 @@ fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
+/// Waits until `condition` holds. Returns false if it still does not hold after `timeout`.
+async fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(limits::CHANGE_RETRY_PAUSE).await;
+    }
+    true
+}
+
 impl Cluster {
     /// Checks and makes a membership change as the leader, and waits until it is applied here. Returns the id of the
     /// affected member and the log index of the change. [`Error::NotLeader`] means that nothing was proposed, so the
@@ -167,6 +183,12 @@ impl Cluster {
             {
                 return Err(Error::LearnerNotReady);
             }
+            if let MemberChange::Remove { id } = allowed
+                && self.reader.settings.strict_changes
+                && !self.can_commit_without(id).await
+            {
+                return Err(if raft.status().is_leader { Error::Unhealthy } else { Error::NotLeader });
+            }
             match raft.change_members(allowed, based_on).await {
                 Ok(entry) => {
                     self.reader.wait_applied(entry.index).await;
@@ -190,14 +212,22 @@ impl Cluster {
             let matched = raft.matched_index(id).unwrap_or(0);
             matched + daymark_raft::limits::PROMOTION_LAG_MAX >= committed
         };
-        let deadline = Instant::now() + limits::LEARNER_WAIT;
-        while !has_caught_up() {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            tokio::time::sleep(limits::CHANGE_RETRY_PAUSE).await;
+        wait_until(limits::LEARNER_WAIT, has_caught_up).await
+    }
+
+    /// Waits a moment until a quorum of the voters other than `id` has all entries that are committed now. Returns
+    /// false if that does not happen: the removal of `id` would then stop all writes. Heartbeats do not show this,
+    /// because a member also answers them while its disk hangs or while it receives a snapshot.
+    async fn can_commit_without(&self, id: u64) -> bool {
+        let raft = &self.reader.raft;
+        let status = raft.status();
+        // A member without a vote is part of no quorum, and Raft itself refuses to remove the last voter.
+        if !status.voters.contains(&id) || status.voters.len() == 1 {
+            return true;
         }
-        true
+        let rest = status.voters.iter().filter(|voter| **voter != id);
+        let is_current = |voter: &&u64| raft.matched_index(**voter) >= status.committed_index;
+        wait_until(REMOVAL_WAIT, || rest.clone().filter(is_current).count() >= quorum(status.voters.len() - 1)).await
     }
 
     /// Checks a change while there is no leader. Fails only if too few members are healthy or have started. The leader
