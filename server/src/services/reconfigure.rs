@@ -113,6 +113,8 @@ impl Rules<'_> {
         match self.list.get(id) {
             None => Err(Error::MemberNotFound),
             Some(member) if !member.is_learner => Err(Error::MemberNotLearner),
+            // A learner that has stopped still seems to be in sync, but would enlarge the quorum without helping it.
+            Some(_) if self.strict && (self.answering_for)(id).is_none() => Err(Error::LearnerNotReady),
             Some(_) => Ok(()),
         }
     }
@@ -168,6 +170,12 @@ impl Cluster {
                 error => error,
             })?;
             authorize::change_of_members(&published.auth.load(), caller)?;
+            // The leader needs a moment to notice that a learner has just started. The rules judge the outcome.
+            if let Change::Promote { id } = *change
+                && raft.status().learners.contains(&id)
+            {
+                wait_until(limits::LEARNER_WAIT, || raft.answering_for(id).is_some()).await;
+            }
             // A new leader may not have heard from a member yet. That does not mean that the member is unavailable.
             while !raft.knows_who_answers() {
                 if !raft.status().is_leader {
@@ -302,5 +310,20 @@ mod tests {
         assert_eq!(remove(2, &four, &[1, 2, 3], &[2, 3]), Ok(()));
         assert_eq!(remove(3, &four, &[1, 2, 3], &[2, 4]), Ok(()), "one that is down");
         assert_eq!(remove(4, &four, &[1, 2, 3], &[2, 4]), Ok(()), "one without a vote");
+    }
+
+    #[test]
+    fn a_learner_that_does_not_answer_is_not_promoted() {
+        let member = |id| pb::Member { id, name: format!("m{id}"), is_learner: id == 2, ..Default::default() };
+        let list = MemberList { members: vec![member(1), member(2)], ..Default::default() };
+        let promote = |id, strict, time: Option<Duration>| {
+            let rules =
+                Rules { list: &list, member_id: 1, learners_max: 1, strict, votes: &[1], answering_for: &|_| time };
+            rules.promote(id, Some(10), 10)
+        };
+        assert_eq!(promote(2, true, None), Err(Error::LearnerNotReady));
+        assert_eq!(promote(2, true, Some(Duration::ZERO)), Ok(()), "it has just started");
+        assert_eq!(promote(2, false, None), Ok(()), "the check is turned off");
+        assert_eq!(promote(1, true, None), Err(Error::MemberNotLearner));
     }
 }
