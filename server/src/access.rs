@@ -265,7 +265,7 @@ impl Access {
     }
 
     /// Awaits `waiting`, and meanwhile uses the caller's simple token regularly so that it does not expire as idle.
-    /// With an expired token, the caller's next steps would fail, including leaving the queue of a lock or an election.
+    /// With an expired token, the caller's next request would fail, for example the one that releases a lock.
     pub async fn with_token_in_use<T>(&self, context: &Context, waiting: impl Future<Output = T>) -> T {
         let life = self.reader.published.tokens.idle_life().filter(|_| context.token.is_some());
         let Some(life) = life else { return waiting.await };
@@ -296,6 +296,16 @@ impl Access {
             Err(TokenProblem::Invalid) => Err(Error::InvalidAuthToken),
             Err(TokenProblem::WaitFor(_)) => Ok(Identified::NotYet),
         }
+    }
+}
+
+/// Returns a context for the later steps of a call whose `caller` was identified at its start. The context names the
+/// user as a client certificate does, and has no token that could expire. Each step is still authorized with the rights
+/// that the user has at that time. Use it only for steps that return no data to the client.
+pub fn context_of_user(context: &Context, caller: Option<&Identity>) -> Context {
+    match caller.and_then(|caller| std::str::from_utf8(&caller.user).ok()) {
+        Some(user) => Context { token: None, certificate_name: Some(user.into()), ..context.clone() },
+        None => context.clone(),
     }
 }
 

@@ -21,6 +21,7 @@ use daymark_server::request::{Context, NextMessage, Reply, Request, Sink, Stream
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use std::task::Waker;
+use tokio::task::JoinHandle;
 
 use crate::member::TestMember;
 use crate::{language, leases};
@@ -263,7 +264,7 @@ impl Clock for TestClock {
     }
 
     fn wall(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH
+        SystemTime::now() + Duration::from_millis(self.now_ms.load(Ordering::Relaxed))
     }
 }
 
@@ -301,6 +302,65 @@ fn a_token_stays_valid_while_its_caller_waits_for_a_lock() {
         assert!(matches!(waits.await.expect("no panic"), Ok(Reply::Lock(_))));
     });
     member.stop();
+}
+
+/// Runs `test` on a member with JSON web tokens, on which root holds the lock `l` with lease 7 and bob waits for it
+/// with lease 8. `test` gets the clock of the tokens, the context of root, and the call of bob.
+fn with_jwt_waiter(test: impl AsyncFnOnce(Rc<Frontend>, &TestClock, Context, JoinHandle<Result<Reply, Error>>)) {
+    let spec = concat!("jwt,sign-method=ES256,ttl=1h,priv-key=", env!("CARGO_MANIFEST_DIR"), "/tests/keys/p256.pem");
+    let clock = Arc::new(TestClock::default());
+    let member =
+        TestMember::with_tokens(Tokens::with_clock(spec.parse().expect("valid"), Duration::ZERO, clock.clone()));
+    member.wait(async |frontend| {
+        let [root, _] = users(&frontend).await;
+        all(&frontend, &root, &["grant 7 600", "grant 8 600", "role grant r readwrite l/ l0"]).await;
+        // The change of the role has outdated the tokens.
+        let root = login(&frontend, "root", "rootpw").await.expect("root");
+        let bob = login(&frontend, "bob", "bobpw").await.expect("bob");
+        let lock = |lease| Request::Lock(LockRequest { name: "l".into(), lease });
+        frontend.call(&root, lock(7)).await.expect("it is free");
+        let (waiter, request) = (frontend.clone(), lock(8));
+        let waits = tokio::task::spawn_local(async move { waiter.call(&bob, request).await });
+        while member.engine.borrow().stats().watchers == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        test(frontend, &clock, root, waits).await;
+    });
+    member.stop();
+}
+
+#[test]
+fn a_waiter_gets_the_lock_after_its_jwt_has_expired() {
+    with_jwt_waiter(async |frontend, clock, root, waits| {
+        clock.now_ms.store(2 * 3600 * 1000, Ordering::Relaxed);
+        assert_eq!(ask(&frontend, &root, "get l/7").await.err(), Some(Error::InvalidAuthToken));
+        // A login would not help: it takes the time for the new token from the real clock.
+        let root = Context { certificate_name: Some("root".into()), ..Context::default() };
+        all(&frontend, &root, &["del l/7"]).await;
+        assert!(matches!(waits.await.expect("no panic"), Ok(Reply::Lock(_))));
+    });
+}
+
+#[test]
+fn a_waiter_with_an_outdated_jwt_leaves_no_key() {
+    with_jwt_waiter(async |frontend, _, root, waits| {
+        all(&frontend, &root, &["role add other"]).await;
+        let root = login(&frontend, "root", "rootpw").await.expect("root");
+        waits.abort();
+        while !matches!(ask(&frontend, &root, "get l/8").await, Ok(Reply::Range(range)) if range.kvs.is_empty()) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    });
+}
+
+#[test]
+fn a_waiter_that_has_lost_its_rights_gets_no_lock() {
+    with_jwt_waiter(async |frontend, _, root, waits| {
+        all(&frontend, &root, &["user revoke bob r"]).await;
+        let root = login(&frontend, "root", "rootpw").await.expect("root");
+        all(&frontend, &root, &["del l/7"]).await;
+        assert_eq!(waits.await.expect("no panic").err(), Some(Error::PermissionDenied.inside()));
+    });
 }
 
 /// Clients do not repeat a denied watch.

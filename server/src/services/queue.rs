@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::inner_watch::InnerWatch;
-use crate::access::Access;
+use crate::access::{Access, context_of_user};
 use crate::error::Error;
 use crate::limits;
 use crate::read::Reader;
@@ -82,6 +82,9 @@ pub struct Entered {
     pub header: pb::ResponseHeader,
     /// The create revision of the key, which determines its position in the queue.
     pub create_revision: i64,
+    /// The context in which the candidate waits. It does not depend on the caller's token, which may expire during the
+    /// wait. Otherwise the caller could get an error while its key stays and keeps all others out.
+    user: Context,
     /// Removes the candidate if its caller goes away.
     pub withdrawal: Withdrawal,
 }
@@ -192,12 +195,12 @@ async fn withdraw(queues: Rc<Queues>, context: Context, (candidate, mod_revision
             let own = own.filter(|kv| kv.mod_revision == mod_revision).map(|kv| kv.create_revision);
             let Some(create_revision) = own else { break };
             let ask = async || queues.last_ahead(&context, &candidate.prefix, create_revision, 0).await;
-            let Some(ahead) = ask_until_answered(room.is_ok(), ask).await? else { break };
+            let Some(ahead) = ask_until_answered(&context, room.is_ok(), ask).await? else { break };
             let mut leave = leave(&candidate.key, create_revision);
             leave.compare.push(changed_at(&candidate.key, mod_revision));
             leave.compare.push(created_at(&ahead.key, ahead.create_revision));
             let ask = async || queues.execute_txn(&context, leave.clone()).await;
-            let (has_left, _) = ask_until_answered(room.is_ok(), ask).await?;
+            let (has_left, _) = ask_until_answered(&context, room.is_ok(), ask).await?;
             if has_left {
                 break;
             }
@@ -212,12 +215,16 @@ async fn withdraw(queues: Rc<Queues>, context: Context, (candidate, mod_revision
 /// Calls `ask` once, or with `retry` until the error is not temporary, however long there is no leader. Without a
 /// retry, the key could stay for ever: the client may keep the lease alive for other purposes. The key would become the
 /// first in its queue and keep all others out.
-async fn ask_until_answered<T>(retry: bool, ask: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+async fn ask_until_answered<T>(
+    context: &Context,
+    retry: bool,
+    ask: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Error> {
     let mut pause = limits::QUEUE_PAUSE_MIN;
     loop {
         let next = Instant::now() + pause;
         match ask().await {
-            Err(error) if retry && is_temporary(&error) => {}
+            Err(error) if retry && is_temporary(context, &error) => {}
             answer => return answer,
         }
         // There is no pause after a long call: the candidate before this one may leave as soon as there is a leader.
@@ -227,7 +234,11 @@ async fn ask_until_answered<T>(retry: bool, ask: impl AsyncFn() -> Result<T, Err
 }
 
 /// Whether the same request may succeed later.
-fn is_temporary(error: &Error) -> bool {
+fn is_temporary(context: &Context, error: &Error) -> bool {
+    // Users or roles have changed during the request. Without a token, the next request has the new auth revision.
+    if matches!(error, Error::OldAuthRevision) {
+        return context.token.is_none();
+    }
     matches!(
         error,
         Error::NoLeader
@@ -310,16 +321,20 @@ impl Queues {
         value: Option<Bytes>,
     ) -> Result<Entered, Error> {
         let queue = Request::Range(all(&candidate.prefix));
-        if self.access.admit(context, &queue).await.is_err() {
-            // The permission may have been granted through another member.
-            self.reader.read_barrier().await?;
-            self.access.admit(context, &queue).await?;
-        }
+        let caller = match self.access.admit(context, &queue).await {
+            Ok(caller) => caller,
+            Err(_) => {
+                // The permission may have been granted through another member.
+                self.reader.read_barrier().await?;
+                self.access.admit(context, &queue).await?
+            }
+        };
+        let user = context_of_user(context, caller.as_ref());
         let queues = self.this.upgrade().expect("its method runs");
         let (context, candidate) = (context.clone(), candidate.clone());
         // This continues if the caller goes away, because the key can be removed only after it was written.
         let entering =
-            tokio::task::spawn_local(async move { queues.put_into_queue(&context, &candidate, value).await });
+            tokio::task::spawn_local(async move { queues.put_into_queue(&context, user, &candidate, value).await });
         match entering.await {
             Ok(entered) => entered,
             Err(error) if error.is_cancelled() => Err(Error::Stopped),
@@ -327,9 +342,11 @@ impl Queues {
         }
     }
 
+    /// Writes the key with the caller's own `context`. `user` is the context for all later steps.
     async fn put_into_queue(
         &self,
         context: &Context,
+        user: Context,
         candidate: &Candidate,
         value: Option<Bytes>,
     ) -> Result<Entered, Error> {
@@ -353,8 +370,8 @@ impl Queues {
             // Otherwise, the found key was deleted meanwhile.
             if let Some(mod_revision) = mod_revision {
                 let candidate = Some((candidate.clone(), mod_revision));
-                let withdrawal = Withdrawal { queues: self.this.clone(), context: context.clone(), candidate };
-                return Ok(Entered { header, create_revision, withdrawal });
+                let withdrawal = Withdrawal { queues: self.this.clone(), context: user.clone(), candidate };
+                return Ok(Entered { header, create_revision, user, withdrawal });
             }
         }
     }
@@ -402,7 +419,7 @@ impl Queues {
             match self.try_to_wait(context, candidate, entered, revision).await {
                 // The caller wants to know this at once.
                 Err(Error::NoLeader) if context.requires_leader => return Err(Error::NoLeader),
-                Err(error) if is_temporary(&error) => {}
+                Err(error) if is_temporary(&entered.user, &error) => {}
                 turn => return turn,
             }
             tokio::time::sleep(pause).await;
@@ -418,16 +435,16 @@ impl Queues {
         entered: &Entered,
         mut revision: i64,
     ) -> Result<Option<pb::ResponseHeader>, Error> {
-        let (prefix, create_revision) = (&candidate.prefix, entered.create_revision);
+        let (prefix, create_revision, user) = (&candidate.prefix, entered.create_revision, &entered.user);
         self.waiting.add(prefix, create_revision, &candidate.key);
         let _entry = WaitingEntry { waiting: &self.waiting, prefix, create_revision };
         loop {
             let ahead = match self.waiting_ahead(prefix, create_revision)? {
                 Some(ahead) => ahead,
-                None => match self.last_ahead(context, prefix, create_revision, revision).await {
+                None => match self.last_ahead(user, prefix, create_revision, revision).await {
                     Ok(Some(ahead)) => ahead,
                     Ok(None) if revision > 0 => return Ok(Some(entered.header)),
-                    Ok(None) => return self.header_in_place(context, &candidate.key, create_revision).await,
+                    Ok(None) => return self.header_in_place(user, &candidate.key, create_revision).await,
                     Err(Error::Compacted) if revision > 0 => {
                         revision = 0;
                         continue;
@@ -586,7 +603,14 @@ mod tests {
         // The first error means that the write found no leader, the second that its leader was lost.
         let failures = RefCell::new(vec![Error::DeadlineExceeded, Error::TimedOutByLeaderLoss]);
         let ask = async || failures.borrow_mut().pop().map_or(Ok(()), Err);
-        assert_eq!(ask_until_answered(true, ask).await, Ok(()));
+        assert_eq!(ask_until_answered(&Context::default(), true, ask).await, Ok(()));
         assert!(failures.borrow().is_empty());
+    }
+
+    #[test]
+    fn an_old_auth_revision_is_final_only_with_a_token() {
+        let with_token = Context { token: Some("signed".into()), ..Context::default() };
+        assert!(!is_temporary(&with_token, &Error::OldAuthRevision));
+        assert!(is_temporary(&Context::default(), &Error::OldAuthRevision));
     }
 }
