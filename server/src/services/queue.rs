@@ -146,6 +146,9 @@ impl Drop for WaitingEntry<'_> {
 ///   it.
 /// - The candidate is the first in its queue. Its client may have got the lock or the leadership through another call,
 ///   and may rely on it. The key then stays until the lease ends, as in etcd.
+///
+/// There is no guard if the write of the key returns an error, although the key may exist, as after a timeout. Its mod
+/// revision is unknown then, so it cannot be told from a key that a later call with the same lease has written.
 pub struct Withdrawal {
     queues: Weak<Queues>,
     context: Context,
