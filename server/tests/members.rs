@@ -79,6 +79,26 @@ fn members_are_added_and_removed_for_good() {
 }
 
 #[test]
+fn peer_urls_are_stored_with_the_scheme_in_lower_case() {
+    let member = TestMember::with_settings(Settings { strict_changes: false, ..Settings::default() });
+    assert_eq!(add(&member, "HTTP://peer:2380", true).err(), Some(Error::PeerUrlsExist));
+    let learner = add(&member, "HTTP://Host:1", true).expect("added");
+    assert_eq!(learner.peer_ur_ls, ["http://Host:1"]);
+    for (given, stored) in [
+        ("Https://Host:2", "https://Host:2"),
+        ("unix:/run/b", "unix:///run/b"),
+        ("unix://b:1", "unix://b:1"),
+        ("http://[::1]:2", "http://[::1]:2"),
+        ("No:URL", "No:URL"),
+    ] {
+        let update = pb::MemberUpdateRequest { id: learner.id, peer_ur_ls: vec![given.into()] };
+        member.call(Request::MemberUpdate(update)).expect("updated");
+        assert_eq!(list(&member)[1], (true, stored.to_owned()));
+    }
+    member.stop();
+}
+
+#[test]
 fn an_initial_name_is_shown_until_the_member_publishes() {
     let settings = Settings { strict_changes: false, ..Settings::default() };
     let mut member = TestMember::with_settings(settings);

@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::command::{Identity, Kind, MemberPeerUrls};
+use crate::config::values::parse_url;
 use crate::error::Error;
 use crate::limits;
 use crate::peers::{Change, Changed, PeerReply, PeerRequest, ask_member, wait_leader};
@@ -43,7 +44,7 @@ impl Cluster {
 
     /// Adds a voter or a learner. The front end has validated the peer URLs. As in etcd, they are stored sorted.
     pub async fn member_add(&self, caller: Option<&Identity>, request: pb::MemberAddRequest) -> Result<Reply, Error> {
-        let mut peer_urls: Vec<String> = request.peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
+        let mut peer_urls: Vec<String> = request.peer_ur_ls.iter().map(|url| normalize(url.trim())).collect();
         peer_urls.sort();
         let change = Change::Add { peer_urls, is_learner: request.is_learner };
         let (changed, list) = self.change_members(caller, &change).await?;
@@ -81,11 +82,12 @@ impl Cluster {
         identity: Option<Identity>,
         request: pb::MemberUpdateRequest,
     ) -> Result<Reply, Error> {
-        let peer_urls = request.peer_ur_ls;
+        let peer_urls = &request.peer_ur_ls;
         if peer_urls.len() > limits::PEER_URLS_MAX || peer_urls.iter().any(|url| url.len() > limits::PEER_URL_BYTES_MAX)
         {
             return Err(Error::MemberUrlsInvalid);
         }
+        let peer_urls = peer_urls.iter().map(|url| normalize(url)).collect();
         self.proposer.propose(Kind::MemberUpdate, identity, &MemberPeerUrls { id: request.id, peer_urls }).await
     }
 
@@ -168,4 +170,10 @@ impl Cluster {
         self.reader.wait_applied(changed.index).await;
         Ok((changed, self.reader.published.members.load_full()))
     }
+}
+
+/// Spells a peer URL as members spell their own: with the scheme in lower case, followed by `://`. Members of version
+/// 0.1.0 cannot connect to other spellings. A text that is no valid URL stays as it is.
+fn normalize(url: &str) -> String {
+    parse_url(url).map_or_else(|_| url.to_owned(), |parsed| parsed.to_string())
 }
