@@ -20,6 +20,10 @@ use crate::machine::unix_secs;
 use crate::peers::{Change, Changed};
 use crate::published::members::MemberList;
 
+/// How long a removal waits until enough of the remaining voters have the committed entries. It is long enough for a
+/// slow disk, and shorter than the five seconds after which etcdctl gives up.
+const REMOVAL_WAIT: Duration = Duration::from_secs(2);
+
 /// etcd's rules for membership changes, with the facts about the cluster on which they depend.
 pub struct Rules<'a> {
     /// The current members.
@@ -109,6 +113,8 @@ impl Rules<'_> {
         match self.list.get(id) {
             None => Err(Error::MemberNotFound),
             Some(member) if !member.is_learner => Err(Error::MemberNotLearner),
+            // A learner that has stopped still seems to be in sync, but would enlarge the quorum without helping it.
+            Some(_) if self.strict && (self.answering_for)(id).is_none() => Err(Error::LearnerNotReady),
             Some(_) => Ok(()),
         }
     }
@@ -137,6 +143,18 @@ fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
+/// Waits until `condition` holds. Returns false if it still does not hold after `timeout`.
+async fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(limits::CHANGE_RETRY_PAUSE).await;
+    }
+    true
+}
+
 impl Cluster {
     /// Checks and makes a membership change as the leader, and waits until it is applied here. Returns the id of the
     /// affected member and the log index of the change. [`Error::NotLeader`] means that nothing was proposed, so the
@@ -152,6 +170,12 @@ impl Cluster {
                 error => error,
             })?;
             authorize::change_of_members(&published.auth.load(), caller)?;
+            // The leader needs a moment to notice that a learner has just started. The rules judge the outcome.
+            if let Change::Promote { id } = *change
+                && raft.status().learners.contains(&id)
+            {
+                wait_until(limits::LEARNER_WAIT, || raft.answering_for(id).is_some()).await;
+            }
             // A new leader may not have heard from a member yet. That does not mean that the member is unavailable.
             while !raft.knows_who_answers() {
                 if !raft.status().is_leader {
@@ -166,6 +190,12 @@ impl Cluster {
                 && !self.catches_up(id).await
             {
                 return Err(Error::LearnerNotReady);
+            }
+            if let MemberChange::Remove { id } = allowed
+                && self.reader.settings.strict_changes
+                && !self.can_commit_without(id).await
+            {
+                return Err(if raft.status().is_leader { Error::Unhealthy } else { Error::NotLeader });
             }
             match raft.change_members(allowed, based_on).await {
                 Ok(entry) => {
@@ -190,14 +220,22 @@ impl Cluster {
             let matched = raft.matched_index(id).unwrap_or(0);
             matched + daymark_raft::limits::PROMOTION_LAG_MAX >= committed
         };
-        let deadline = Instant::now() + limits::LEARNER_WAIT;
-        while !has_caught_up() {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            tokio::time::sleep(limits::CHANGE_RETRY_PAUSE).await;
+        wait_until(limits::LEARNER_WAIT, has_caught_up).await
+    }
+
+    /// Waits a moment until a quorum of the voters other than `id` has all entries that are committed now. Returns
+    /// false if that does not happen: the removal of `id` would then stop all writes. Heartbeats do not show this,
+    /// because a member also answers them while its disk hangs or while it receives a snapshot.
+    async fn can_commit_without(&self, id: u64) -> bool {
+        let raft = &self.reader.raft;
+        let status = raft.status();
+        // A member without a vote is part of no quorum, and Raft itself refuses to remove the last voter.
+        if !status.voters.contains(&id) || status.voters.len() == 1 {
+            return true;
         }
-        true
+        let rest = status.voters.iter().filter(|voter| **voter != id);
+        let is_current = |voter: &&u64| raft.matched_index(**voter) >= status.committed_index;
+        wait_until(REMOVAL_WAIT, || rest.clone().filter(is_current).count() >= quorum(status.voters.len() - 1)).await
     }
 
     /// Checks a change while there is no leader. Fails only if too few members are healthy or have started. The leader
@@ -272,5 +310,20 @@ mod tests {
         assert_eq!(remove(2, &four, &[1, 2, 3], &[2, 3]), Ok(()));
         assert_eq!(remove(3, &four, &[1, 2, 3], &[2, 4]), Ok(()), "one that is down");
         assert_eq!(remove(4, &four, &[1, 2, 3], &[2, 4]), Ok(()), "one without a vote");
+    }
+
+    #[test]
+    fn a_learner_that_does_not_answer_is_not_promoted() {
+        let member = |id| pb::Member { id, name: format!("m{id}"), is_learner: id == 2, ..Default::default() };
+        let list = MemberList { members: vec![member(1), member(2)], ..Default::default() };
+        let promote = |id, strict, time: Option<Duration>| {
+            let rules =
+                Rules { list: &list, member_id: 1, learners_max: 1, strict, votes: &[1], answering_for: &|_| time };
+            rules.promote(id, Some(10), 10)
+        };
+        assert_eq!(promote(2, true, None), Err(Error::LearnerNotReady));
+        assert_eq!(promote(2, true, Some(Duration::ZERO)), Ok(()), "it has just started");
+        assert_eq!(promote(2, false, None), Ok(()), "the check is turned off");
+        assert_eq!(promote(1, true, None), Err(Error::MemberNotLearner));
     }
 }
