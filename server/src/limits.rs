@@ -196,6 +196,12 @@ pub const RELEASE_WAIT_INTERVAL: Duration = Duration::from_millis(2);
 pub const LOG_KEPT_BYTES_MAX: u64 = 2 << 30;
 /// The kept log takes at most this part of the volume: an eighth.
 pub const LOG_KEPT_VOLUME_SHARE: u64 = 8;
+/// The log that is kept for a member that receives a snapshot may be this many times as large as the state. That is
+/// enough even if clients write four times as fast as the snapshot is transferred. Beyond it, the member needs a newer
+/// snapshot.
+pub const SNAPSHOT_LOG_STATES: u64 = 4;
+/// That log may be this large however small the state is, if the disk has the space: 90 seconds of writes at 45 MiB/s.
+pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 4 << 30;
 
 /// The interval at which the key count index is updated.
 pub const KEY_COUNTS_INTERVAL: Duration = Duration::from_millis(50);

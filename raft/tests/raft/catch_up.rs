@@ -2,7 +2,7 @@
 //! gets a snapshot; one that is slightly behind gets none. Also what a crash may leave of a snapshot.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::time::{Duration, Instant};
@@ -559,6 +559,57 @@ fn a_snapshot_is_acknowledged_only_when_it_is_installed() {
     untold.into_iter().for_each(|done| done(Ok(())));
     let last = world.write(leader, 10);
     world.expect_same(last);
+    for id in 1..=3 {
+        world.stop_member(id);
+    }
+}
+
+/// The member puts off every offer, so the leader's snapshot stays in use.
+#[test]
+fn a_snapshot_that_is_never_installed_is_replaced() {
+    let mut world = World::start();
+    let leader = world.leader_of(&[1, 2, 3]);
+    let first = world.write(leader, 50);
+    world.expect_same(first);
+    let hangs = (1..=3).find(|id| *id != leader).unwrap();
+    let healthy = [leader, 6 - leader - hangs];
+    healthy.iter().for_each(|id| world.net.break_between(hangs, *id));
+    world.write(leader, 500);
+    world.release(leader);
+    let untold = world.untold[&hangs].clone();
+    *untold.lock().unwrap() = Some(Vec::new());
+    world.net.heal();
+    eventually("it installs a snapshot", || untold.lock().unwrap().as_ref().is_some_and(|untold| !untold.is_empty()));
+    let losses = |world: &World| -> u64 {
+        let traffic = healthy.iter().flat_map(|id| world.members[id].handle.peer_traffic());
+        traffic.map(|peer| peer.sent_snapshots.failures).sum()
+    };
+    let before = losses(&world);
+    healthy.iter().for_each(|id| world.net.break_between(hangs, *id));
+    eventually("the leader loses the connection", || losses(&world) > before);
+    world.net.heal();
+
+    healthy.iter().for_each(|id| world.members[id].handle.set_log_retention(0, 20_000));
+    let (disk, mut snapshots) = (RealDisk::new(), BTreeSet::new());
+    eventually("newer snapshots replace an old one", || {
+        // After a pause of the machine another member may lead.
+        let leader = world.leader_of(&healthy);
+        let _ = world.try_write(leader, 1);
+        world.ask_to_release(leader);
+        let dir = world.dir.path().join(format!("m{leader}"));
+        let names = disk.list(&dir).unwrap().into_iter().filter(|name| name.starts_with("snapshot-out-"));
+        snapshots.extend(names.map(|name| dir.join(name)));
+        snapshots.len() > 1 && snapshots.iter().any(|snapshot| !disk.exists(snapshot).unwrap())
+    });
+
+    let untold = untold.lock().unwrap().take().unwrap();
+    untold.into_iter().for_each(|done| done(Ok(())));
+    let mut last = None;
+    eventually("more is written", || {
+        last = world.try_write(world.leader_of(&healthy), 10).ok();
+        last.is_some()
+    });
+    world.expect_same(last.unwrap());
     for id in 1..=3 {
         world.stop_member(id);
     }

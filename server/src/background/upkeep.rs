@@ -45,11 +45,11 @@ impl Upkeep {
         self.replay.sample(self.published.applied_index(), bytes);
         self.published.size.sample(&keyspace);
         let space = self.published.disk_space();
-        let (for_peers, for_snapshots) = log_kept_bytes(space, self.published.size.bytes(&keyspace));
-        self.raft.set_log_retention(
-            for_peers.min(self.published.volume_bytes() / limits::LOG_KEPT_VOLUME_SHARE),
-            for_snapshots,
-        );
+        let volume_bytes = self.published.volume_bytes();
+        let above_reserve_bytes = self.published.free_bytes().saturating_sub(limits::disk_reserves(volume_bytes).0);
+        let (for_peers, for_snapshots) =
+            log_kept_bytes(space, self.published.size.bytes(&keyspace), above_reserve_bytes);
+        self.raft.set_log_retention(for_peers.min(volume_bytes / limits::LOG_KEPT_VOLUME_SHARE), for_snapshots);
         let mut durable = keyspace.durable_applied()?;
         if self.replay.bytes_behind(durable, bytes) > limits::REPLAY_BYTES_MAX {
             keyspace.flush()?;
@@ -80,12 +80,19 @@ impl Upkeep {
 /// never further behind.
 const LOG_KEPT_BYTES_LOW: u64 = 2 * limits::REPLAY_BYTES_MAX;
 
-/// How many bytes of the log are kept for a member that is behind, and for one that receives a
-/// snapshot. If the missing log is larger than the state, a snapshot is cheaper. A member that
-/// receives a snapshot needs everything that is written meanwhile. Low disk space limits both.
-fn log_kept_bytes(space: DiskSpace, state_bytes: u64) -> (u64, u64) {
+/// How many bytes of the log are kept for a member that is behind, and for one that receives a snapshot. Low disk space
+/// limits both. `above_reserve_bytes` is the free space that is left until disk space is low.
+///
+/// If the missing log is larger than the state, a snapshot is cheaper. A member that receives a snapshot needs
+/// everything that is written meanwhile, so it gets much more. But a member whose disk hangs never finishes, and must
+/// not fill this member's disk. The free space shrinks as the log grows, so the log takes at most half of it.
+fn log_kept_bytes(space: DiskSpace, state_bytes: u64, above_reserve_bytes: u64) -> (u64, u64) {
     match space {
-        DiskSpace::Ok => (state_bytes.clamp(LOG_KEPT_FOR_PEERS_BYTES, limits::LOG_KEPT_BYTES_MAX), u64::MAX),
+        DiskSpace::Ok => {
+            let for_peers = state_bytes.clamp(LOG_KEPT_FOR_PEERS_BYTES, limits::LOG_KEPT_BYTES_MAX);
+            let wanted = state_bytes.saturating_mul(limits::SNAPSHOT_LOG_STATES).max(limits::SNAPSHOT_LOG_BYTES_MIN);
+            (for_peers, wanted.min(above_reserve_bytes).max(LOG_KEPT_BYTES_LOW))
+        }
         DiskSpace::Low | DiskSpace::Exhausted => (LOG_KEPT_BYTES_LOW, LOG_KEPT_BYTES_LOW),
     }
 }
@@ -152,12 +159,23 @@ mod tests {
 
     use super::*;
 
+    const MIB: u64 = 1 << 20;
+
     #[test]
     fn the_log_is_kept_up_to_the_size_of_the_state() {
-        const MIB: u64 = 1 << 20;
         for (state_mib, for_peers_mib) in [(0, 512), (700, 700), (100_000, 2048)] {
-            assert_eq!(log_kept_bytes(DiskSpace::Ok, state_mib * MIB), (for_peers_mib * MIB, u64::MAX));
-            assert_eq!(log_kept_bytes(DiskSpace::Low, state_mib * MIB), (64 * MIB, 64 * MIB));
+            assert_eq!(log_kept_bytes(DiskSpace::Ok, state_mib * MIB, u64::MAX).0, for_peers_mib * MIB);
+            assert_eq!(log_kept_bytes(DiskSpace::Low, state_mib * MIB, u64::MAX), (64 * MIB, 64 * MIB));
+        }
+    }
+
+    #[test]
+    fn the_log_behind_a_snapshot_cannot_fill_the_disk() {
+        for (state_mib, above_reserve_mib, kept_mib) in
+            [(0, 1 << 20, 4096), (8000, 1 << 20, 32_000), (8000, 5000, 5000), (8000, 1, 64)]
+        {
+            let (_, for_snapshots) = log_kept_bytes(DiskSpace::Ok, state_mib * MIB, above_reserve_mib * MIB);
+            assert_eq!(for_snapshots, kept_mib * MIB, "{state_mib} MiB of state, {above_reserve_mib} MiB free");
         }
     }
 
