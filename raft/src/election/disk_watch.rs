@@ -35,6 +35,8 @@ pub(crate) struct DiskWatch(Option<AwaitedEntry>);
 /// An entry that is not durable on this member yet.
 struct AwaitedEntry {
     entry: LogId,
+    /// The term in which this member began to wait for it.
+    term: u64,
     /// When the entry was seen as the last one of the log.
     since: Instant,
     /// The last durable entry at that time.
@@ -48,11 +50,7 @@ impl DiskWatch {
     /// the background if this member's disk is too slow and the others can elect a leader without it.
     pub(crate) fn check(&mut self, raft: &DaymarkRaft, shared: &Arc<Shared>) {
         let durable = raft.watch_log_progress().get().and_then(|flushed| flushed.last_log_id).map(|id| log_id(&id));
-        let is_awaited = |entry: &LogId| durable < Some(*entry);
-        if self.0.as_ref().is_none_or(|awaited| !is_awaited(&awaited.entry)) {
-            let next = shared.last_log_id().filter(is_awaited);
-            self.0 = next.map(|entry| AwaitedEntry { entry, since: runtime::now(), durable, taken: None });
-        }
+        self.update(shared.leadership.term(), shared.last_log_id(), durable, runtime::now());
         let Some(awaited) = &mut self.0 else { return };
         let waited = runtime::now().duration_since(awaited.since);
         let has_it = |id: &u64| leader_transfer::acknowledged(raft, *id) >= Some(awaited.entry);
@@ -70,6 +68,18 @@ impl DiskWatch {
             runtime::spawn(async move { _ = transfer.await });
         }
     }
+
+    /// Begins to time `last`, the last entry of the log, unless an earlier entry is still being timed.
+    ///
+    /// A measurement ends with its term. Nobody checks the disk while this member follows, and `durable` is `None` for
+    /// a moment after each new vote, so an entry from hours ago could seem to be still waiting.
+    fn update(&mut self, term: u64, last: Option<LogId>, durable: Option<LogId>, now: Instant) {
+        let is_awaited = |entry: &LogId| durable < Some(*entry);
+        if self.0.as_ref().is_none_or(|awaited| awaited.term != term || !is_awaited(&awaited.entry)) {
+            self.0 =
+                last.filter(is_awaited).map(|entry| AwaitedEntry { entry, term, since: now, durable, taken: None });
+        }
+    }
 }
 
 /// Whether the other members can soon elect a leader without this member, which cannot save a vote. A quorum of them
@@ -85,4 +95,21 @@ fn can_others_elect(raft: &DaymarkRaft, shared: &Shared, awaited: &AwaitedEntry,
     let view = shared.leadership.view();
     let others = view.voters.iter().filter(|id| **id != shared.member_id);
     others.filter(|id| is_there(id) && can_vote(id)).count() > view.voters.len() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_measurement_ends_with_its_term() {
+        let (mut watch, start) = (DiskWatch::default(), runtime::now());
+        let mut timed = |term, index, secs| {
+            watch.update(term, Some(LogId { term, index }), None, start + Duration::from_secs(secs));
+            watch.0.as_ref().map(|awaited| (awaited.entry.index, (awaited.since - start).as_secs()))
+        };
+        assert_eq!(timed(2, 10, 0), Some((10, 0)));
+        assert_eq!(timed(2, 11, 1), Some((10, 0)), "the first entry is still not durable");
+        assert_eq!(timed(4, 90, 3600), Some((90, 3600)));
+    }
 }
