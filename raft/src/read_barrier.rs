@@ -21,7 +21,7 @@ use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 use crate::transport::message::{Wire, tag};
 use crate::transport::peers::Peers;
-use crate::types::log_id;
+use crate::types::{RaftLogId, log_id};
 
 /// Pause before the leader is asked again, unless the leader changes before.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -106,17 +106,32 @@ pub(crate) async fn ask_leader(raft: &DaymarkRaft, shared: &Shared, peers: &Peer
     })
 }
 
-/// On a leader: returns the read index after a quorum has confirmed that this member still leads. Fails on other
-/// members.
+/// On a leader: returns the read index, once it is committed and a quorum has confirmed that this member still leads.
+/// Fails on other members.
 pub(crate) async fn read_index(raft: &DaymarkRaft, peers: &Peers) -> Result<u64, ProposeError> {
     match raft.get_read_linearizer(LinearizerOption::new(None, true)).await {
         Ok(linearizer) => {
             let id = log_id(linearizer.read_log_id().log_id());
-            quorum_read::confirm(peers, id.term).await.map(|()| id.index)
+            quorum_read::confirm(peers, id.term).await?;
+            wait_for_first_commit(raft, id.term, peers.context.shared.election).await?;
+            Ok(id.index)
         }
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ProposeError::NoLeader),
         Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ProposeError::TimedOut),
         Err(RaftError::Fatal(_)) => Err(ProposeError::Stopped),
+    }
+}
+
+/// Waits until this member, the leader of `term`, has committed its blank entry. Until then openraft's read index names
+/// that entry, which the next leader may overwrite with a shorter log. A quiet cluster would never reach the index.
+async fn wait_for_first_commit(raft: &DaymarkRaft, term: u64, timeout: Duration) -> Result<(), ProposeError> {
+    let term_of = |committed: &Option<RaftLogId>| committed.as_ref().map(|id| log_id(id).term);
+    let mut commits = raft.watch_commit_progress();
+    match runtime::timeout(timeout, commits.wait_until(|committed| term_of(committed) >= Some(term))).await {
+        Some(Ok(committed)) if term_of(&committed) == Some(term) => Ok(()),
+        Some(Ok(_)) => Err(ProposeError::LeaderChanged),
+        Some(Err(_)) => Err(ProposeError::Stopped),
+        None => Err(ProposeError::TimedOut),
     }
 }
 

@@ -314,3 +314,28 @@ fn says_that_another_one_leads(seed: u64) -> bool {
     cluster.stop();
     (waited, handed_over) == (Err(TransferError::NotLeader), Ok(other))
 }
+
+/// The next leader could overwrite that entry, and a starting member would wait for its index until somebody writes.
+#[test]
+fn a_read_index_names_no_uncommitted_entry() {
+    let mut cluster = Cluster::start(71);
+    let old = cluster.leader_of(&[1, 2, 3]);
+    let others = cluster.others(old);
+    let acknowledged = [cluster.write(old).0];
+    cluster.expect_same(&acknowledged);
+    // Votes and heartbeats pass, but the first entry of the next leader does not.
+    others.iter().for_each(|id| cluster.net.clog(*id));
+    cluster.stop_member(old);
+    cluster.leader_of(&others);
+    let committed = || others.iter().map(|id| cluster.members[id].handle.status().committed_index).max().flatten();
+    for id in others {
+        let reading = async { tokio::time::timeout(ELECTION / 2, cluster.members[&id].handle.read_barrier()).await };
+        if let Ok(Ok(index)) = cluster.runtime.block_on(reading) {
+            eventually("the read index is committed", || committed() >= Some(index));
+        }
+    }
+    cluster.net.heal();
+    eventually("both can read", || others.iter().all(|id| cluster.read(*id).is_ok()));
+    cluster.expect_same(&acknowledged);
+    cluster.stop();
+}
