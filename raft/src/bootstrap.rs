@@ -61,12 +61,11 @@ pub enum StartError {
     /// The log or the state cannot be used.
     #[error("{0}")]
     Open(String),
-    /// The state lacks entries that the log has released.
+    /// The state has not applied some entries that were already released, that is, dropped from the log.
     #[error(
         "the state ends at log id {} but the log begins behind {released}",
         applied.map_or("none".to_string(), |id| id.to_string())
     )]
-    /// The state has not applied some entries that were already released, that is, dropped from the log.
     StateBehindLog { applied: Option<LogId>, released: LogId },
     /// The log lacks entries that were applied, and perhaps later ones that were acknowledged.
     #[error("the log ends at log id {} but the state has applied {applied}", last.map_or("none".to_string(), |id| id.to_string()))]

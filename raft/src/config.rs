@@ -23,7 +23,8 @@ pub(crate) fn propose_timeout(election: Duration) -> Duration {
 }
 
 /// The leader lease: how long after the last answer of a quorum a leader may assume that no other member leads.
-/// `election` is the election timeout.
+/// `election` is the election timeout. openraft adds a random time to the lease before a follower campaigns, so the
+/// lease is only 0.65 election timeouts.
 pub(crate) fn leader_lease(election: Duration) -> Duration {
     election * 13 / 20
 }
@@ -39,11 +40,11 @@ pub(crate) fn openraft_config(heartbeat: Duration, election: Duration) -> Result
     let hand_over_ms = heartbeat_ms.min(millis(REMOVED_GRACE) / 4);
     let config = Config {
         // openraft campaigns after `max + rand(min, max)`, not after `rand(min, max)`. With these values that is 0.9 to
-        // 1.3 election timeouts. etcd takes 1 to 2, so with two followers the median pause of writes is no longer than
-        // there. `max` is also the leader lease.
+        // 1.3 election timeouts. etcd takes 1 to 2, and the faster of its two followers 1.3 in the median, so writes
+        // usually pause no longer than in etcd. `max` is also the leader lease.
         election_timeout_min: (election_ms / 4).max(heartbeat_ms + 1),
         election_timeout_max: lease_ms,
-        // openraft also limits the wait for an answer to this, which `Runtime::timeout` corrects.
+        // openraft also uses this interval as the timeout of a heartbeat. `Runtime::timeout` lengthens that timeout.
         heartbeat_interval: heartbeat_ms,
         // Appends do not replace heartbeats, because `election_timeout_min` leaves no time for a delayed heartbeat.
         heartbeat_min_interval: Some(0),

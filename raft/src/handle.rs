@@ -157,8 +157,8 @@ impl Handle {
         membership::members_in(self.inner.metrics.borrow_watched().membership_config.membership())
     }
 
-    /// On a leader: the index of the last log entry that `member_id` is known to have. Returns `None` if this member
-    /// does not lead or `member_id` is unknown.
+    /// On a leader: the index of the last log entry that `member_id` is known to have, or 0 if that is not known yet.
+    /// Returns `None` if this member does not lead or `member_id` is unknown.
     pub fn matched_index(&self, member_id: u64) -> Option<u64> {
         let metrics = self.inner.metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
@@ -166,7 +166,8 @@ impl Handle {
     }
 
     /// On a leader: for how long `member_id` has been answering heartbeats without interruption. Returns `None` if it
-    /// does not answer.
+    /// does not answer. If a member answers a new leader at once, the time counts from the start of that leader's
+    /// process.
     pub fn answering_for(&self, member_id: u64) -> Option<Duration> {
         let answering = self.inner.shared.leadership.answering.load();
         answering.get(&member_id).map(|since| runtime::now().saturating_duration_since(*since))

@@ -82,7 +82,7 @@ async fn next_leader(shared: &Shared) -> Result<u64, TransferError> {
 /// Waits until `member` answers and keeps up with the log; false if that takes too long or this member stops leading.
 /// openraft cannot cancel a transfer: if the target is behind, the cluster has no leader until the next election.
 async fn can_take_over(raft: &DaymarkRaft, shared: &Shared, member: u64) -> bool {
-    // The target waits as long for entries that are still on their way.
+    // After a transfer has begun, openraft on the target waits about this long for entries that it still lacks.
     let lag_max = shared.election / 4;
     let catching_up = async {
         loop {
@@ -102,6 +102,7 @@ async fn can_take_over(raft: &DaymarkRaft, shared: &Shared, member: u64) -> bool
 }
 
 /// On a leader: the other voter that has acknowledged the most log entries; among equals the one that answered last.
+/// `None` if there is no other voter.
 pub(crate) fn most_advanced(raft: &DaymarkRaft, shared: &Shared) -> Option<u64> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();

@@ -27,7 +27,7 @@ pub const LOG_KEPT_FOR_PEERS_BYTES: u64 = 512 << 20;
 /// it.
 const LOG_KEPT_BY_FOLLOWERS_BYTES: u64 = 64 << 20;
 
-/// How long a member that needs more of the log may make no progress.
+/// How long a member that lags by more than the log keeps for it may make no progress. It then gets a snapshot.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Decides which entries may be released.
@@ -37,7 +37,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// limit, and would otherwise need one snapshot after the other. Once the member makes no progress, the leader stops
 /// keeping the log for it and sends it a snapshot.
 ///
-/// Invariant: `released <= min(durable state, entries that every peer has, snapshots that are being sent)`.
+/// Invariant: `released <= min(durable state, entries that every peer has, snapshots that are being sent)`. Peers and
+/// snapshots that exceed their limits do not count.
 pub(crate) struct LogRetention {
     /// The last entry that the state contains durably. Reporting the same value again also notifies the receivers,
     /// because openraft ignores a request for a snapshot while it is making one.
@@ -87,7 +88,8 @@ impl LogRetention {
 
     /// The newest entry that may be released; `None` until the server has reported a durable position.
     /// `snapshot_in_use` is the last entry of the oldest snapshot that is being sent. Its receiver needs the entries
-    /// after it.
+    /// after it, which are kept unless their size in `log` exceeds the limit for snapshots. `log` is `None` only in
+    /// tests.
     pub(crate) fn releasable(&self, log: Option<&Wal>, snapshot_in_use: Option<LogId>) -> Option<LogId> {
         let durable = (*self.durable.borrow())?;
         let kept_bytes = self.for_snapshots_bytes.load(Ordering::Relaxed);

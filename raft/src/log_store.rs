@@ -57,6 +57,7 @@ impl LogStore {
             if let EntryPayload::Membership(members) = &entry.payload
                 && !membership::is_alone(members, self.shared.member_id)
             {
+                // Reads need a quorum again before another member can receive any entry; see `ReadGate`.
                 self.shared.read_gate.close_at(entry.log_id.index);
             }
             wal_entry(entry)

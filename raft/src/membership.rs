@@ -124,7 +124,8 @@ pub(crate) fn members_in(membership: &RaftMembership) -> Vec<MemberInfo> {
 }
 
 /// Encodes `members` in the form that [`membership_of`] decodes, as if they came from the log entry `at`. This is for a
-/// state that is built without raft, such as one restored from a snapshot file.
+/// state that is built without raft, such as one restored from a snapshot file. Every member that is not a learner
+/// becomes a voter, whatever its `has_vote` says.
 pub fn encode_members(at: LogId, members: &[MemberInfo]) -> Bytes {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
     let node = |member: &MemberInfo| MemberNode { peer_urls: member.peer_urls.clone(), joins_as_voter: false };

@@ -14,8 +14,8 @@ use crate::batch::{BatchId, Proposal, ProposeError, RefusalHandler, SealedBatch,
 use crate::runtime::{self, Instant};
 
 /// Bytes of batches that may wait for their commit. Further batches stay in the queue, and the server proposes no more
-/// until earlier ones are answered. The largest ordinary use is 200 concurrent writes of 1.5 MB: if the server spreads
-/// them over 24 threads, they fill half of this.
+/// until earlier ones are answered. The largest ordinary use is many concurrent writes of 1.5 MB. Each thread of the
+/// server has at most two batches in flight, so 24 threads then fill about half of this.
 const PENDING_BYTES_MAX: usize = 128 << 20;
 
 /// How long a batch is held after its leader has refused it, unless the leader changes before. Doubles each time the
@@ -144,9 +144,9 @@ impl Pending {
         }
     }
 
-    /// Returns the next held batch and records it as sent to the leader of `term`, on the connection with the number
-    /// `connection`. The caller has to send it. If `connection` is 0, this member leads and the caller proposes the
-    /// batch. Batches whose callers have all left are failed and skipped.
+    /// Returns the next held batch, if there is one, and records it as sent to the leader of `term`, on the connection
+    /// with the number `connection`. The caller has to send it. If `connection` is 0, this member leads and the caller
+    /// proposes the batch. Batches whose callers have all left are failed and skipped.
     pub(crate) fn take_held(&self, term: u64, connection: u64) -> Option<SealedBatch> {
         loop {
             let sequence = {

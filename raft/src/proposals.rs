@@ -31,7 +31,8 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(20);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Receives the server's proposals one by one, and appends them to the log if this member leads. Otherwise leaves them
-/// to [`send_held`]. Runs until openraft ends or the channel closes, and returns the reason.
+/// to [`send_held`]. A proposal first waits until the log's queue and `Pending` have space, and fails if its callers
+/// leave before that. Runs until openraft ends or the channel closes, and returns the reason.
 ///
 /// The channel needs no bound, because the server keeps only a few batches in flight.
 pub(crate) async fn propose(

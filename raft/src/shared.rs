@@ -60,7 +60,7 @@ pub struct Shared {
     pub(crate) election: Duration,
     /// Runs blocking work outside the thread "raft".
     pub(crate) offload: Offload,
-    /// The write-ahead log. `log`, `snapshots` and `calls` are None only in tests of single parts.
+    /// The write-ahead log. `log`, `snapshots` and `calls` are `None` only in tests.
     pub(crate) log: Option<Wal>,
     /// Creates and receives snapshots of the state.
     pub(crate) snapshots: Option<Snapshots>,

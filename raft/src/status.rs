@@ -31,7 +31,7 @@ pub struct RaftStatus {
     pub member_id: u64,
     /// The id of the leader. `None` if there is no leader, or if this member has lost contact with it.
     pub leader: Option<u64>,
-    /// Whether this member is the leader.
+    /// Whether this member is the leader. False while no quorum confirms it, and while it transfers leadership.
     pub is_leader: bool,
     /// The current term.
     pub term: u64,
@@ -41,9 +41,9 @@ pub struct RaftStatus {
     pub committed_index: Option<u64>,
     /// The ids of the voters, sorted.
     pub voters: Arc<[u64]>,
-    /// The ids of the learners, sorted.
+    /// The ids of the members without a vote, sorted: learners, and new voters that have not caught up yet.
     pub learners: Arc<[u64]>,
-    /// How long this member has had contact with `leader`.
+    /// How long `leader` has had its current value; `None` without a leader.
     pub leader_for: Option<Duration>,
     /// Whether this member had lost contact with its leader and has then found the same leader again.
     pub leader_came_back: bool,

@@ -48,6 +48,8 @@ impl RaftTypeConfig for TypeConfig {
 /// A term, and the id of the member that leads or campaigns in it.
 pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub(crate) type RaftLogId = openraft::alias::LogIdOf<TypeConfig>;
+/// openraft's vote: a term and a candidate, and the flag `committed`, which says that the candidate has won. A
+/// committed vote thus identifies a leader. Appends and heartbeats carry it in place of Raft's term.
 pub type RaftVote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type RaftMembership = openraft::Membership<u64, MemberNode>;

@@ -13,11 +13,12 @@ use crate::runtime::{self, Instant};
 use crate::transport::peers::Peers;
 
 /// Length of a phase, in election timeouts. A leader without a quorum sends heartbeats for one phase, and none for the
-/// next. The other members need one and a half election timeouts for an election.
+/// next. The pause is twice as long as the other members need to elect a new leader.
 const PHASE_ELECTIONS: u32 = 3;
 
 /// Whether this leader must skip its heartbeats now. The phases count from the last answer of a quorum, or from
-/// `elected`, the time of this leader's election, if no quorum has answered yet.
+/// `elected`, the time of this leader's election, if no quorum has answered yet. A sole voter is its own quorum, and
+/// never pauses.
 pub(crate) fn is_quiet(peers: &Peers, elected: Instant) -> bool {
     let context = &peers.context;
     let Some(raft) = peers.raft() else { return false };

@@ -52,6 +52,7 @@ async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
         Kind::Snapshot => receive_snapshot(peers, raft, sender, reader, writer).await,
         _ => inbound::serve(peers, raft, sender, kind, reader, writer).await,
     };
+    // The connection has ended. If it came from the leader, the leader's process may have ended, too.
     failover::suspect(peers, sender);
     if let Err(error) = served {
         if let Some(stats) = peers.stats_of_member(sender) {
@@ -102,6 +103,7 @@ fn check(context: &Context, hello: &Hello) -> Result<Kind, Refusal> {
         return Err(Refusal::Protocol);
     }
     let kind = hello.kind.map_err(|_| Refusal::Kind)?;
+    // A process that is not a member yet has no ids that could be checked.
     if kind == Kind::Ask {
         return Ok(kind);
     }

@@ -18,7 +18,8 @@ use super::stats::{PeerStats, PeerTraffic};
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 
-/// How many connections other members may have open to this one. Each needs five, and some more may be about to end.
+/// How many connections other members may have open to this one. Each member needs up to five, one for each kind of
+/// traffic, and may have older ones that are about to end.
 const INCOMING_MAX: usize = 256;
 
 /// The other members by id, and what the tasks that talk to them need. One instance exists per member.

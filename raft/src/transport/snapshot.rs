@@ -136,7 +136,8 @@ enum Failure {
 /// receiver's response, which contains its vote.
 ///
 /// `vote` is this leader's vote, and `peer` names the receiver in log lines. The transfer slows down while the syncs of
-/// `log` are slow. It ends early when `cancel` completes; the receiver then keeps its partial files for a while.
+/// `log`, this member's write-ahead log, are slow; only tests pass `None`. It ends early when `cancel` completes; the
+/// receiver then keeps its partial files for a while.
 pub async fn send(
     mut stream: PeerStream,
     snapshots: &Snapshots,
@@ -270,9 +271,9 @@ where
 
 /// The two callbacks through which [`receive`] reaches this member's raft.
 pub struct Receiver<P, I> {
-    /// Returns the last committed index and the vote of this member. Returns `None` while a snapshot is being
-    /// installed, because its last entry counts as committed long before the state has reached it. This is a callback
-    /// because it is needed when the offer arrives, which may be minutes after the connection was opened.
+    /// Returns the last committed index of this member, if it has one, and its vote. Returns `None` while a snapshot is
+    /// being installed, because its last entry counts as committed long before the state has reached it. This is a
+    /// callback because it is needed when the offer arrives, which may be minutes after the connection was opened.
     pub position: P,
     /// Passes the sender's vote and the received snapshot to openraft, and returns the vote that openraft answers with.
     pub install: I,
@@ -302,8 +303,8 @@ where
     let vote = take_vote(offer.split_to(VOTE_BYTES))?;
     let manifest = Manifest::decode(&offer).map_err(|_| Failure::Protocol("a manifest that cannot be read"))?;
     let Receiver { position, install } = member;
-    // While a snapshot is being installed, the answer `Done` could give a new member its vote, and all writes would
-    // then wait for it.
+    // The answer is `Busy` while a snapshot is being installed. After `Done`, the leader could promote this member to a
+    // voter too early, and all writes would then wait for it.
     let (committed_index, own_vote) = position().ok_or(StorageError::SnapshotBusy)?;
     let is_past = committed_index >= Some(manifest.applied.index);
     if is_past || own_vote > vote {

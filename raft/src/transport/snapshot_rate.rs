@@ -72,7 +72,7 @@ struct Rate {
 
 impl<'a> Pace<'a> {
     /// Creates the limiter for a snapshot of `total` bytes. `peer` names the receiver in log lines. `log` is the
-    /// write-ahead log whose sync times are watched.
+    /// write-ahead log whose sync times are watched; it is `None` only in tests.
     pub(super) fn new(total: u64, peer: &'a str, log: Option<&'a Wal>) -> Self {
         let now = runtime::now();
         let syncs = log.map(|log| Syncs::of(&log.stats())).unwrap_or_default();
