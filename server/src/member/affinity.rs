@@ -1,12 +1,13 @@
-//! Keeps the threads that a request passes on one CPU core while the load is light.
+//! Keeps the threads that handle a request on one CPU core while the load is light.
 //!
-//! A write passes a net thread and the threads `raft`, `wal` and `apply`, one after the other. Linux wakes each of them
-//! on an idle core. That takes an interrupt, the core must leave its sleep state, and its caches are cold. Under a
-//! light load these wake-ups cost as much as the work itself. On one core, a handover is only a context switch.
+//! A write passes through a net thread, which serves the client's connection, and the threads `raft`, `wal` and
+//! `apply`, one after the other. Linux wakes each of them on an idle core. That takes an interrupt, the core must leave
+//! its sleep state, and its caches are cold. Under a light load these wake-ups cost as much as the work itself. On one
+//! core, a handover is only a context switch.
 //!
-//! [`Affinity::step`] reads from the scheduler how long these threads have run, and how long they have waited for a
-//! core. It pins them to one core while both times are short, and otherwise lets them use all cores. See
-//! `docs/decisions/0020-share-one-core-under-a-light-load.md`.
+//! The member calls [`Affinity::step`] at each [`INTERVAL`]. A step reads from the scheduler how long these threads
+//! have run, and how long they have waited for a core. It pins them to one core while both times are short, and
+//! otherwise lets them use all cores. See `docs/decisions/0020-share-one-core-under-a-light-load.md`.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -61,7 +62,8 @@ impl Affinity {
         Self { threads, last, policy: Policy::default(), core: None, was_pinned: false }
     }
 
-    /// Pins or unpins the threads, by their load since the last step. `quiet_for` is the time since the last write.
+    /// Pins or unpins the threads, by their load since the last step. `quiet_for` is the time since the member last had
+    /// work other than reads, such as a write. The threads are also unpinned if that time is long.
     pub(super) fn step(&mut self, quiet_for: Duration) {
         let now = (Instant::now(), CpuTimes::of(&self.threads));
         let (then, times_then) = std::mem::replace(&mut self.last, now);

@@ -1,4 +1,5 @@
-//! Starts and stops one member.
+//! Starts and stops one member. `main` calls `Member::start` with the parsed settings, which opens the storage, starts
+//! all threads and connects them. [`Member::stop`] ends them in order.
 //!
 //! ```text
 //! start: bind listeners -> discover the founders, if flags say so -> lock the data directory -> log -> backend
@@ -6,6 +7,10 @@
 //! stop:  hand over leadership -> net threads -> timers -> release the log, if no other member needs it
 //!        -> raft, log and apply -> flush the backend
 //! ```
+//!
+//! The founders are the initial members of a new cluster. The log is Raft's write-ahead log, and to release it is to
+//! drop the entries that are no longer needed. The backend is the database, and apply is the thread that executes
+//! committed entries in it. Timers are threads for periodic work, and net threads serve the connections of clients.
 
 mod affinity;
 mod certificates;
@@ -64,7 +69,7 @@ use start_log::StartLog;
 pub(crate) use storage::wal_dir;
 use storage::{Medium, Storage};
 
-/// Stops the process after a failure, with the facts. Any thread may call it, once for each cause.
+/// A callback that stops the process. Its argument describes the reason. Any thread may call it, once for each cause.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// What a member waits for while it checks `--initial-cluster`.
@@ -84,8 +89,8 @@ pub struct Member {
 
 impl Member {
     /// Starts a member and returns after it has begun to serve clients. It binds its ports and checks its flags before
-    /// it changes the data directory, and before `find_founders` registers it with a discovery service. `on_removed`
-    /// stops the process after the member was removed from its cluster, which is no failure.
+    /// it changes the data directory, and before `find_founders` registers it with a discovery service. `on_fatal` is
+    /// called if the running member fails, and `on_removed` if it is removed from its cluster, which is no failure.
     #[cfg(feature = "rocksdb")]
     pub fn start(
         config: &Config,
@@ -391,7 +396,7 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// The number of net threads: `asked`, or one for each core if that is 0.
+/// The number of net threads: `asked`, or if that is 0, one for each core up to `limits::NET_THREADS_MAX`.
 pub fn net_threads(asked: usize) -> usize {
     match asked {
         0 => std::thread::available_parallelism().map_or(1, |cores| cores.get()).min(limits::NET_THREADS_MAX),
@@ -399,6 +404,7 @@ pub fn net_threads(asked: usize) -> usize {
     }
 }
 
+/// The memory budget in effect, in bytes: the configured one, or else a default that depends on the machine's memory.
 pub(crate) fn memory_budget(config: &Config) -> u64 {
     limits::memory_budget(config.memory_budget_bytes, machine::memory_bytes())
 }

@@ -47,13 +47,15 @@ use crate::watch::gauges::WatchGauges;
 /// What the net threads need from the rest of the member.
 pub(super) struct Parts<'a> {
     pub(super) config: &'a Config,
-    /// The member's applied state, which all threads can read. It has one mailbox for each net thread to be started.
+    /// The member's applied state, which all threads can read. One net thread is started for each of its mailboxes, the
+    /// queues in which a thread receives replies and watch events.
     pub(super) published: &'a Arc<Published>,
     pub(super) raft: &'a Handle,
     /// The write-ahead log, for its metrics.
     pub(super) wal: Wal,
     /// How many bytes of recent events are kept in memory for watchers that fall behind.
     pub(super) ring_bytes: u64,
+    /// The file system, for the temporary files of snapshots that clients ask for.
     pub(super) disk: Arc<dyn Disk>,
     /// Whether a shutdown gives running calls time to finish.
     pub(super) drains: bool,
@@ -186,8 +188,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     Ok((net, publication, console))
 }
 
-/// Waits until the name and client URLs of this member are replicated. There is no timeout, because the cluster may
-/// need other members first.
+/// Waits until the name and client URLs of this member are replicated, which etcd calls publishing the member. There is
+/// no timeout, because the cluster may need other members first.
 pub(super) fn wait_published(
     config: &Config,
     published: &Published,

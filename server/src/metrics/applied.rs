@@ -113,7 +113,7 @@ pub struct AppliedCounters {
     pub deletes: Counter,
     /// Range operations in applied transactions. Other reads do not pass through the apply thread.
     pub ranges: Counter,
-    /// Transactions that executed more than one operation.
+    /// Transactions that executed more than one operation. As in etcd, other transactions do not count.
     pub txns: Counter,
     pub leases_granted: Counter,
     /// Revoked leases, including expired ones.

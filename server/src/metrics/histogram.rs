@@ -78,7 +78,8 @@ impl Histogram {
         Self { bounds, buckets, count: Counter::default(), sum: Counter::default() }
     }
 
-    /// Records a value, given in the unit of the histogram's [`Bounds`]. All calls must come from the same thread.
+    /// Records a value, given in the same unit as the upper bounds of the buckets. All calls must come from the same
+    /// thread.
     pub fn observe(&self, value: u64) {
         let bucket = self.bounds.ends.partition_point(|end| *end < value);
         if let Some(bucket) = self.buckets.get(bucket) {

@@ -45,8 +45,8 @@ pub struct RpcCounters {
     pub handled: [Counter; CODE_NAMES.len()],
 }
 
-/// Values of the label for the client API version: `3.0` to `3.9`, and `unknown` for all others. So clients cannot
-/// add values.
+/// The number of values of the label for the client API version: `3.0` to `3.9`, and `unknown` for all others. The
+/// values are fixed, so that clients cannot create new time series.
 const API_VERSIONS: usize = 11;
 
 /// Methods whose requests are timed, with etcd's names for them.
@@ -107,7 +107,8 @@ pub struct NetCounters {
     pub slow_reads: Counter,
     /// Requests to `/metrics`.
     pub scrapes: Counter,
-    /// The connections that this thread currently has. This is an atomic, because the accepting thread increments it.
+    /// The connections that this thread currently has. This is not a [`Counter`], because the thread that accepts
+    /// connections changes it, too.
     pub connections: AtomicU64,
     /// Successful TLS handshakes with clients.
     pub handshakes: Counter,
@@ -146,7 +147,8 @@ impl NetCounters {
     }
 
     /// Records the duration of a unary request for `etcd_server_request_duration_seconds`, and for a Range also for
-    /// `etcd_server_range_duration_seconds`. Does nothing for methods that these metrics do not cover.
+    /// `etcd_server_range_duration_seconds`. `is_read_only_txn` gives a Txn the label `ReadonlyTxn`. Does nothing for
+    /// methods that these metrics do not cover.
     pub fn request(&self, rpc: Rpc, is_read_only_txn: bool, succeeded: bool, took: Duration) {
         let Some(kind) = REQUESTS.iter().position(|(timed, _)| *timed == rpc) else { return };
         let kind = if is_read_only_txn { REQUESTS.len() } else { kind };
@@ -176,6 +178,7 @@ impl NetCounters {
     }
 
     /// Counts a call by whether it is unary or a stream, and by `version`, the client's metadata `client-api-version`.
+    /// A missing version counts as `unknown`.
     pub fn client_request(&self, kind: RpcKind, version: Option<&str>) {
         let known = version.and_then(|version| match version.as_bytes() {
             [b'3', b'.', minor @ b'0'..=b'9'] => Some(usize::from(minor - b'0')),

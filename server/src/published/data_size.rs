@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 
 use super::durability_lag::DurabilityLag;
 
-/// Minimum number of calls of `measure_wanted_uncompressed` between two measurements. On a busy member that is a
-/// minute.
+/// Minimum number of calls of `measure_wanted_uncompressed` between two measurements. A busy member makes four calls a
+/// second, so this is a minute.
 const UNCOMPRESSED_INTERVAL: u32 = 240;
 
 /// The size of the data. It grows at once with each write, by the most that the write can take on disk. It shrinks when
-/// it is measured after RocksDB has flushed or compacted files. All methods take the member's keyspace.
+/// it is measured after RocksDB has flushed or compacted files. The parameter `keyspace` is always that of this member.
 #[derive(Default)]
 pub struct DataSize {
     /// Bytes of files and of unflushed data when it was measured, minus [`Keyspace::written_bytes`] at that time.

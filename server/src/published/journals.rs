@@ -1,4 +1,4 @@
-//! [`JournalRanges`], which tells the journals that a change of a key is copied into.
+//! [`JournalRanges`], which finds the journals whose key range contains a given key.
 //!
 //! A journal is a stored copy of the events in one key range. It serves the bookmarks of that range: named positions
 //! from which clients resume a watch. The apply thread publishes the ranges, so that the memory and the disk space for
@@ -15,7 +15,7 @@ pub struct JournalRef {
     pub prev_kv: bool,
 }
 
-/// An upper bound on the journals that contain the same key.
+/// An upper bound on the number of journals that contain the same key. Each gets a copy of its events.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overlap {
     pub journals: u64,
@@ -24,7 +24,7 @@ pub struct Overlap {
 }
 
 impl Overlap {
-    /// The bound that holds for the keys of both bounds.
+    /// Takes the larger value of each field.
     pub fn max(self, other: Self) -> Self {
         Self { journals: self.journals.max(other.journals), with_prev_kv: self.with_prev_kv.max(other.with_prev_kv) }
     }

@@ -233,7 +233,8 @@ impl Published {
         found.map(|member| member.name.clone())
     }
 
-    /// The term of the entry at [`Published::applied_index`]. The effects of all entries before that entry are visible.
+    /// The term of the entry at [`Published::applied_index`]. Once it is the current term, everything that earlier
+    /// leaders have committed is visible here.
     pub fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::Acquire)
     }
