@@ -246,7 +246,8 @@ pub fn begin(batch: &mut Vec<u8>) {
 }
 
 /// Encodes a command and appends it to `batch`. If `batch` is empty, this calls [`begin`] first. The batch is a `Vec`,
-/// because `BytesMut` is slower at writing the single bytes of varints.
+/// because `BytesMut` is slower at writing the single bytes of varints. `identity` is the caller, or `None` if the
+/// command has no authenticated user.
 pub fn append(batch: &mut Vec<u8>, kind: Kind, identity: Option<&Identity>, message: &impl Message) {
     if batch.is_empty() {
         begin(batch);

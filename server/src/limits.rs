@@ -1,5 +1,9 @@
 //! Bounds that an operator may have to know: memory, disk space, connections, and how the memory budget is split. Also
 //! bounds that several modules share. Each owner of a queue or cache enforces its bound.
+//!
+//! A net thread serves many client connections. A turn is one uninterrupted run of a task on that thread, and the pool
+//! is a set of other threads for its long reads. Apply is the thread that executes committed commands, and the backend
+//! is RocksDB.
 
 use std::time::Duration;
 
@@ -13,8 +17,8 @@ pub const REQUEST_BYTES_MAX: usize = 30 << 20;
 /// The largest response that protobuf decoders accept: 2^31 - 1.
 pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 /// The most compares and operations of a transaction, nested ones included. `ops_max` is `--max-txn-ops`. etcd's rule
-/// allows this many for two levels, but any number for more levels. Once decoded, each compare or operation needs a
-/// hundred times its encoded size.
+/// allows this many for two levels, but any number for more levels. The total needs a bound, because a decoded compare
+/// or operation takes up to a hundred times the memory of its encoding.
 pub fn txn_parts_max(ops_max: usize) -> usize {
     ops_max.saturating_mul(ops_max.saturating_add(1)).saturating_mul(2)
 }
@@ -84,7 +88,7 @@ pub const QUEUE_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Command batches of one net thread that are proposed and not answered: one is written to the log while the previous
 /// one is applied. Later commands join the next batch, so batches grow with the load, and a single client never waits.
-/// With more batches in flight, each would be smaller, and each costs raft, the log and apply a wake.
+/// With more batches in flight, each would be smaller, and each batch wakes Raft, the log writer and apply once.
 pub const COMMAND_BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// A command batch with this many bytes is full.
 pub const COMMAND_BATCH_BYTES_MAX: usize = 1 << 20;
@@ -108,8 +112,8 @@ pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// woken it.
 pub const NET_TICK: Duration = Duration::from_millis(100);
 
-/// Applied batches that wait for one net thread: three seconds of 5,000 updates of 1 KiB a second. The events of further
-/// ones are read from history.
+/// Applied batches that wait for one net thread: three seconds of 5,000 updates of 1 KiB a second. The events of
+/// further ones are read from history.
 pub const APPLIED_BYTES_MAX: usize = 32 << 20;
 
 /// Bytes of key-value pairs that a range reads on the net thread. Longer ranges are read on the pool.
@@ -178,7 +182,7 @@ pub const POOL_THREADS: usize = 4;
 pub const POOL_READS_MAX: usize = POOL_THREADS - 1;
 /// How long a stopping net thread waits for running work on the pool.
 pub const POOL_STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a read of the current revision is repeated if a compaction removes that revision meanwhile.
+/// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
 pub const READ_TRIES_MAX: usize = 8;
 
 /// The backend is flushed when more than this many bytes of the log are applied but not durable in it. This bounds the
@@ -187,7 +191,8 @@ pub const REPLAY_BYTES_MAX: u64 = 32 << 20;
 /// The interval of the periodic work on the disk, see `background/upkeep.rs`.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a stopping member waits until the log is released. The next start reads the rest.
+/// How long a stopping member waits until Raft has released (given up) the log entries that are durable in the backend.
+/// The next start has to read the entries that are not released.
 pub const RELEASE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How often a stopping member checks whether the log is released.
 pub const RELEASE_WAIT_INTERVAL: Duration = Duration::from_millis(2);
@@ -249,7 +254,7 @@ pub const LEASE_KEYS_COUNTED_INLINE_MAX: usize = 256;
 /// Bytes of keys in the response about one lease: some 500,000 usual keys. Kubernetes attaches at most a thousand.
 pub const LEASE_KEYS_BYTES_MAX: usize = 64 << 20;
 
-/// How often a login is repeated if users or roles change while its password is checked.
+/// How many times a login is tried if users or roles change while its password is checked.
 pub const AUTHENTICATE_TRIES_MAX: usize = 8;
 
 /// The size of a log file, which must fit the largest entry. Larger files would make starts slower and take more disk
@@ -389,7 +394,8 @@ pub fn backend_files_max(files_max: u64) -> u64 {
     (files_max / 32).clamp(BACKEND_FILES_MIN, BACKEND_FILES_MAX)
 }
 
-/// The effective memory budget, within bounds: `given_bytes`, or a quarter of the machine's memory if that is 0.
+/// The effective memory budget: `given_bytes` or, if that is 0, a quarter of the machine's memory up to
+/// [`MEMORY_BUDGET_BYTES_DEFAULT`]. It is at least [`MEMORY_BUDGET_BYTES_MIN`].
 pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
     let wanted = match given_bytes {
         0 => (machine_bytes / 4).min(MEMORY_BUDGET_BYTES_DEFAULT),
@@ -399,7 +405,8 @@ pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
 }
 
 /// Splits a budget. Of its cached part, hot records get a quarter, applied batches and the newest log entries an eighth
-/// each, and the backend the rest. A cached record needs a thirtieth of the memory of its block.
+/// each, and the backend the rest. Hot records have a cache of their own, because a record needs a thirtieth of the
+/// memory of the RocksDB block that holds it.
 pub fn split_memory(budget_bytes: u64) -> MemorySplit {
     let cached = budget_bytes / 5 * CACHED_FIFTHS;
     let (record_cache_bytes, ring_bytes) = (cached / 4, cached / 8);

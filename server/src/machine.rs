@@ -1,5 +1,5 @@
 //! What the server asks the operating system: the time of day, how much memory this process may use, and which cores.
-//! The server derives its memory limits from the second, see `limits.rs`.
+//! The server derives its memory limits from the usable memory, see `limits.rs`.
 
 use std::fs;
 use std::path::Path;

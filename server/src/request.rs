@@ -34,6 +34,9 @@ pub struct Context {
     pub token: Option<Bytes>,
     /// The common name of the verified client certificate. Connections without a certificate and calls through the JSON
     /// gateway have none. As in etcd, it identifies the user if there is no token.
+    ///
+    /// `access::context_of_user` also sets this field, to the name of a user who is already authenticated, possibly by
+    /// a token. So a name here does not prove that the client has a certificate.
     pub certificate_name: Option<Arc<str>>,
     /// Whether the call must fail instead of waiting if there is no leader (metadata `hasleader: true`).
     pub requires_leader: bool,

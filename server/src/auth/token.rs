@@ -21,8 +21,9 @@ use crate::error::Error;
 
 /// How long a simple token stays valid after its last use, unless `--auth-token-ttl` is set. The same as in etcd.
 pub const SIMPLE_TTL_DEFAULT: Duration = Duration::from_secs(300);
-/// Most simple tokens of one member, some 200 bytes each. If there are more, those that were unused for the longest
-/// time are removed. At the default cost of a password, a core checks fewer than 10,000 within the life of a token.
+/// The most simple tokens that a member keeps, some 200 bytes each. Beyond it, the least recently used ones are
+/// removed. Ordinary use stays below this bound, because logins are slow: at the default bcrypt cost, a core checks
+/// fewer than 10,000 passwords within the default TTL of a token.
 const TOKENS_MAX: usize = 65_536;
 /// Most JSON web tokens in the cache of verified tokens.
 const JWT_CACHE_MAX: usize = 4096;
@@ -31,7 +32,7 @@ const LETTERS: usize = 16;
 /// The table of simple tokens has this many parts, each with its own lock. This number and [`TOKENS_MAX`] are powers
 /// of two.
 const SHARDS: usize = 16;
-/// Shortest time between two extensions of a token's life. So most requests only read its row.
+/// A simple token's TTL is restarted at most once in this time, so that most requests only read the token's entry.
 const SLIDE_MS: u64 = 1000;
 
 /// The source of time for the expiry of tokens. Tests replace it.
@@ -99,7 +100,8 @@ impl FromStr for TokenSpec {
 pub struct Verified {
     /// The user who logged in. It may have been deleted since.
     pub user: Bytes,
-    /// The auth revision of the caller: the current one for simple tokens, else the signed one.
+    /// The revision of the users and roles at which the caller counts as authenticated. It is the current revision for
+    /// a simple token, and the revision at the login for a JSON web token.
     pub auth_revision: u64,
 }
 
@@ -117,7 +119,8 @@ pub enum TokenProblem {
 /// Simple tokens are spread over sixteen shards, each with its own lock. Every request takes the read lock of one
 /// shard, and applying a login takes the write lock.
 ///
-/// Invariants: `shard.len() <= TOKENS_MAX / SHARDS`; `verified.len() <= JWT_CACHE_MAX`.
+/// Memory is bounded: each shard holds at most `TOKENS_MAX / SHARDS` simple tokens, and the cache of verified JSON web
+/// tokens holds at most `JWT_CACHE_MAX`.
 pub struct Tokens {
     kind: Kind,
     clock: Arc<dyn Clock>,
@@ -305,7 +308,7 @@ impl SimpleTokens {
 
     fn assign(&self, token: &str, user: &str, now_ms: u64, life_ms: u64) {
         let mut shard = self.shard(token.as_bytes()).write();
-        // Expired tokens are removed only at these sizes. They are rare enough while the shard grows, and include the
+        // Removing expired tokens scans the shard, so it is done only when the size is a power of two. That includes a
         // full shard.
         if shard.len().is_power_of_two() {
             shard.retain(|_, row| row.expires_at_ms() > now_ms);

@@ -52,7 +52,7 @@ pub(super) struct LeaseTimes {
     /// While this member leads, the time at which each lease is checked, and its id. Leases whose end is being
     /// replicated have no entry.
     ends: BTreeSet<(u64, i64)>,
-    /// Expired leases that wait for disk space before their end is tried again.
+    /// Expired leases whose revocation waits until the disk has space for deleting their keys.
     pub without_space: HashSet<GrantedLease>,
     /// The term for which the deadlines hold; 0 if this member has never led.
     term: u64,

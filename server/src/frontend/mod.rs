@@ -185,7 +185,8 @@ impl Frontend {
         })
     }
 
-    /// Answers a unary call.
+    /// Answers a unary call. A write that takes the data beyond the quota is applied, but fails with
+    /// [`Error::NoSpace`]. After an [`Error::Internal`], the member stops.
     pub async fn call(&self, context: &Context, request: Request) -> Result<Reply, Error> {
         let answer = self.answer(context, request).await;
         if let Err(error) = &answer {

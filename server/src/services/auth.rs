@@ -26,7 +26,8 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Answers any request of the Auth service. `who` is the caller, whom the front end has already authorized.
+    /// Answers any request of the Auth service. `who` is the caller, whom the front end has already authorized. It is
+    /// `None` for a login, and while authentication is disabled.
     pub async fn answer(&self, who: Option<Identity>, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate(request) => self.authenticate(request).await.map(Reply::Authenticate),

@@ -31,6 +31,9 @@ const LAG_BYTES_DEFAULT: i64 = 256 << 20;
 ///
 /// A member of a version without bookmarks stops at any bookmark command, even at one that would fail. So a command is
 /// proposed only if the cluster has had a bookmark, or if all members have just answered that they support bookmarks.
+///
+/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
+/// authentication is disabled.
 pub struct Bookmarks {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
@@ -66,7 +69,8 @@ impl Bookmarks {
         self.proposer.propose(Kind::BookmarkDelete, identity, request).await
     }
 
-    /// Whether a bookmark with this name exists and is not lost. Waits for a read barrier first.
+    /// Whether a bookmark with this name exists and is not lost, which means that it has not exceeded its maximum lag.
+    /// Waits for a read barrier first.
     pub async fn is_live(&self, name: &str) -> Result<bool, Error> {
         self.reader.read_barrier().await?;
         Ok(live(rows::record(self.reader.keyspace(), name)?.as_ref(), 0).is_ok())

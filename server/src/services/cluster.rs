@@ -23,6 +23,9 @@ use crate::read::{Reader, header};
 use crate::request::Reply;
 
 /// The Cluster service. Each net thread (a thread that serves client connections) has its own instance.
+///
+/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
+/// authentication is disabled.
 pub struct Cluster {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,

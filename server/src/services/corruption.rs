@@ -2,6 +2,10 @@
 //! this member's hash on request, runs the check at startup (feature gate `InitialCorruptCheck`), and connects the
 //! leader's periodic checks to the running member through [`CheckedCluster`].
 //!
+//! A member can get its hash in two ways. The kept hash ([`HashSource::Kept`]) is updated by every write, so it is
+//! cheap to get. The hash of all records ([`HashSource::Records`]) is computed by reading the whole keyspace. The two
+//! are equal unless the data is damaged.
+//!
 //! [`crate::background::corruption`] schedules the periodic checks and decides which member is corrupt.
 
 use std::rc::Rc;
@@ -25,9 +29,8 @@ use crate::limits;
 use crate::peers::{HashSource, MemberHash, PeerReply, PeerRequest, ask_member};
 
 impl Maintenance {
-    /// Returns the hash of this member's keyspace at `revision`; 0 means the current one. `source` selects the hash
-    /// that every write keeps up to date, or one that is computed from all records. If this member has not reached the
-    /// revision yet, it waits a moment for it.
+    /// Returns the hash of this member's keyspace at `revision`; 0 means the current one. `source` selects the kept
+    /// hash or the hash of all records. If this member has not reached the revision yet, it waits a moment for it.
     pub(crate) async fn member_hash(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error> {
         let keyspace = self.reader.published.keyspace.clone();
         let give_up = Instant::now() + limits::HASH_WAIT;
@@ -56,20 +59,20 @@ impl Maintenance {
     }
 }
 
-/// Hashes all records of this member, checks the result against the stored hash, and returns it. The error is a text
-/// for the operator. No log entry may be applied meanwhile: a compaction could remove records that are still to be
+/// Computes the hash of all records of this member, checks that it equals the kept hash, and returns it. The error is a
+/// text for the operator. No log entry may be applied meanwhile: a compaction could remove records that are still to be
 /// read.
 pub(crate) fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, String> {
     hash::verify(keyspace, 0).map_err(|error| format!("this member's records cannot be read: {error}"))
 }
 
-/// Compares `own`, the result of [`hash_at_start`], with the hashes of the other members at the same revision. The
+/// Compares `own`, the result of [`hash_at_start`], with the kept hashes of the other members at the same revision. The
 /// member may serve clients if no other member differs, or if a majority agrees with it. Otherwise the error explains
 /// the mismatch to the operator. `timeout` limits each round of questions.
 ///
-/// If a member differs, others that would agree may still be hashing their records and unable to answer. So this member
-/// keeps asking for longer than hashing takes, and answers the others meanwhile. Members that agree thus find each
-/// other, even if some of them give up and are restarted.
+/// If a member differs, others that would agree may be starting, too, and cannot answer until their own `hash_at_start`
+/// has ended. So this member keeps asking for longer than that takes, and answers the others meanwhile. Members that
+/// agree thus find each other, even if some of them give up and are restarted.
 pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: Duration) -> Result<(), String> {
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
     let status = raft.status();

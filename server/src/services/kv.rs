@@ -2,8 +2,10 @@
 //! validated and authorized a request.
 //!
 //! Reads are answered from this member's data, see [`crate::read`]. Writes are proposed to Raft and answered once they
-//! are applied. Every member must be able to apply a committed write. So before a write is proposed, the service checks
-//! that its reads are short enough, and reserves memory and disk space for what it deletes.
+//! are applied. A committed write can no longer be refused for its cost, so the service checks two costs before it
+//! proposes one. The ranges and compares in a writing transaction must be quick to read, because all other writes wait
+//! for them. A large delete must fit into memory and on the disk, because applying it copies all deleted values into
+//! the history in one write batch.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,9 +25,13 @@ use crate::read::{Reader, scan};
 use crate::request::{Reply, Request};
 
 /// The KV service. Each net thread (a thread that serves client connections) has its own instance.
+///
+/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
+/// authentication is disabled.
 pub struct Kv {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
+    /// Checks after a read that the permissions which allowed it have not changed meanwhile.
     pub access: Rc<Access>,
     /// Reserves the memory and disk space that large deletes need.
     pub deletes: Rc<Deletes>,
@@ -34,14 +40,16 @@ pub struct Kv {
 }
 
 impl Kv {
-    /// Answers a `Range`. If it is linearizable, the front end has already waited for a read barrier (ReadIndex).
+    /// Answers a `Range`. If it is linearizable, the front end has already waited for a read barrier (ReadIndex). Fails
+    /// with [`Error::OldAuthRevision`] if users or permissions have changed since `caller` was authorized, because the
+    /// data may then be newer than the permissions that allowed the read.
     pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
         let response = self.reader.range(request).await?;
         self.access.confirm(caller.as_ref())?;
         Ok(Reply::Range(response))
     }
 
-    /// Answers a transaction that only reads.
+    /// Answers a transaction that only reads. The read barrier and `caller` are handled as in [`Kv::range`].
     pub async fn read_only_txn(&self, caller: Option<Identity>, request: pb::TxnRequest) -> Result<Reply, Error> {
         let response = self.reader.txn(request).await?;
         self.access.confirm(caller.as_ref())?;
@@ -69,8 +77,9 @@ impl Kv {
         self.proposer.answer(submitted?).await
     }
 
-    /// Refuses a transaction whose reads take too long. Apply runs the reads on every member while all other writes
-    /// wait. So they are tried here first: on the net thread if they are short, as most are, otherwise on the pool.
+    /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,
+    /// while all other writes wait. So they are tried here first: on the net thread if they are short, as most are,
+    /// otherwise on the pool.
     async fn check_reads(&self, reads: LongReads) -> Result<(), Error> {
         let (_waits, caller) = CancelOnDrop::begin();
         let steps_max = limits::RANGE_INLINE_STEPS_MAX;

@@ -34,9 +34,13 @@ use crate::request::{Context, Reply, Sink};
 const OVER_POLL: Duration = Duration::from_millis(50);
 
 /// The Lease service. Each net thread (a thread that serves client connections) has its own instance.
+///
+/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
+/// authentication is disabled.
 pub struct Leases {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
+    /// Checks the caller's permissions for the keys that are attached to a lease.
     pub access: Rc<Access>,
     /// Reserves the memory and disk space for deleting the keys of a lease.
     pub deletes: Rc<Deletes>,

@@ -61,7 +61,8 @@ impl Maintenance {
         }
     }
 
-    /// Lists, activates or deactivates alarms. Changes go through Raft; listing is a linearizable read.
+    /// Lists, activates or deactivates alarms. Changes go through Raft; listing is a linearizable read. `identity` is
+    /// the authorized caller, or `None` while authentication is disabled.
     pub async fn alarm(&self, identity: Option<Identity>, request: pb::AlarmRequest) -> Result<Reply, Error> {
         if request.action != AlarmAction::Get as i32 {
             return self.proposer.propose(Kind::Alarm, identity, &request).await;

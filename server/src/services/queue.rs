@@ -408,7 +408,8 @@ impl Queues {
     /// first, or `None` if its key was deleted meanwhile.
     ///
     /// Temporary errors do not end the wait. Otherwise the caller could get an error although its candidate has become
-    /// the first, and the key would keep all others out.
+    /// the first, and the key would keep all others out. The exception is [`Error::NoLeader`] for a caller that has set
+    /// [`Context::requires_leader`].
     pub async fn wait_for_turn(
         &self,
         context: &Context,

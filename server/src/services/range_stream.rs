@@ -37,6 +37,9 @@ impl Kv {
     /// Pushes the result of `request` into `sink`, a piece at a time and no faster than the client reads. Only the last
     /// piece has the header, the count and `more`. If the request is linearizable, the front end has already waited for
     /// a read barrier.
+    ///
+    /// `caller` is the authorized user, or `None` while authentication is disabled. The stream fails with
+    /// [`Error::OldAuthRevision`] if users or permissions change before the last piece is sent.
     pub async fn range_stream(
         &self,
         caller: Option<Identity>,
