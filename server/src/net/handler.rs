@@ -11,7 +11,8 @@ use crate::error::Error;
 use crate::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 
 /// Serves decoded requests. Each net thread (a thread that serves client connections) has its own handler, so neither
-/// the handler nor its futures have to be `Send`.
+/// the handler nor its futures have to be `Send`. The [`Context`] of a call holds the client's address, credentials and
+/// metadata.
 pub trait Handler: 'static {
     /// Serves a unary call. The future is dropped when the client cancels the call or its deadline passes.
     fn call<'a>(

@@ -64,6 +64,7 @@ impl NetThreads {
         let (options, build) = (Arc::new(options), Arc::new(build));
         let channels: Vec<_> = (0..options.threads).map(|_| mpsc::channel(ACCEPTED_QUEUE_MAX)).collect();
         let (jobs, inboxes): (Vec<_>, Vec<_>) = channels.into_iter().unzip();
+        // This queue needs no limit of its own: the distributor evicts from it when too many connections are open.
         let pending = EvictionQueue::new(usize::MAX);
         let distributor = Distributor::new(jobs.clone(), metrics.clone(), pending.clone());
         let mut threads = Vec::new();

@@ -29,8 +29,8 @@ pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
 /// already have sent one flow-control window of data.
 const WAITING_MAX: usize = 1024;
 /// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
-/// this length. A client with 40 such requests sends a frame of 16 KiB for each in turn, so it needs a link of 0.3
-/// Mbit/s.
+/// this length. Even a slow client achieves that: if it sends 40 such requests at once, a frame of 16 KiB for each in
+/// turn, it needs only 0.3 Mbit/s.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 const PROGRESS_BYTES: usize = 8 * 1024;
 

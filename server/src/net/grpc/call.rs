@@ -198,6 +198,7 @@ impl<D: Handler> Call<D> {
         if self.is_late() {
             return Err(Error::DeadlineExceeded.into());
         }
+        // gRPC's health service is answered here, because the handler does not implement it.
         if let Rpc::HealthCheck | Rpc::HealthList = self.rpc {
             return match self.thread.handler.condition().is_learner {
                 true => Err(Error::NotForLearners.into()),
@@ -205,7 +206,8 @@ impl<D: Handler> Call<D> {
             };
         }
         let request = self.request(message)?;
-        // A request may wait for a lock for days, so it does not keep this memory.
+        // A large request keeps its memory reservation until it is answered, unless it may wait for days, as a request
+        // for a lock does.
         let _memory = memory.filter(|_| !self.waits_for_others);
         let call = self.thread.handler.call(&self.context, request);
         let reply =

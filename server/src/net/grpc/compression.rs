@@ -48,8 +48,8 @@ pub(crate) fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Erro
 }
 
 /// Decompresses the messages of one net thread (a thread that serves client connections). Small messages are
-/// decompressed in place, large ones on Tokio's blocking pool, one at a time. A large message counts against a memory
-/// limit until the last reference to its bytes is dropped. Clones share that limit.
+/// decompressed on that thread, large ones on Tokio's blocking pool, one at a time. A large message counts against a
+/// memory limit until the last reference to its bytes is dropped. Clones share that limit.
 #[derive(Clone)]
 pub(crate) struct Inflater {
     /// Has one permit, which the large message that is being decompressed holds.

@@ -157,8 +157,8 @@ impl MessageReader {
         self.request.poll_wait(self.buffer.len() + of_call, cx)
     }
 
-    /// Reads the request of a unary or server-streaming call. Fails unless the body has exactly one message. So it
-    /// waits for the end of the body, which official clients send together with the message.
+    /// Reads the request of a unary or server-streaming call. Fails unless the body has exactly one message. To check
+    /// that, it waits for the end of the body, which official clients send together with the message.
     ///
     /// The future is boxed, so that it does not enlarge the usual calls, whose message arrives at once and needs no
     /// reader.

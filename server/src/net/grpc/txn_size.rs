@@ -18,8 +18,8 @@ const NESTED: u32 = 4;
 const DEPTH_MAX: usize = 100;
 
 /// Checks `message`, an encoded `TxnRequest`. Fails with [`Error::TooManyOps`] if its compares and operations,
-/// including those of nested transactions, exceed a total that is derived from `ops_max` (`--max-txn-ops`). A malformed
-/// message passes.
+/// including those of nested transactions, exceed a total that is derived from `ops_max` (`--max-txn-ops`), or if
+/// transactions are nested too deeply. A malformed message passes.
 pub(super) fn check_size(message: &[u8], ops_max: usize) -> Result<(), Error> {
     let parts_max = limits::txn_parts_max(ops_max);
     // Each part has at least two bytes, so most messages are too short to have too many.

@@ -16,7 +16,7 @@ use crate::budget::Share;
 use crate::error::Error;
 use crate::limits;
 
-/// A request body, as a stream of the chunks in which it arrives. An error means that the client has disconnected.
+/// A request body, as a stream of the pieces in which it arrives. An error means that the client has disconnected.
 pub(crate) type RequestBody = LocalBoxStream<'static, Result<Bytes, Error>>;
 
 /// Converts the body of an HTTP/1 request from hyper's type to a [`RequestBody`]. Trailers are discarded.
@@ -28,8 +28,8 @@ pub(crate) fn pieces(body: Incoming) -> RequestBody {
     pieces.boxed_local()
 }
 
-/// The largest chunk of a response body. An HTTP/1 connection keeps a buffer of this size. Some clients of streams
-/// treat each chunk as a whole line, so an ordinary watch event must fit into one.
+/// The largest piece of a response body. An HTTP/1 connection keeps a buffer of this size. Some clients of streams
+/// treat each piece as a whole line, so an ordinary watch event must fit into one.
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// The body of a response.
@@ -45,7 +45,7 @@ pub(crate) enum ResponseBody {
 }
 
 impl ResponseBody {
-    /// Takes the next chunk to send. Returns `None` at the end of the body.
+    /// Takes the next piece to send. Returns `None` at the end of the body.
     pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let (text, bytes_max) = match self {
             Self::Whole(text) => (text, PIECE_BYTES_MAX),
@@ -87,7 +87,7 @@ impl Body for ResponseBody {
 }
 
 /// Removes up to `bytes_max` bytes from the front of `text` and returns them, or `None` if `text` is empty. The bytes
-/// are copied, so that a chunk that waits to be sent does not keep the whole text in memory.
+/// are copied, so that a piece that waits to be sent does not keep the whole text in memory.
 pub(crate) fn next_piece(text: &mut Bytes, bytes_max: usize) -> Option<Bytes> {
     let length = text.len().min(bytes_max);
     (length > 0).then(|| Bytes::copy_from_slice(&text.split_to(length)))

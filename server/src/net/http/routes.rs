@@ -53,7 +53,8 @@ const PATH: &AsciiSet = &CONTROLS
     .add(b'}');
 
 /// Answers one request. Which paths exist depends on `caller.role`, the kind of port that the client has connected to.
-/// `http1` is `None` if the request came over HTTP/2.
+/// `http1` serves to tell an HTTP/1 connection about a WebSocket upgrade or a call that may run indefinitely; it is
+/// `None` if the request came over HTTP/2.
 pub(crate) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,
@@ -83,7 +84,8 @@ pub(crate) async fn respond<D: Handler>(
         _ => route(thread, caller, http1, request).await,
     };
     if role == Role::Starting && http1.is_some() {
-        // A proxy would use the connection for other requests later.
+        // This connection serves only metrics and health checks, even after the start. It is closed, so that a proxy
+        // does not reuse it for other requests.
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     if let (Some(origin), true) = (origin, role.serves_http()) {

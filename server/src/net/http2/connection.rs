@@ -41,7 +41,8 @@ const READS_PER_TURN: usize = 2;
 /// Events between two checks of the time. Most events take a microsecond, some a millisecond.
 const EVENTS_PER_CHECK: u32 = 16;
 /// When a net thread has more than [`limits::UNREAD_BYTES_MAX`] of received data that no service has read, each
-/// connection with more unread bytes than this resets the streams that have most. One turn receives less than this.
+/// connection with more unread bytes than this resets the streams that have most. One turn receives less than this, so
+/// a connection whose services keep reading is not affected.
 const UNREAD_BYTES_OF_CONNECTION: usize = 256 << 10;
 /// Checks for silence in one keepalive interval. A PING is late by at most the time between two checks.
 const KEEPALIVE_CHECKS: u32 = 4;
@@ -410,7 +411,7 @@ impl<S: Service> Connection<S> {
     /// client may send very many lease keepalives on one stream, and have all of its watches on another.
     fn reset_heaviest(&mut self) {
         let is_task = |served_by: &ServedBy| matches!(served_by, ServedBy::Task(_));
-        // Half of that may stay, so that the streams are not compared again at the next frame.
+        // Going down to half of the connection's limit keeps the next frame from causing another search.
         let streams_to_reset = self.handle.streams.borrow().streams_to_reset(UNREAD_BYTES_OF_CONNECTION / 2, is_task);
         for stream in streams_to_reset {
             let served_by = self.handle.streams.borrow_mut().reset(stream, Reason::ENHANCE_YOUR_CALM);
@@ -430,7 +431,7 @@ impl<S: Service> Connection<S> {
     ) {
         let body = Body { connection: &self.handle, stream, received, is_complete };
         let Some(call) = self.service.begin(head, body, now) else { return };
-        // Tokio's budget is for each task, but many calls share this one. Each of them ends by itself.
+        // Tokio's cooperative budget is meant for one task, but many calls share this task. So they are exempt from it.
         let call = tokio::task::unconstrained(call).map(move |answer| (stream, answer));
         let (call, abort) = abortable(call.boxed_local());
         if let Some(served_by) = self.handle.streams.borrow_mut().owner_mut(stream) {

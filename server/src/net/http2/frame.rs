@@ -135,7 +135,8 @@ pub(super) fn put_number(out: &mut Vec<u8>, kind: u8, stream: u32, number: u32) 
     put(out, kind, 0, stream, &number.to_be_bytes());
 }
 
-/// Writes a GOAWAY frame.
+/// Writes a GOAWAY frame. `last_stream` is the highest stream id that may still be served, and `message` is the debug
+/// data.
 pub(super) fn put_goaway(out: &mut Vec<u8>, last_stream: u32, reason: Reason, message: &[u8]) {
     put_frame_header(out, 8 + message.len(), GOAWAY, 0, 0);
     out.extend_from_slice(&last_stream.to_be_bytes());
@@ -143,7 +144,7 @@ pub(super) fn put_goaway(out: &mut Vec<u8>, last_stream: u32, reason: Reason, me
     out.extend_from_slice(message);
 }
 
-/// Writes a SETTINGS frame.
+/// Writes a SETTINGS frame with these pairs of identifier and value.
 pub(super) fn put_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
     put_frame_header(out, 6 * settings.len(), SETTINGS, 0, 0);
     for (name, value) in settings {

@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
-/// The largest size of all header fields of a request, after decoding. The largest ordinary field is a JSON web token,
-/// which may have 8 KiB.
+/// The largest size of all header fields of a request, after decoding. This leaves ample room for the largest ordinary
+/// field, a JSON web token of up to 8 KiB.
 pub(super) const HEADER_LIST_BYTES_MAX: usize = 64 * 1024;
 /// What each field counts in addition to its name and value (RFC 9113, 6.5.2).
 const FIELD_OVERHEAD: usize = 32;

@@ -21,7 +21,8 @@ pub(crate) struct PingPolicy {
 }
 
 impl PingPolicy {
-    /// Allows one ping per `interval` while a call is open. Zero means the default of five minutes.
+    /// Allows one ping per `interval` while a call is open, and one every two hours otherwise. An `interval` of zero
+    /// means the default of five minutes.
     pub fn new(interval: Duration) -> Self {
         Self { interval: if interval.is_zero() { INTERVAL_DEFAULT } else { interval }, last: None, strikes: 0 }
     }

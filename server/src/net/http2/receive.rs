@@ -31,8 +31,7 @@ pub(super) const EMPTY_FRAMES_MAX: usize = 10_000;
 /// their bandwidth.
 pub(super) const SETTINGS_FRAMES_MAX: usize = 1000;
 /// The most updates of stream windows that a client may cause in a second by raising its initial window. Each raise
-/// updates all open streams and takes some 20 ns for each. So a client may have many streams, or change the window
-/// often, but not both.
+/// updates all open streams, at some 20 ns a stream. The limit thus keeps this work to about 40 ms a second.
 pub(super) const WINDOW_UPDATES_MAX: usize = 2_000_000;
 /// The maximum size of a header block before it is decoded.
 const HEADER_BLOCK_BYTES_MAX: usize = 256 * 1024;

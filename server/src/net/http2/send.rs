@@ -165,15 +165,16 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Returns how many bytes a stream may send now: 0 while it has a queue, and `None` if the response has ended.
+    /// Returns how many bytes the service of a stream may pass to [`Self::send_data`] now: 0 while the stream has a
+    /// queue or its own window is closed, and `None` if the response has ended.
     pub fn room(&self, stream: u32) -> Option<usize> {
         let state = self.open.get(&stream).filter(|state| !state.is_answered)?;
         let window = state.send_credit + self.peer.initial_window;
         if state.queue.is_some() || window <= 0 {
             return Some(0);
         }
-        // Only streams with a queue continue when the connection's window opens. So this returns at least 1 even if
-        // that window is closed, and the data then waits in a queue.
+        // When the connection's window opens, only streams with a queue are resumed. So this returns at least 1 even if
+        // that window is closed: the service then sends its data, which waits in a queue.
         Some(window.min(self.send_window).max(1) as usize)
     }
 

@@ -66,7 +66,8 @@ impl Body<'_> {
         self.is_complete.then_some(&*self.received)
     }
 
-    /// Takes the body and returns its size to the flow-control windows. Call this only if [`Self::whole`] is `Some`.
+    /// Takes the body, which then no longer counts against the flow-control windows. Call this only if [`Self::whole`]
+    /// is `Some`.
     pub fn take(self) -> Bytes {
         self.connection.streams.borrow_mut().release(self.stream, self.received.len());
         self.received

@@ -16,7 +16,8 @@ use super::send::{FrameWriter, Queue};
 
 /// The initial receive window of a stream: what a client may send before the service reads it.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The receive window of a stream once the service reads it. With a round trip of 100 ms it allows 80 Mbit/s.
+/// The receive window of a stream once the service reads it. It is large enough for distant clients: with a round trip
+/// of 100 ms, they can send 80 Mbit/s.
 pub(super) const READ_WINDOW_BYTES: u32 = 1 << 20;
 /// The receive window of a connection, which all of its streams share.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
@@ -206,7 +207,8 @@ pub(crate) struct Streams<T> {
 }
 
 impl<T: Owner> Streams<T> {
-    /// A new connection. The settings of the server are queued in `out`.
+    /// Creates the state of a new connection that allows `streams_max` concurrent streams. The server's SETTINGS frame
+    /// is already queued in `out`.
     pub fn new(streams_max: usize) -> Self {
         let mut out = FrameWriter::default();
         let settings = [

@@ -55,6 +55,7 @@ pub(crate) async fn run(
 ) {
     let (role, security) = (bound.role(), bound.security);
     let Some(listener) = bound.listen() else { return };
+    // Connections that wait for the start may take at most a quarter of the limit of open connections.
     let held = Arc::new(Semaphore::new(early::HELD_MAX.min(distributor.limit() as usize / 4).max(1)));
     let accept = async {
         loop {
@@ -110,7 +111,8 @@ impl Distributor {
     }
 
     /// Gives a connection to the net thread with the fewest connections, without waiting and without checking the limit
-    /// of open connections. Closes the connection if the queue of that thread is full.
+    /// of open connections. Closes the connection if the queue of that thread is full. This is for HTTP connections to
+    /// the peer port, whose listener must not wait for a net thread.
     pub fn try_assign(&self, accepted: Accepted) {
         let thread = self.count_connection();
         if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted)).is_err() {

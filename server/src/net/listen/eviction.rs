@@ -2,8 +2,9 @@
 //! enters an [`EvictionQueue`] with a weight. When the total weight exceeds the limit, the tasks that have waited
 //! longest are evicted: they are woken and told to give up.
 //!
-//! Connections that have not begun a request wait in such a queue with a weight of 1 each. Requests whose bodies are
-//! still arriving wait in another, weighted by their size in bytes.
+//! Connections that have not begun a request wait in such a queue with a weight of 1 each. The accept loop evicts them
+//! with [`EvictionQueue::evict_oldest`] when it needs room. Requests whose bodies are still arriving wait in another,
+//! weighted by their size in bytes.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -12,7 +12,8 @@ use tokio::time::timeout;
 /// silent client to close its side.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many bytes of a request are still read and discarded after the server has answered it early, usually with an
-/// error. This is more than the largest JSON request that is accepted.
+/// error. This is more than the largest JSON request that is accepted, so the sender of any such request gets to read
+/// the response.
 pub(crate) const REFUSED_BODY_BYTES_MAX: usize = 64 << 20;
 
 /// A connection over TCP or a unix socket, encrypted or not.

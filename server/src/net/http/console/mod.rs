@@ -54,7 +54,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Supplies the data that the console shows and that etcd's API does not provide, as JSON for the page. The member
 /// implements this trait. The console authorizes the user before it calls a method.
 pub trait ConsoleSource: Send + Sync {
-    /// Whether the member serves clients. Before that, it may not have applied the latest users and rights.
+    /// Whether the member has begun to serve clients. Until then, it may not have applied the latest users and rights.
     fn is_ready(&self) -> bool;
 
     /// Returns the members of the cluster with the state of each, and the active alarms. Serves `/api/cluster`.
@@ -84,7 +84,8 @@ impl fmt::Debug for ConsoleOptions {
     }
 }
 
-/// Answers one request to a port of the console. `http1` is `None` if the request came over HTTP/2.
+/// Answers one request to a port of the console. `http1` serves to tell an HTTP/1 connection that the call may run
+/// indefinitely; it is `None` if the request came over HTTP/2.
 pub(super) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,

@@ -157,7 +157,7 @@ async fn printed<D: Handler>(
     message: Bytes,
 ) -> Result<ResponseBody, Error> {
     let is_large = message.len() > INLINE_BYTES_MAX;
-    // Most of a large answer is base64, which takes four thirds.
+    // An estimate: most of a large answer is base64, which takes 4/3 of the bytes, and field names add some more.
     let text_bytes = message.len() * 3 / 2;
     let counted = message.len() + text_bytes;
     let mut share = if message.len() <= limits::ANSWER_PROGRESS_BYTES {

@@ -112,7 +112,7 @@ impl Reader {
     /// Receives the next piece of the body.
     async fn receive(&mut self) -> Result<(), Status> {
         let waiting = self.own_bytes.unwrap_or(0) + self.documents.held_bytes();
-        // Nothing is read meanwhile, so the client's window closes.
+        // A large request must first reserve memory. Nothing is read while it waits, so flow control stops the client.
         if self.own_bytes.is_some() && waiting > STREAM_WINDOW_BYTES as usize && !self.request.has_memory() {
             let bytes_max = document_bytes_max(self.message_bytes_max);
             poll_fn(|cx| self.request.poll_memory(bytes_max, cx)).await?;

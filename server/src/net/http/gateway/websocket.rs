@@ -58,8 +58,9 @@ fn has_token(headers: &HeaderMap, name: header::HeaderName, wanted: &str) -> boo
     values.any(|value| value.split(',').any(|token| token.trim().eq_ignore_ascii_case(wanted)))
 }
 
-/// Answers an upgrade request for the gateway path `path`. If the request is valid, stores an [`Upgrade`] in `slot` for
-/// the connection to pick up, and returns `101 Switching Protocols`. Otherwise returns an error response.
+/// Answers an upgrade request for the gateway path `path` from the client that `context` describes. If the request is
+/// valid, stores an [`Upgrade`] in `slot` for the connection to pick up, and returns `101 Switching Protocols`.
+/// Otherwise returns an error response.
 pub(crate) fn accept(
     head: &request::Parts,
     path: String,

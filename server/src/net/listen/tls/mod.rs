@@ -130,7 +130,7 @@ pub(crate) fn versions(versions: Versions) -> Vec<&'static rustls::SupportedProt
 }
 
 /// Returns the cryptographic algorithms for rustls, with the cipher suites of TLS 1.2 restricted to the configured
-/// ones. Those of TLS 1.3 are always enabled.
+/// ones, if any are configured. Those of TLS 1.3 are always enabled.
 pub(crate) fn provider(options: &TlsOptions) -> CryptoProvider {
     let mut provider = daymark_tls::provider();
     let wanted = |suite: &SupportedCipherSuite| match suite {

@@ -24,9 +24,10 @@ pub struct OwnCertificate {
 }
 
 impl OwnCertificate {
-    /// Logs the problems of the certificate in `identity`, and returns its description. The certificate was read from
-    /// `path`, which the flag named `flag` gave. `roles` are the sides of a connection on which it is presented.
-    /// `authorities` are the CAs that the other end trusts, if they are known.
+    /// Logs the problems of the certificate in `identity`, and returns its description with this
+    /// [`usage`](Self::usage). The certificate was read from `path`, which the flag named `flag` gave. `roles` are the
+    /// sides of a connection on which it is presented. `authorities` are the CAs that the other end trusts, if they are
+    /// known.
     pub(crate) fn check(
         (usage, flag): (&'static str, &'static str),
         path: &Path,
