@@ -1,9 +1,10 @@
 //! Accepts connections on `--listen-peer-urls`, performs the TLS handshake if there is one, and hands the connections
-//! of other members to Raft. The sockets belong to the Tokio runtime of the Raft thread, so nothing here may block.
+//! of other members to Raft. The sockets belong to the Tokio runtime of the Raft thread, so nothing here may block. TLS
+//! handshakes run on a thread of their own, so that they do not delay Raft.
 //!
-//! An unencrypted port also receives two other kinds of connections, which are recognized by their first bytes. HTTP
-//! requests, such as `/version`, go to the threads that serve clients. Connections that another member opens for this
-//! one to use go to the module `offers`.
+//! An unencrypted TCP port also receives two other kinds of connections, which are recognized by their first bytes.
+//! HTTP requests, such as `/version`, go to the threads that serve clients. Connections that another member opens for
+//! this one to use go to the module `offers`.
 
 use std::io;
 use std::net::SocketAddr;

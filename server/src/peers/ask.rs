@@ -20,8 +20,9 @@ use crate::limits;
 /// Asks the peers at `urls` one after the other, and returns the first answer, or `None` if no peer answers. Blocks the
 /// calling thread.
 ///
-/// `members` is the number of members that the caller expects. If the answer lists another number, the function asks
-/// again for a few seconds, because the peer may not have applied the latest membership change yet.
+/// `members` is the number of members that the caller expects, or `None` to accept any answer. If the answer lists
+/// another number, the function asks again for a few seconds, because the peer may not have applied the latest
+/// membership change yet.
 pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) -> Option<ClusterInfo> {
     let (runtime, tls) = runtime_and_tls(config)?;
     let first_answer = || {
@@ -100,8 +101,9 @@ fn until_known(
     }
 }
 
-/// Asks the peer at `url` for its cluster. `timeout` applies to connecting and to the answer separately. The error is a
-/// text for the log. Must run on a Tokio runtime with I/O and timers enabled.
+/// Asks the peer at `url` for its cluster. `tls` is needed only if the URL requires TLS. `timeout` applies to
+/// connecting and to the answer separately. The error is a text for the log. Must run on a Tokio runtime with I/O and
+/// timers enabled.
 pub async fn ask(url: &str, tls: Option<&PeerTls>, timeout: Duration) -> Result<ClusterInfo, String> {
     let dialed = tokio::time::timeout(timeout, dial_url(url, tls)).await;
     let stream = dialed.map_err(|_| "it took too long to connect".to_owned())?.map_err(|error| error.to_string())?;

@@ -19,11 +19,11 @@ use crate::net::listen::handshake::{HANDSHAKE_TIMEOUT, took_too_long};
 use crate::net::listen::listener::set_options;
 use crate::net::listen::tls::errors::explain_peer;
 
-/// The timeout for opening a connection, not counting the TLS handshake. Raft gives up after twice the election timeout
-/// anyway.
+/// The timeout for opening a connection, not counting the TLS handshake. Raft usually gives up earlier, after twice the
+/// election timeout.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection between members may be idle before the system sends TCP keepalive probes. Raft's own messages
-/// are more frequent than that.
+/// How long a connection between members may be idle before the system sends TCP keepalive probes. A connection that
+/// carries Raft's heartbeats is normally not idle for that long.
 pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 /// The interval between TCP keepalive probes.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -56,7 +56,8 @@ impl Offers {
         let mut waiting = self.waiting.lock();
         let offers = waiting.entry(member_id).or_default();
         offers.retain(is_open);
-        // The oldest offer is dropped, because it may be from before a power failure.
+        // The oldest offer makes room. It may be dead although it looks open, for example if the other machine has lost
+        // power.
         if offers.len() == OFFERS_MAX {
             offers.remove(0);
         }
@@ -83,7 +84,7 @@ impl Offers {
                     Some(_) => {}
                     None if has_looked => arrived.await,
                     None => {
-                        // If the process of the other member has ended, only its listener shows it. Then this fails.
+                        // This connection only tests whether the other member is running. It is refused if not.
                         drop(connect(url).await?);
                         has_looked = true;
                     }

@@ -23,6 +23,7 @@ use crate::limits;
 
 const FORMAT: u8 = 1;
 
+// The tags of questions.
 const LEASE_RENEW: u8 = 1;
 const LEASE_TIME_TO_LIVE: u8 = 2;
 const MEMBER_ADD: u8 = 3;
@@ -35,6 +36,7 @@ const MEMBER_CHANGE_FOR: u8 = 8;
 const KEYSPACE_FORMAT: u8 = 9;
 const REPORT: u8 = 10;
 
+// The tags of answers.
 const REFUSED: u8 = 1;
 const LEASE_RENEWED: u8 = 2;
 const LEASE_TIME: u8 = 3;

@@ -25,7 +25,8 @@ pub struct BookmarkWatcher {
     watcher: SlotKey,
     changed: Rc<Notify>,
     /// The current revision when the watcher started. The engine sends only later events. To keep events in order, the
-    /// caller must push those up to this revision into the sink before it awaits anything, or else drop the watcher.
+    /// caller must push those up to this revision into the sink before it awaits anything. If it cannot, it must drop
+    /// the watcher.
     pub after: i64,
 }
 

@@ -3,9 +3,10 @@
 //! Watchers that are up to date (*live*) are served by [`super::deliver`].
 //!
 //! Recent events come from the [ring](super::ring), a buffer in memory. For older ones, a thread pool reads history
-//! from disk, once for all watchers that need the same part of it. Such a read is called a *scan* here, and its result
-//! is a [`Chunk`]. A watcher is served only while its stream has *credit*, which is room in its send queue. Otherwise
-//! it is *parked* until the client has read more.
+//! from disk, once for all watchers that need the same part of it. Such a read is called a *scan* here, even if it
+//! looks up single keys, and its result is a [`Chunk`]. A watcher is served only while its stream has *credit*, which
+//! is room in its send queue. Otherwise it is *parked* until the client has read more. Watchers with the same key range
+//! and options form a *group*.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -146,8 +147,8 @@ impl CatchUp {
         }
     }
 
-    /// Queues a watcher that needs all events from `next_revision` on. Returns its new state: `Scanned` if the result
-    /// of the last scan has its next events, otherwise `Queued`.
+    /// Queues a watcher of `group` that needs all events from `next_revision` on. Returns its new state: `Scanned` if
+    /// the result of the last scan has its next events, otherwise `Queued`.
     pub(super) fn enqueue(&mut self, next_revision: i64, group: SlotKey, watcher: SlotKey) -> WatcherState {
         if self.chunk.has_next_events(group, next_revision) {
             self.served.push_back(watcher);
@@ -262,8 +263,8 @@ impl Engine {
         }
     }
 
-    /// Resumes watchers that were parked for lack of credit, if their streams have credit again. The streams take
-    /// turns.
+    /// Resumes watchers that were parked for lack of credit, if their streams have credit again. The streams are served
+    /// round-robin.
     pub(super) fn unpark(&mut self) {
         let mut unparked = 0;
         while unparked < bounds::UNPARKED_MAX

@@ -121,7 +121,7 @@ impl Engine {
     }
 }
 
-/// For how many consecutive ticks the published revision may be ahead of the mailbox.
+/// For how many consecutive ticks the current revision of the keyspace may be ahead of the mailbox.
 const MISSING_TICKS_MAX: u32 = 3;
 
 /// Removes a watcher from the live watchers of its group. The caller sets its new state.

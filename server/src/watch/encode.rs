@@ -77,8 +77,9 @@ impl Payload {
         self.bytes
     }
 
-    /// Copies the events into one buffer that all `receivers` share, if that takes less memory than a list of the events
-    /// for each of them. That is so if events are small or receivers are many. The copy counts in `backlog`.
+    /// Copies the events into one shared buffer, if that takes less memory than a list of the events for each of
+    /// `receivers` watchers. This is the case if the events are small or the watchers are many. The copy counts in
+    /// `backlog`.
     pub fn join(&mut self, receivers: usize, backlog: &Arc<Backlog>) {
         let lists_bytes = receivers.saturating_mul(self.len() * size_of::<Bytes>());
         if self.joined.is_none() && self.bytes < lists_bytes {
@@ -150,8 +151,8 @@ impl Headers {
         }
     }
 
-    /// Builds a progress notification: a response without events, which tells a watcher that it has received everything
-    /// up to `revision`.
+    /// Builds a progress response: a response without events, which tells a watcher that it has received everything up
+    /// to `revision`.
     pub fn progress(&self, revision: i64, watch_id: i64) -> pb::WatchResponse {
         pb::WatchResponse { header: Some(self.at(revision)), watch_id, ..Default::default() }
     }

@@ -135,9 +135,9 @@ pub struct Stats {
 /// in the middle of such a call, so none is lost or repeated.
 ///
 /// Invariants:
-/// - `cursor <= published revision`, and it only grows while there are watchers;
+/// - `cursor <= current revision`, and the cursor only grows while there are watchers;
 /// - a live watcher's stream has been given every matching event up to the cursor;
-/// - the mailbox wants events if and only if there are watchers.
+/// - the engine asks the apply thread for events, through the [`Mailbox`], if and only if there are watchers.
 pub struct Engine {
     // These fields never change.
     keyspace: Arc<Keyspace>,
@@ -259,7 +259,8 @@ impl Engine {
         self.on_fatal = call;
     }
 
-    /// Adds a stream without watchers. Its responses go to `sink`, whose callback the engine sets.
+    /// Adds a stream without watchers. Its responses go to `sink`. The engine sets the sink's callback, to learn when
+    /// the stream has credit again or is closed.
     pub fn open(&mut self, sink: Sink) -> StreamId {
         sink.join_backlog(&self.backlog);
         let changed = Rc::new(Notify::new());

@@ -88,7 +88,7 @@ pub enum WatcherState {
 /// revision it needs next.
 ///
 /// Invariants: `next_revision` only grows; every matching event below it was handed to the stream; a live watcher has
-/// received everything up to the cursor of the thread, and needs the revision after it.
+/// received everything up to the engine's cursor.
 #[derive(Debug)]
 pub struct Watcher {
     // These fields never change.
