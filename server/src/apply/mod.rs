@@ -69,7 +69,7 @@ pub struct Applier {
     log: Option<Wal>,
     /// Where the log may end although the state is newer, see [`Applied::log_end`].
     log_end: Option<u64>,
-    /// Where the log ended at the start. Entries before it are replayed.
+    /// Where the log ended at the start. Entries before this index are being replayed after a restart.
     replay_end: u64,
     /// Whether a write batch is open. The fields from here to `replies` belong to it.
     is_open: bool,
@@ -124,9 +124,9 @@ impl Applier {
         self.slow_after = slow_after;
     }
 
-    /// Tells the applier the last entry of the snapshot that this state was installed from, if there was one. If
-    /// nothing was applied since, the member may have crashed before its log was reset to the snapshot, so the log may
-    /// end anywhere.
+    /// Tells the applier the last entry of the snapshot that this state was installed from, or `None` if the state does
+    /// not come from a snapshot. If nothing was applied since, the member may have crashed before its log was reset to
+    /// the snapshot. [`Applier::applied`] then tells Raft to accept a log that ends before that entry.
     pub fn set_installed_snapshot(&mut self, installed: Option<LogId>) {
         if installed.is_some() && installed == self.last {
             self.log_end = Some(0);
@@ -142,8 +142,8 @@ impl Applier {
         self.log = Some(log);
     }
 
-    /// Returns the last applied entry and the membership, from which Raft resumes. Right after a start, both are
-    /// durable.
+    /// Returns the last applied entry and the membership, from which Raft resumes. Both are durable if nothing was
+    /// applied since the start.
     pub fn applied(&self) -> Applied {
         Applied { id: self.last, membership: self.state.members().membership(), log_end: self.log_end }
     }
@@ -157,8 +157,8 @@ impl Applier {
         let before = keyspace.current_revision();
         // From here on, a restart finds the new state.
         let live = keyspace.backend().open_copy(&received.install()?, CopyMode::ReadWrite)?;
-        // Permissions are published before the data that was written under them, so this reads them from a second
-        // keyspace.
+        // Permissions must be published before the data that was written under them. Replacing the keyspace publishes
+        // the data, so the tables are first read through a temporary keyspace.
         let (aside, writer) = Keyspace::open(live.clone())?;
         self.state = ReplicatedState::open(&aside)?;
         drop((aside, writer));
@@ -332,7 +332,8 @@ impl Applier {
         }
     }
 
-    /// Publishes all tables but users and roles, and then the applied index. The lessor reads the leases again.
+    /// Publishes all tables but users and roles, and then the applied index. Asks the lessor, which keeps the deadlines
+    /// of leases, to read the lease table again.
     fn publish_tables(&self) {
         self.published.alarms.store(self.state.alarms().list());
         self.published.publish_members(self.state.members().list());

@@ -24,9 +24,9 @@ pub(super) fn budget() -> Arc<Budget> {
     Budget::new(REPLIES_BYTES_MAX, REPLIES_BYTES_MAX)
 }
 
-/// Charges a large reply to `budget` until the returned [`Answer`] gives up its reservation. Small replies and errors
-/// pass unchanged. If the budget is used up, the reply is replaced with `Error::AnswerLost`, which tells the client
-/// that its write succeeded but the reply was dropped.
+/// Charges a large reply to `budget` for as long as the `share` in the returned [`Answer`] lives. Small replies and
+/// errors pass unchanged. If the budget is used up, the reply is replaced with `Error::AnswerLost`, which tells the
+/// client that its write succeeded but the reply was dropped.
 pub(super) fn reserve(result: CommandResult, budget: &Arc<Budget>) -> Answer {
     let bytes = result.as_ref().map_or(0, pairs_bytes);
     match result {

@@ -20,8 +20,8 @@ enum Task {
 }
 
 /// The sending end of the apply thread's queue, which Raft uses as its state machine. The queue needs no bound, because
-/// Raft limits the proposals in flight and pauses a replay of the log when the thread falls behind. When this value is
-/// dropped, the thread applies what is queued and ends.
+/// Raft limits the proposals in flight and pauses a replay of the log when the apply thread falls behind. When this
+/// value is dropped, the thread applies what is queued and ends.
 pub struct ApplyQueue {
     queue: UnboundedSender<Task>,
     applied: Applied,

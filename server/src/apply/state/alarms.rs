@@ -87,7 +87,7 @@ impl Alarms {
     }
 }
 
-/// Reads the alarms from a point-in-time view of the tables, to save them in an etcd snapshot file.
+/// Reads the alarms from a point-in-time view of the database, to save them in an etcd snapshot file.
 pub fn pinned(tables: &PinnedTables<'_>) -> Result<Vec<pb::AlarmMember>> {
     let alarms = tables.decoded(Family::Meta, ROWS, decode)?;
     Ok(alarms.into_iter().map(|(member_id, alarm)| member(member_id, alarm)).collect())

@@ -198,7 +198,7 @@ pub struct StoredAuth {
     pub roles: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// Reads the auth table from a point-in-time view of the tables, to save it in an etcd snapshot file.
+/// Reads the auth table from a point-in-time view of the database, to save it in an etcd snapshot file.
 pub fn pinned(tables: &PinnedTables<'_>) -> Result<StoredAuth> {
     let (is_enabled, revision) = read_config(tables)?;
     let rows = |range: [&[u8]; 2]| -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {

@@ -3,8 +3,8 @@
 //! import of an etcd snapshot file.
 //!
 //! The table has no deadlines. The lessor, a task on the leader, keeps them and proposes a command when a lease has
-//! expired. Each grant gets a serial number, so that such a command cannot hit a later lease with the same id. A
-//! checkpoint stores the remaining time of a lease, as in etcd.
+//! expired. Each grant gets a serial number, the grant number, so that such a command cannot hit a later lease with the
+//! same id. A checkpoint stores the remaining time of a lease, as in etcd.
 //!
 //! ```text
 //! family lease:  0 | id u64 BE              -> format u8 = 2 | granted TTL in seconds i64 BE |
@@ -55,7 +55,7 @@ pub struct LeaseMove {
 }
 
 /// The lease table as the apply thread sees it, including changes that are not committed to the backend yet. Only the
-/// ids are in memory, about nine bytes each. TTLs and attachments are rows in the backend.
+/// ids are in memory, so that many leases take little of it. TTLs and attachments are rows in the backend.
 ///
 /// Invariants: a key is attached to at most one lease; every attachment belongs to a lease in the table; no two grants
 /// have the same number.
@@ -85,8 +85,8 @@ impl LeaseTable {
         self.ids.contains(&id)
     }
 
-    /// Adds a lease and returns its record. Before the command was proposed, a missing id was chosen and the TTL was
-    /// raised to the minimum. Fails if the id is 0 or in use, or if the TTL is too large.
+    /// Adds a lease and returns its record. The proposing member has already chosen an id if the client gave none, and
+    /// has raised a short TTL to the minimum. Fails if the id is 0 or in use, or if the TTL is too large.
     pub fn grant(&mut self, writer: &mut Writer, id: i64, ttl_secs: i64) -> std::result::Result<LeaseRecord, Error> {
         if id == 0 {
             // etcd's lessor returns the same error.
@@ -106,8 +106,8 @@ impl LeaseTable {
         Ok(lease)
     }
 
-    /// Returns the lease `id` if the serial number of its grant is `grant`. `None` if the lease does not exist, or if
-    /// the id now belongs to a later lease.
+    /// Returns the lease `id` if its grant number is `grant`. `None` if the lease does not exist, or if the id now
+    /// belongs to a later lease.
     pub fn granted_as(&self, writer: &Writer, id: i64, grant: u64) -> Result<Option<LeaseRecord>> {
         if !self.contains(id) {
             return Ok(None);
@@ -202,7 +202,8 @@ fn encode_record(lease: &LeaseRecord) -> [u8; RECORD_BYTES] {
     record
 }
 
-/// Adds a lease to the state that is being imported. Leases must be added in the order of their grant numbers.
+/// Adds a lease to the state that is being imported. Leases must be added in the order of their grant numbers, because
+/// each call stores its lease's number as that of the last grant.
 pub fn import(import: &mut Import, lease: LeaseRecord) -> Result<()> {
     import.row(Family::Lease, &row(RECORD, lease.id), &encode_record(&lease))?;
     import.row(Family::Lease, &[LAST_GRANT], &lease.grant.to_be_bytes())

@@ -33,7 +33,8 @@ struct Checked {
 
 impl LeasePermissions {
     /// Checks that the user `who` may write all keys of the leases that `command` revokes or attaches keys to. Returns
-    /// the error for the client otherwise. `who` is `None` if the request carried no identity.
+    /// the error for the client otherwise. `table` has the users and roles. `who` is `None` if the request carried no
+    /// identity; such a caller passes only if the leases have no keys.
     pub fn check(
         &mut self,
         writer: &Writer,
@@ -47,7 +48,8 @@ impl LeasePermissions {
             return Ok(());
         }
         if authorize::is_root(table, who) {
-            // Root may attach keys that the remembered user must not write.
+            // Root needs no check. But it may attach keys that the remembered user must not write, so the cached checks
+            // of these leases no longer hold.
             ids.iter().for_each(|id| self.forget(*id));
             return Ok(());
         }

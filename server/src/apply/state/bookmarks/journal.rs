@@ -15,8 +15,8 @@ use prost::Message;
 use super::rows::{self, EventRow, JournalRecord, Totals};
 use crate::query;
 
-/// One command deletes at most about this many bytes of events, because all other writes wait for it. The leader's
-/// periodic tick commands delete the rest.
+/// One command deletes at most about this many bytes of events, because all other writes wait for it. The rest is
+/// deleted by tick commands, which the leader proposes periodically.
 pub(super) const TRIM_BYTES_MAX: usize = 4 << 20;
 /// The fixed cost of deleting one row, in bytes. It counts toward `TRIM_BYTES_MAX` in addition to the row's event.
 const ROW_BYTES: usize = 1 << 10;
@@ -29,8 +29,9 @@ pub(super) struct Journal {
     pub range: KeyRange,
     /// The acknowledged revision and the name of each bookmark that uses this journal, the slowest first.
     pub readers: BTreeSet<(i64, String)>,
-    /// While the totals in `record` stay within these limits, no bookmark exceeds its maximum lag, so the bookmarks
-    /// need not be checked one by one. The limits may be lower than necessary.
+    /// Limits for `record.totals`, the revisions and bytes that the journal has received so far. While the totals stay
+    /// within them, no bookmark has more unacknowledged events than it allows, so the bookmarks need not be checked one
+    /// by one. The limits may be lower than necessary.
     pub totals_max: Totals,
     /// The encoded size of the events that were appended for the newest revision so far.
     pub revision_bytes: i64,
@@ -57,8 +58,8 @@ impl Journal {
         self.revision_bytes += encoded.len() as i64;
     }
 
-    /// Returns the journal's totals as they were after all events up to and including `revision`. That revision must
-    /// not be below the slowest bookmark, because earlier events may have been deleted.
+    /// Returns how many revisions and bytes the journal had received up to and including `revision`. That revision must
+    /// not be below the one that the slowest bookmark has acknowledged, because earlier events may have been deleted.
     pub fn totals_at(&self, writer: &Writer, revision: i64) -> Result<Totals> {
         let mut totals = self.record.totals;
         self.visit(writer, (revision + 1, 0), self.record.last_revision, &mut |row| {

@@ -120,7 +120,7 @@ impl Bookmarks {
         self.records.get(name).map(|record| &record.bookmark)
     }
 
-    /// Whether a bookmark with this name exists and is not lost.
+    /// Whether the bookmark with this name is live, that is, exists and is not lost.
     pub fn is_live(&self, name: &str) -> bool {
         live(self.records.get(name), 0).is_ok()
     }
@@ -160,7 +160,8 @@ impl Bookmarks {
 
     /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced. Any other
     /// existing one keeps its position and gets the new lease and maximum lag; its range and `prev_kv` must match the
-    /// request. `user` becomes the owner unless the bookmark has one.
+    /// request. `user` is the caller's name, or empty if there is none; it becomes the owner unless the bookmark has
+    /// one.
     ///
     /// The request was validated, and its defaults were filled in, before it was proposed.
     pub(super) fn create(&mut self, writer: &mut Writer, request: pb::CreateRequest, user: &[u8]) -> Outcome<Bookmark> {
@@ -384,8 +385,9 @@ impl Bookmarks {
     }
 }
 
-/// Returns `record` if a consumer can resume from it. Fails with `BookmarkNotFound` if there is no record, or if `id`
-/// is neither 0 nor the bookmark's id. Fails with `BookmarkLost` if the bookmark is lost.
+/// Returns `record`, the result of a lookup by name, if a consumer can resume from it. `id` is the bookmark id that the
+/// client expects, or 0 for any; a bookmark that is created again under the same name gets a new id. Fails with
+/// `BookmarkNotFound` if there is no record or it has another id. Fails with `BookmarkLost` if the bookmark is lost.
 pub fn live(record: Option<&Record>, id: i64) -> std::result::Result<&Record, Error> {
     let record = record.filter(|record| id == 0 || id == record.bookmark.id).ok_or(Error::BookmarkNotFound)?;
     if record.is_lost() { Err(Error::BookmarkLost) } else { Ok(record) }

@@ -78,6 +78,7 @@ pub struct JournalRecord {
     /// Whether the events include the previous key-value pair.
     #[prost(bool, tag = "4")]
     pub prev_kv: bool,
+    /// What the journal has received so far.
     #[prost(message, required, tag = "5")]
     pub totals: Totals,
     /// The revision of the newest event, or the revision at which the journal was created if it has had no event.
@@ -106,8 +107,8 @@ impl Record {
         self.bookmark.state() == State::Lost
     }
 
-    /// Returns the bookmark with its lag at the time `unix_secs`, as clients see it. `journal` is the bookmark's
-    /// journal, or `None` for a lost bookmark.
+    /// Returns the bookmark with its lag (what it has not acknowledged) at the time `unix_secs`, as clients see it.
+    /// `journal` is the bookmark's journal, or `None` for a lost bookmark.
     pub fn with_lag(&self, journal: Option<&JournalRecord>, unix_secs: i64) -> Bookmark {
         let lag = journal.map_or_else(Lag::default, |journal| Lag {
             revisions: journal.totals.revisions - self.acknowledged.revisions,
