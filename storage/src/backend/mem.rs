@@ -60,7 +60,8 @@ impl MemBackend {
         Arc::new(Self { state, ..Self::default() })
     }
 
-    /// Hides the last flush from the next `looks` calls of [`Backend::get_durable`], as RocksDB may do.
+    /// Makes the next `looks` calls of [`Backend::get_durable`] return the state before the last flush. This simulates
+    /// RocksDB, whose flush may return a moment before reads see the new files.
     pub fn show_flushes_late(&self, looks: usize) {
         self.state.write().stale_reads_left = looks;
     }
@@ -148,7 +149,8 @@ impl Backend for MemBackend {
         Ok(())
     }
 
-    /// Also drops the tombstones and links that the history floor has passed, which RocksDB does some time later.
+    /// Also drops the old tombstones and rows of `Family::Next` that [`Backend::set_history_floor`] has given up.
+    /// RocksDB drops them only some time later.
     fn flush(&self) -> Result<()> {
         let mut state = self.state.write();
         let floor = state.history_floor;

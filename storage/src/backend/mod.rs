@@ -119,7 +119,7 @@ pub struct BackendSize {
 /// An ordered store of bytes. Writes are atomic but not synced: after a crash the store is at some
 /// earlier write batch, and the raft log replays the rest.
 pub trait Backend: Send + Sync + 'static {
-    /// Its directory, for messages only.
+    /// The backend's directory, for messages only.
     fn path(&self) -> &Path;
     /// Replaces `out` by the value of `key`. Returns false and empties `out` if there is none.
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
@@ -147,23 +147,23 @@ pub trait Backend: Send + Sync + 'static {
     /// Allows the backend to drop tombstones at or below `revision`, and rows of [`Family::Undo`] and [`Family::Next`]
     /// below it. As with [`Backend::drop_files_below`], this cannot be undone.
     fn set_history_floor(&self, revision: i64);
-    /// Compacts the files that overlap with `span`, and so discards overwritten rows and those below the history floor.
-    /// Slow; reads and writes continue.
+    /// Merges the files that overlap with `span` (RocksDB calls this a compaction), and so discards overwritten rows
+    /// and those below the history floor. Slow; reads and writes continue.
     fn merge(&self, family: Family, span: Span<'_>) -> Result<()>;
-    /// Compacts all files that may hold dropped or overwritten items, to free their space. Slow;
+    /// Like [`Backend::merge`], for all files that may hold dropped or overwritten rows, to free their space. Slow;
     /// reads and writes continue.
     fn reclaim(&self) -> Result<()>;
     /// The current sizes.
     fn size(&self) -> Result<BackendSize>;
-    /// Uncompressed size of the keys and values in all files, including overwritten ones. No read
-    /// returns more than this. May open every file.
+    /// Returns the uncompressed size of the keys and values in all files, including overwritten ones. This is an upper
+    /// bound for what a read can return from the files. The call may open every file.
     fn uncompressed_bytes(&self) -> Result<u64>;
     /// Writes a consistent copy of everything written so far into the new directory `dir`.
     fn checkpoint(&self, dir: &Path) -> Result<()>;
     /// Opens the copy that `checkpoint` has written into `dir`, with the settings of this backend.
     fn open_copy(&self, dir: &Path, mode: CopyMode) -> Result<Arc<dyn Backend>>;
-    /// Marks the backend as replaced: when its last user drops it, its files are removed and
-    /// unflushed changes are discarded.
+    /// Marks the backend as replaced by a snapshot: when its last user drops it, its files are removed and unflushed
+    /// changes are discarded.
     fn retire(&self);
 }
 

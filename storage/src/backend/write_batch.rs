@@ -35,9 +35,9 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// Number of changes for which memory is kept from batch to batch.
 const CHANGES_KEPT_MAX: usize = 1 << 16;
 
-/// An ordered list of changes; the last change of a key wins. Keys and values are stored in blocks,
-/// so that a large batch is never moved to a larger buffer and can be freed piece by piece. The
-/// first block is reused from batch to batch.
+/// An ordered list of changes; the last change of a key wins. Keys and values are stored in blocks of memory of about 1
+/// MiB, so that a large batch is never moved to a larger buffer and can be freed piece by piece. The first block is
+/// reused from batch to batch.
 #[derive(Default)]
 pub struct WriteBatch {
     blocks: Vec<Vec<u8>>,
@@ -116,8 +116,9 @@ impl WriteBatch {
         self.clear();
     }
 
-    /// Moves the changes of `family` after all others and sorts them by key; changes of one key keep their order. Does
-    /// nothing if the batch has several blocks, because blocks are freed in the order in which they were filled.
+    /// Moves the changes of `family` after all others and sorts them by key; changes of one key keep their order. This
+    /// only makes the write faster. It does nothing if the batch has several blocks, because [`WriteBatch::drain`]
+    /// frees block after block and so needs the changes in their original order.
     pub fn sort(&mut self, family: Family) {
         if self.blocks.len() != 1 {
             return;

@@ -102,7 +102,7 @@ impl BboltReader {
         Ok(buckets)
     }
 
-    /// Calls `visit` for all pairs of a bucket, in key order.
+    /// Calls `visit` for all pairs of a bucket, in key order. Fails at a nested bucket, because etcd's files have none.
     pub fn for_each(&self, bucket: &Bucket, visit: &mut Visit<'_>) -> Result<()> {
         self.walk(&bucket.place, &mut |flags, key, value| match flags & IS_BUCKET {
             0 => visit(key, value),

@@ -132,7 +132,8 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         Ok(())
     }
 
-    /// Whether one more record of `bytes` bytes would be stored completely.
+    /// Whether one more record of `bytes` bytes fits, with the buffered ones, into the memory or the remaining disk
+    /// space. If not, only its beginning may be stored.
     pub fn has_space_for(&self, bytes: usize) -> bool {
         let waiting = self.waiting_bytes() + bytes;
         (self.runs.is_empty() && waiting <= self.memory_bytes) || waiting as u64 <= self.space_bytes

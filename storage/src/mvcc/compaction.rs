@@ -27,8 +27,9 @@ const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
 impl Keyspace {
     /// Drops the history that no read and no watch at or above the compact revision needs, except for what a
-    /// [`Pin`](super::Pin) protects. This may wait for a flush, so the apply thread must not call it. Repeated calls
-    /// are harmless; [`Keyspace::has_history_to_drop`] tells whether a call would do anything.
+    /// [`Pin`](super::Pin) protects. This may wait for a flush, so the apply thread, which executes all writes, must
+    /// not call it. Repeated calls are harmless; [`Keyspace::has_history_to_drop`] tells whether a call would do
+    /// anything.
     ///
     /// With a history floor `F` this drops:
     /// - records of `log` below `F`: a read at `R >= F` rewinds only changes above `R`, and history
@@ -108,8 +109,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether a read or a delete has reported such a long run of old tombstones that [`Keyspace::merge_tombstones`] is
-    /// worthwhile.
+    /// Whether a read or a delete has reported such a long run of old tombstones (those at or below the history floor)
+    /// that [`Keyspace::merge_tombstones`] is worthwhile.
     pub fn has_tombstones_to_merge(&self) -> bool {
         self.shared.load().old_tombstones.load().is_some()
     }

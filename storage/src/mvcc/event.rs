@@ -21,6 +21,7 @@ pub struct KeyValue {
     pub value: Bytes,
 }
 
+/// What an [`Event`] did to its key.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub enum EventKind {
     /// The key was created or overwritten.

@@ -154,8 +154,8 @@ pub fn verify(keyspace: &Keyspace, revision: i64) -> ReadResult<KeyspaceHash> {
     Ok(kept)
 }
 
-/// Returns the sum of the record hashes when the keyspace is opened. If the stored sum is missing or does not belong to
-/// `current_revision`, computes it from all records and stores it.
+/// Returns the sum of the hashes of all live records. The keyspace calls this when it is opened. If the stored sum is
+/// missing or does not belong to `current_revision`, computes it from all records and stores it.
 pub(super) fn open(shared: &KeyspaceState, current_revision: i64) -> Result<u128> {
     if let Some((revision, sum)) = stored(shared)?
         && revision == current_revision

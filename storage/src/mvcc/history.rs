@@ -28,9 +28,9 @@ impl Keyspace {
     /// Returns the events of the keys in `range`, or of all keys if it is `None`. `with_prev` fills in [`Event::prev`].
     /// Fails with [`ReadError::Compacted`] if `from_revision` is below the compact revision.
     ///
-    /// Stops after the revision in which the events reach `bytes_max`, or in which several times as many bytes have
-    /// been read. Revisions are always complete, and at least one is read. If `from_revision` is above the current
-    /// revision, the chunk is empty and its `next_revision` is `from_revision`.
+    /// Stops after the revision in which the events reach `bytes_max`, or in which the scanned undo records, including
+    /// those of other keys, reach several times that size. Revisions are always complete, and at least one is read. If
+    /// `from_revision` is above the current revision, the chunk is empty and its `next_revision` is `from_revision`.
     pub fn history(
         &self,
         from_revision: i64,
@@ -70,12 +70,13 @@ pub(super) struct Scan<'a> {
     pub with_prev: bool,
     /// The scan stops after the revision in which the keys and values of the events reach this size.
     pub bytes_max: usize,
-    /// The compact revision. Events up to this revision have no previous pair.
+    /// The compact revision. Events up to this revision have no previous pair, because the state before them is
+    /// compacted.
     pub compact: i64,
 }
 
-/// Reads the events from `from_revision` up to and including `to`, which must be committed. Stops early at the size
-/// limit in `options`.
+/// Reads the events from `from_revision` up to and including `to`, which must have been written to the backend. Stops
+/// early at the size limit in `options`.
 pub(super) fn scan(
     shared: &KeyspaceState,
     from_revision: i64,

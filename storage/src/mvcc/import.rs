@@ -44,8 +44,8 @@ pub enum Imported<'a> {
 /// An import in progress. Create it with [`Import::begin`], add the changes and the rows of tables, and then call
 /// [`Import::finish`].
 ///
-/// Up to the compact revision, the caller supplies only the newest change of each key. Above it, the caller must supply
-/// every change.
+/// Up to the compact revision, the caller need only supply the newest change of each key. Above it, the caller must
+/// supply every change.
 pub struct Import {
     backend: Arc<dyn Backend>,
     compact_revision: i64,
@@ -128,7 +128,8 @@ impl Import {
         if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Returns the revision of the last call of [`Import::change`], or 1 before the first call.
+    /// Returns the revision of the last call of [`Import::change`]. Before the first call it is 1, the revision of an
+    /// empty store.
     pub fn revision(&self) -> i64 {
         self.last.map_or(1, |last| last.main)
     }

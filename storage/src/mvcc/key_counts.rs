@@ -59,7 +59,8 @@ const HISTORY_READS_MIN: usize = 1 << 10;
 /// A count reads at most this many history records for each key that it would read instead.
 const HISTORY_READS_PER_KEY: usize = 4;
 
-/// Maximum number of history records that are read when a store is opened: 64 MiB, or a tenth of a second.
+/// Maximum number of history records that are read when a store is opened. They have at most 64 MiB and take about a
+/// tenth of a second.
 const HISTORY_READS_AT_OPEN_MAX: usize = 1 << 17;
 
 /// Keys that are read when a store is opened, so that a small store without an index gets a complete one at once.
@@ -152,6 +153,7 @@ impl KeyCounts {
     }
 
     /// Returns the exact number of keys in `range` at `revision`, which must be neither compacted nor in the future.
+    /// Keys and history are read through `source`.
     pub fn count(&self, source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
         let Some(RangeCount { mut count, at, covered, gaps }) = self.look_up(source, range, revision)? else {
             return read::count_by_reading(source, range, revision);
@@ -191,15 +193,15 @@ impl KeyCounts {
         Ok(Some(RangeCount { count, at, covered: inside.covered, gaps: inside.gaps }))
     }
 
-    /// Returns a close upper bound for the current number of keys in `range`, without reading any key. `None` if the
-    /// index is incomplete or has missed changes.
+    /// Returns a close upper bound for the current number of keys in `range`, without reading any key. `None` until
+    /// maintenance has counted all keys, and while the index lacks changes that the full queue has dropped.
     pub fn at_most(&self, range: &KeyRange) -> Option<i64> {
         let state = self.newest()?;
         let changes: usize = state.between(state.revision, state.reached).map(|batch| batch.changes.len()).sum();
         Some(state.intervals.around(range) + changes as i64)
     }
 
-    /// Returns the current number of keys in the keyspace. `None` if the index is incomplete or has missed changes.
+    /// Returns the current number of keys in the keyspace; `None` in the same cases as for [`KeyCounts::at_most`].
     pub fn total(&self) -> Option<i64> {
         let state = self.newest()?;
         let growth: i64 = state.between(state.revision, state.reached).map(|batch| batch.growth).sum();
@@ -242,8 +244,9 @@ impl KeyCounts {
         Ok(())
     }
 
-    /// Whether the index has to be stored again before the history below the revision `floor` is dropped. After a
-    /// restart, the stored index is brought up to date from the history since it was stored.
+    /// Whether the index has to be stored again before the history below the revision `floor` is dropped. A restart
+    /// brings the stored index up to date from the history since it was stored. Without that history, all keys would
+    /// have to be counted again.
     pub fn would_be_lost(&self, floor: i64) -> bool {
         *self.stored.lock() < floor && self.state.lock().intervals.is_complete()
     }

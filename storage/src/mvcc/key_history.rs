@@ -16,7 +16,8 @@ use crate::backend::Direction;
 /// The bytes of a record that count as one more key for [`KeyHistoryBounds::unchanged_keys_max`].
 const BYTES_PER_UNCHANGED_KEY: usize = 8 << 10;
 
-/// Limits on the work of [`Keyspace::history_by_key`], which gives up when it would exceed one of them.
+/// Limits on the work of [`Keyspace::history_by_key`], which gives up when it would exceed one of them. A scan in
+/// revision order may be cheaper then.
 #[derive(Copy, Clone, Debug)]
 pub struct KeyHistoryBounds {
     /// The maximum number of keys in the range, including deleted ones, that have not changed since the first requested
@@ -24,7 +25,7 @@ pub struct KeyHistoryBounds {
     pub unchanged_keys_max: usize,
     /// The maximum number of changes to look up.
     pub changes_max: usize,
-    /// The maximum memory of the returned events.
+    /// The maximum memory of the returned events, in bytes.
     pub bytes_max: usize,
 }
 

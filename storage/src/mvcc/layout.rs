@@ -2,8 +2,8 @@
 //! these types and functions.
 //!
 //! `cur` maps each key to its newest [`Record`]. `log` maps the revision of each change to an [`UndoRecord`], which
-//! says what the change replaced; it is not the raft log. `fwd` maps the revision of a change to that of the next
-//! change of the same key. `meta` has a few rows of bookkeeping, such as the [`Position`].
+//! says what the change replaced; it is not the raft log. `fwd` maps the revision of a put to that of the next change
+//! of the same key. `meta` has a few rows of bookkeeping, such as the [`Position`].
 //!
 //! The encoding is frozen: a change needs a new format version. See `docs/formats/keyspace.md`.
 
@@ -16,8 +16,9 @@ use crate::log_id::LogId;
 
 /// Format version of a new keyspace.
 pub const FORMAT_VERSION: u32 = 1;
-/// The newest format version that this program opens. A keyspace gets it with its first bookmark. The encoding is the
-/// same, but older programs must refuse such a keyspace, because they would not keep the bookmarks up to date.
+/// The newest format version that this program opens. A keyspace gets it with its first bookmark, a stored position
+/// from which a client can resume a watch. The encoding is the same, but older programs must refuse such a keyspace,
+/// because they would not keep the bookmarks up to date.
 pub const FORMAT_VERSION_MAX: u32 = 2;
 /// Key in `meta` of the format version: four bytes, little-endian.
 pub const FORMAT_KEY: &[u8] = b"mvcc/format";

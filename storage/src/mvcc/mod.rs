@@ -222,8 +222,8 @@ impl Keyspace {
     /// needs, runs it again at a newer revision, because a read of the current revision must not
     /// fail as compacted. The result of the interrupted run must be discarded.
     ///
-    /// Returns [`ReadError::Compacted`] after [`Keyspace::READ_CURRENT_TRIES`] attempts. An attempt fails only if a
-    /// compaction and a flush finish while it runs, so `read` is then slower than both.
+    /// Returns [`ReadError::Compacted`] after [`Keyspace::READ_CURRENT_TRIES`] attempts. That is rare, because an
+    /// attempt fails only if both a compaction and a flush finish while it runs.
     pub fn read_current<T>(&self, mut read: impl FnMut(&ReadTxn) -> ReadResult<T>) -> ReadResult<T> {
         for _ in 1..Self::READ_CURRENT_TRIES {
             let txn = self.read(0)?;
@@ -250,13 +250,13 @@ impl Keyspace {
         self.shared.load().key_counts.set_keys_per_interval(keys);
     }
 
-    /// The last log entry whose changes are published.
+    /// The last Raft entry whose changes are published; `None` before the first one.
     pub fn applied(&self) -> Option<LogId> {
         self.shared.load().applied.load().as_deref().copied()
     }
 
-    /// The last log entry whose changes would survive a crash. The log may be released up to this
-    /// entry and is replayed after it.
+    /// The last Raft entry whose changes would survive a crash; `None` if there is no such entry. The Raft log may be
+    /// purged up to this entry, and a restart replays the entries after it.
     pub fn durable_applied(&self) -> Result<Option<LogId>> {
         Ok(self.shared.load().durable_position()?.and_then(|position| position.applied))
     }
@@ -290,8 +290,8 @@ impl Keyspace {
         shared.key_counts.maintain(&shared, reads_max)
     }
 
-    /// Writes the key count index to the backend, for checkpoints and for flushes that the backend
-    /// does by itself. [`Keyspace::flush`] includes it.
+    /// Writes the key count index to the backend, so that the next checkpoint, or the next flush that the backend
+    /// starts by itself, contains a recent index. [`Keyspace::flush`] does this, too.
     pub fn store_key_counts(&self) -> Result<()> {
         let shared = self.shared();
         shared.key_counts.store(&shared)
@@ -323,12 +323,13 @@ impl Keyspace {
         self.shared().backend.uncompressed_bytes()
     }
 
-    /// Bytes of keys and values in all published write batches since the start. Never decreases. One atomic load.
+    /// Bytes of keys and values in all published write batches since the start. The number never decreases, and the
+    /// call is cheap.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Acquire)
     }
 
-    /// Size of the largest record so far, with its key. One atomic load.
+    /// The size of the largest record that `cur` has ever had, including its key. The call is cheap.
     pub fn largest_record_bytes(&self) -> u64 {
         self.shared.load().largest_record_bytes.load(Ordering::Relaxed)
     }
@@ -345,7 +346,8 @@ impl Keyspace {
     }
 
     /// Calls `visit` for each committed row of a table from `start` up to `end`, or to the last row if `end` is empty,
-    /// in key order until `visit` breaks. A table is a set of rows that another module stores without history.
+    /// in key order until `visit` breaks. A table is a set of rows that the server stores without history, such as
+    /// leases or users.
     pub fn table_scan(&self, family: Family, start: &[u8], end: &[u8], visit: &mut VisitRow<'_>) -> Result<()> {
         let span = Span { start, end: (!end.is_empty()).then_some(end) };
         backend::for_each(&*self.shared().backend, family, span, visit)

@@ -73,9 +73,9 @@ impl Overlay {
         self.batch.rollback_to(mark.batch);
     }
 
-    /// Adds a change of `key` from the state `previous` to `newest`. This writes the new record, the undo record and,
-    /// if the key existed, the row of [`Family::Next`] that leads from the previous change to this one. Returns the new
-    /// record as it is stored.
+    /// Adds a change of `key` from the state `previous` to `newest`; `op` says whether it is a put or a delete. This
+    /// writes the new record, the undo record and, if the key existed, the row of [`Family::Next`] that leads from the
+    /// previous change to this one. Returns the new record as it is stored.
     pub fn change(&mut self, key: &Bytes, newest: &Record<'_>, op: Op, previous: &Record<'_>) -> &[u8] {
         let revision = newest.modified().expect("a change leads to a live key or a tombstone");
         let undo = UndoRecord { key, op, previous: *previous };
@@ -148,8 +148,9 @@ impl Overlay {
     }
 
     /// Prepares the commit. Calls `visit` with the key and newest record of each changed key that had a record before
-    /// its last change, so that the writer can cache it. Then clears the overlay, except for the batch, which is still
-    /// to be written.
+    /// its last change, so that the writer can cache it. New keys are left out, so that they do not evict keys that
+    /// change often. Then clears the overlay, except for `batch` and `key_changes`, which the writer still has to pass
+    /// on.
     pub fn finish(&mut self, mut visit: impl FnMut(&[u8], &[u8])) {
         for (key, place) in std::mem::take(&mut self.newest) {
             if self.changes[place].had_record {

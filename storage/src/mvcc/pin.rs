@@ -56,8 +56,8 @@ impl Pin {
         Ok(PinnedTables { view, position })
     }
 
-    /// Begins a read transaction at `revision`, which must be committed. Panics if `revision` was already compacted
-    /// when the pin was created.
+    /// Begins a read transaction at `revision`, which must have been written to the backend. Panics if `revision` was
+    /// already compacted when the pin was created.
     pub fn read(&self, revision: i64) -> ReadTxn {
         assert!(revision >= self.floor, "a pin holds what is above {}", self.floor);
         ReadTxn::new(self.shared.clone(), revision)
@@ -65,7 +65,7 @@ impl Pin {
 
     /// Reads the events from `from_revision` to `to_revision_inclusive`, in a chunk of about `bytes_max` bytes. This
     /// works like [`Keyspace::history`], but for all keys and without previous key-value pairs. `to_revision_inclusive`
-    /// must be committed. Panics if `from_revision` was already compacted when the pin was created.
+    /// must have been written to the backend. Panics if `from_revision` was already compacted when the pin was created.
     pub fn history(
         &self,
         from_revision: i64,

@@ -1,9 +1,9 @@
 //! Reads of keys and ranges at one revision. The server gets a [`ReadTxn`] from the keyspace to answer a Range request,
-//! on any thread. Write transactions read through the free functions of this file.
+//! on any thread. Write transactions read through the free functions of this file. These take a `Source`, which gives
+//! access to the backend and, for the writer, to its overlay of uncommitted changes.
 //!
-//! A read takes no lock that the writer takes. It finds the newest record of a key. If that record is newer than the
-//! wanted revision, the read follows the key's undo records, which say what each change replaced, back to that
-//! revision.
+//! A read never blocks the writer. It finds the newest record of a key. If that record is newer than the wanted
+//! revision, the read follows the key's undo records, which say what each change replaced, back to that revision.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ const BYTES_PER_STEP_OF_COUNT: usize = 1 << 10;
 /// Changes in memory that count as one step.
 const CHANGES_PER_STEP: usize = 16;
 
-/// The data that one read sees: the backend and, on the apply thread, the write batch in progress.
+/// The data that one read sees: the backend and, in a write transaction, the write batch in progress.
 ///
 /// A source also limits the work of the read, which it measures in *steps*. Visiting a record is one step. An undo
 /// record or a large record counts as several.
@@ -58,7 +58,8 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// Creates a source for a client's read. It has no limit of steps, and fills the backend's block cache.
+    /// Creates a source for a client's read. `overlay` is `None` except in a write transaction. The source has no limit
+    /// of steps, and fills the backend's block cache.
     pub fn new(shared: &'a KeyspaceState, overlay: Option<&'a Overlay>) -> Self {
         let (steps_left, bytes_per_step) = (Cell::new(usize::MAX), BYTES_PER_STEP);
         Self { shared, overlay, fills_cache: true, steps_left, bytes_per_step, is_wanted: None }
@@ -69,7 +70,8 @@ impl<'a> Source<'a> {
         Self { fills_cache: false, ..Self::new(shared, None) }
     }
 
-    /// Limits the read to `steps` steps. After those it continues only while `is_wanted` is given and returns true.
+    /// Limits the read to `steps` steps. After those it continues only while `is_wanted` returns true. If that is
+    /// `None`, the read fails with `TooLong` at the limit.
     pub fn within(self, steps: usize, is_wanted: Option<&'a IsWanted>) -> Self {
         Self { steps_left: Cell::new(steps), is_wanted, ..self }
     }

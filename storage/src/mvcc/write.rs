@@ -1,6 +1,7 @@
 //! The write side of the keyspace. The server's apply thread, which executes committed Raft entries, owns the only
 //! [`Writer`] and runs each command in a [`WriteTxn`]. A transaction that changes a key creates one new revision. The
-//! changes of many transactions are collected in one write batch, which is written to the database atomically.
+//! changes of many transactions are collected in one write batch. To *commit* means here to write that batch to the
+//! database (the backend) atomically; it is not Raft's commit.
 //!
 //! The writer also stores the server's tables, such as leases and users. Their rows have no revisions and no history.
 //! In this file, a pair is a [`KeyValue`], and a record is the encoded form in which the database holds a key's state.
@@ -31,9 +32,9 @@ const CACHE_OVERHEAD_BYTES: usize = 128;
 
 /// The only way to change a keyspace.
 ///
-/// Transactions, compactions and table rows gather in a write batch. `commit` writes the batch with
-/// the applied log id to the backend; `publish` then makes it visible to readers. Between the two,
-/// readers meet records that are newer than their revision and undo them.
+/// Transactions, compactions and table rows gather in a write batch. `commit` writes the batch with the applied log id
+/// to the backend; `publish` then makes it visible to readers. Between the two, readers may meet records that are newer
+/// than their revision, and find the older state through history.
 ///
 /// Invariants: `published <= committed <= latest`, for the revision, the compact revision and the applied id alike;
 /// `compact revision <= revision`. A transaction that is dropped leaves nothing in the batch.
@@ -166,7 +167,7 @@ impl Writer {
     }
 
     /// Prefetches the records of `keys`, which the caller is about to change, because one batched read costs less than
-    /// many single ones. The records are kept until the next commit.
+    /// many single ones. The records are kept until the next call or the next commit.
     pub fn read_ahead(&mut self, keys: impl Iterator<Item = Bytes>) -> Result<()> {
         self.ahead.clear();
         let is_known = |key: &Bytes| self.overlay.newest(key).is_some() || self.cache.peek(key).is_some();
@@ -202,7 +203,8 @@ impl Writer {
         }
     }
 
-    /// Raises the compact revision, as part of the batch. [`Keyspace::drop_history`] frees the space later.
+    /// Raises the compact revision, as part of the batch. [`Keyspace::drop_history`] frees the space later. Fails if
+    /// `revision` is already compacted or lies in the future.
     pub fn compact(&mut self, revision: i64) -> ReadResult<()> {
         // etcd checks in this order.
         if revision <= self.latest.compact_revision {
@@ -215,7 +217,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Sets a row in a table of another module, in the same batch. Keys of `meta` that begin with `mvcc/` are reserved.
+    /// Sets a row of one of the server's tables, as part of the batch. `family` must be `Lease` or `Meta`. Keys of
+    /// `Meta` that begin with `mvcc/` are reserved for the keyspace.
     pub fn table_put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         check_table(family, key);
         self.overlay.table_change(family, key, Some(value));
@@ -251,8 +254,9 @@ impl Writer {
         rewind::merge(cursor, own, Direction::Forward, &mut |key, value| Ok::<_, StorageError>(visit(key, value)))
     }
 
-    /// Like [`Writer::commit`]. `log_end` is one past the last durable index of the member's own log. If `applied` is
-    /// not durable in that log yet, the batch records `log_end`, because after a crash the log may really end there.
+    /// Like [`Writer::commit`], for a member that may apply entries before its own Raft log has synced them. `log_end`
+    /// is one past the last durable index of that log. If `applied` is not durable there yet, the batch records
+    /// `log_end`, so that a restart can tell a log that was merely behind from one that has lost entries.
     pub fn commit_with_log(&mut self, applied: LogId, log_end: u64) -> Result<()> {
         if log_end <= applied.index {
             let row = layout::encode_log_end(applied.index, log_end);

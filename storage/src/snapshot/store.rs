@@ -22,9 +22,9 @@ use crate::{LogId, Result, StorageError};
 pub const OUTGOING_MAX: usize = 2;
 /// How long an unused outgoing snapshot or a stalled incoming one is kept, so that its transfer can resume.
 pub const KEPT_FOR: Duration = Duration::from_secs(60);
-/// How long a snapshot counts as in use after it was last used. A receiver may be offered the same snapshot again,
-/// because raft may take it for the older one that it had requested. This must be longer than the interval between
-/// calls of [`SnapshotStore::tidy`], which renews the time of snapshots in use.
+/// How long a snapshot counts as in use after it was last used. The delay is needed because raft may offer a receiver
+/// the same snapshot again, if it mistakes it for an older one that it had requested. This must be longer than the
+/// interval between calls of [`SnapshotStore::tidy`], which renews the time of snapshots in use.
 const IN_USE_AFTER: Duration = Duration::from_secs(10);
 
 /// The outgoing and incoming snapshots of one member. Its methods may block on the disk.
@@ -98,9 +98,9 @@ impl SnapshotStore {
         })
     }
 
-    /// Returns a snapshot to send that contains at least the log entry `least`. Reuses the newest snapshot if it is
-    /// recent enough, as any is for `None`. Otherwise makes a new one with the id `random`, which takes a flush and
-    /// reads all files once for their checksums.
+    /// Returns a snapshot to send that contains at least the log entry `least`. Reuses the newest snapshot if it
+    /// contains that entry, or if `least` is `None`. Otherwise makes a new one, whose id is the random number `random`.
+    /// That takes a flush and reads all files once for their checksums.
     pub fn snapshot(&self, least: Option<LogId>, random: u64) -> Result<Arc<OutgoingSnapshot>> {
         let _making = self.making.lock();
         if let Some(made) = self.kept(least) {

@@ -1,6 +1,6 @@
 //! The receiving side of a raft snapshot, on disk. `SnapshotStore` passes the bytes from the leader to an `Incoming`,
 //! which writes the files in the order of the manifest, syncs them and verifies their checksums. The result is a
-//! [`Received`] snapshot. The apply thread installs it as the member's new state by renaming its directory.
+//! [`Received`] snapshot. The server installs it as the member's new state by renaming its directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -186,8 +186,9 @@ impl Received {
         Err(StorageError::Invariant { what })
     }
 
-    /// Makes the snapshot the member's state by renaming its directory, and returns the new path. From then on a
-    /// restart uses this state. The directory of the previous state stays, because reads may still use it.
+    /// Makes the snapshot the member's state by renaming its directory, and returns the new path. The new name has a
+    /// greater number than all earlier state directories, so from then on a restart uses this state. The directory of
+    /// the previous state stays, because reads may still use it.
     pub fn install(mut self) -> Result<PathBuf> {
         let Files { disk, dir, is_kept } = &mut self.files;
         let member = dir.parent().expect("it is a directory of the member's");

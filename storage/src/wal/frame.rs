@@ -79,7 +79,8 @@ pub struct FrameHeader {
     pub durable_before: u64,
     /// Low 32 bits of the sequence number of the frame's segment.
     pub segment: u32,
-    /// The epoch in which the frame was written. Each opening of the log begins a new epoch.
+    /// The epoch in which the frame was written. Each opening of the log begins a new epoch, so that recovery can
+    /// reject frames that an earlier torn write has left.
     pub epoch: u32,
 }
 

@@ -52,9 +52,10 @@ pub const DURATION_BUCKETS: usize = 16;
 pub struct Vote {
     /// The newest term that the member has seen.
     pub term: u64,
-    /// The candidate that it voted for in that term.
+    /// The member id of the candidate that it voted for in that term; `None` if it has not voted.
     pub voted_for: Option<u64>,
-    /// Whether a quorum has elected that candidate, as far as the member knows. A crash may lose this.
+    /// Whether a quorum has elected that candidate, as far as the member knows. A change of only this flag is not
+    /// synced, so a crash may lose it.
     pub committed: bool,
 }
 
@@ -107,8 +108,9 @@ pub struct WalOptions {
     pub identity: Identity,
     /// Never sync. A power cut then loses acknowledged entries, and usually the log cannot be opened afterwards.
     pub unsafe_no_fsync: bool,
-    /// Random number, part of each frame's checksum. Without it a client could write a value that looks like a frame,
-    /// and recovery would take it for one when it scans the bytes after a torn write.
+    /// A random number that enters each frame's checksum. The caller must set it; the default is 0. Without a random
+    /// salt a client could write a value that looks like a frame, and recovery would take it for one when it scans the
+    /// bytes after a torn write.
     pub salt: u64,
 }
 
@@ -130,11 +132,11 @@ impl WalOptions {
 /// The state in which [`Wal::open`] has found the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// The member's vote.
+    /// The member's vote; `None` if none was ever saved.
     pub vote: Option<Vote>,
     /// The last entry that was released (purged), if any was.
     pub released: Option<LogId>,
-    /// Newest entry, or the newest released one if none is left.
+    /// The newest entry, or the newest released one if no entry is left; `None` for an empty log.
     pub last: Option<LogId>,
     /// The incomplete write that a crash left at the end of the log and that was removed, if there was one.
     pub cut: Option<CutTail>,
@@ -245,7 +247,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Saves the vote, after everything that was queued before.
+    /// Saves the vote, after everything that was queued before. Fails if its term is below that of the previous vote.
     pub fn save_vote(&self, vote: Vote, done: Done) -> Result<()> {
         let mut state = self.shared.lock_running()?;
         if let Some(current) = state.vote.as_ref().filter(|current| current.term > vote.term) {
@@ -257,7 +259,7 @@ impl Wal {
     }
 
     /// Removes the entries after `last_kept`, which must be in the log or be the newest released entry. `None` removes
-    /// all entries.
+    /// all entries, which is allowed only if none has been released.
     pub fn truncate_after(&self, last_kept: Option<LogId>, done: Done) -> Result<()> {
         let mut state = self.shared.lock_running()?;
         state.tail.check_truncate(last_kept)?;
@@ -310,7 +312,7 @@ impl Wal {
         self.shared.state.lock().tail.log_id(index)
     }
 
-    /// Bytes on disk from the entry after `index` to the end of the log.
+    /// Bytes on disk from the entry after `index` to the end of the log; 0 if no later entry is on disk.
     pub fn bytes_after(&self, index: u64) -> u64 {
         match self.shared.state.lock().tail.find_after(index) {
             Some(EntryLocation::At(position)) => {
@@ -320,8 +322,8 @@ impl Wal {
         }
     }
 
-    /// The newest entry after which the log has at least `bytes` bytes, as [`Wal::bytes_after`]
-    /// counts them; none if the log is shorter.
+    /// Returns how far the log can be released if at least `bytes` bytes are to remain: the newest entry that is
+    /// followed by that many, as [`Wal::bytes_after`] counts them. `None` if the log is shorter.
     pub fn last_followed_by(&self, bytes: u64) -> Option<LogId> {
         let state = self.shared.state.lock();
         match bytes {

@@ -6,10 +6,10 @@
 //! position is a byte offset into the whole log, as if all segments were one file.
 //!
 //! A bad frame at the position X counts as a torn write, and the log ends there, unless something proves that X was
-//! durable. The proof is either the superblock's `durable_floor`, or a valid later frame whose `durable_before` is
-//! above X. Other valid frames after X prove nothing, because a power cut may keep any sectors of the one write that
-//! was not synced yet. Only the newest segment can have a torn write, because a segment is begun only after everything
-//! before it is durable.
+//! durable. The proof is either the superblock's `durable_floor`, or the `durable_before` of a valid later frame. Each
+//! records how far the log was synced when it was written, and is a proof if it is above X. Other valid frames after X
+//! prove nothing, because a power cut may keep any sectors of the one write that was not synced yet. Only the newest
+//! segment can have a torn write, because a segment is begun only after everything before it is durable.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};

@@ -61,7 +61,8 @@ impl LogSetup {
     }
 
     /// Continues the log that recovery has `found`: makes it durable, removes leftover files, and starts a new epoch.
-    /// Every frame records its epoch, so the remains of a torn write are never taken for valid frames again.
+    /// An epoch is a number that identifies one opening of the log. Every frame records its epoch, so the remains of a
+    /// torn write are never taken for valid frames again.
     pub fn reopen(&mut self, mut found: LogOnDisk) -> Result<ReadyLog> {
         if let Some((segment, _)) = found.segments.back() {
             self.rewrite_end(segment, &found)?;

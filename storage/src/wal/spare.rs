@@ -1,6 +1,6 @@
-//! Spare files for the write-ahead log: files of the size of a segment that are filled with zeros in advance, or
-//! recycled from old segments. When the log later overwrites their blocks, fdatasync need not write any metadata of the
-//! file system, which makes each sync faster.
+//! Spare files for the write-ahead log: files that wait to become segments, the fixed-size files of the log. They are
+//! filled with zeros in advance, or recycled from old segments. When the log later overwrites their blocks, fdatasync
+//! need not write any metadata of the file system, which makes each sync faster.
 //!
 //! The log's worker calls [`Spares::want`] before its current segment is full, [`Spares::take`] to begin the next
 //! segment, and [`Spares::recycle`] for a segment that it no longer needs.

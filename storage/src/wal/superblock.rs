@@ -57,7 +57,8 @@ pub struct Superblock {
     pub last_segment: u64,
     /// The member's raft vote; `None` until one is saved.
     pub vote: Option<Vote>,
-    /// The newest entry that had been released (purged) when segments were last recycled.
+    /// The newest entry that had been released (purged) when old segment files were last given up; `None` until that
+    /// first happens.
     pub released: Option<LogId>,
     /// The log was stopped cleanly: this epoch has written nothing at or after `durable_floor`.
     pub is_stopped: bool,

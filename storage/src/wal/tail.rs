@@ -61,8 +61,8 @@ impl Tail {
         }
     }
 
-    /// Sets the entry that precedes all entries that will be pushed. Recovery calls this before it reads the oldest
-    /// remaining file. Panics if there are live entries.
+    /// Sets the entry that precedes all entries that will be pushed; `None` if there is no such entry. Recovery calls
+    /// this before it reads the oldest remaining file. Panics if there are live entries.
     pub fn begin_after(&mut self, last: Option<LogId>) {
         assert!(self.slots.is_empty(), "only an empty log can begin");
         self.last = last;

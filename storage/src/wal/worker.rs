@@ -1,6 +1,6 @@
 //! The writer of the write-ahead log. `Wal` handles only queue their operations. The [`WalWorker`] takes a batch of
 //! them from the queue, writes it to the current log file (segment), syncs once, and calls each operation's callback.
-//! It also starts new segments and recycles those whose entries have all been purged.
+//! It also starts new segments and recycles those whose entries have all been released (purged).
 //!
 //! A server runs the worker on its own thread with [`run`]. A simulation calls [`WalWorker::step`] directly.
 
@@ -46,8 +46,9 @@ pub enum StepOutcome {
 /// The log consists of segment files, which hold checksummed records called frames. A small extra file, the superblock,
 /// stores the vote and says which segments are in use.
 ///
-/// Invariants: `durable <= end`; `buffer` holds the frames from `end` on; the superblock names a segment before the
-/// first frame of that segment is written; everything before a segment is durable before the segment is begun.
+/// Invariants: the synced position `durable` is at most the written position `end`; `buffer` holds the frames from
+/// `end` on; the superblock names a segment before the first frame of that segment is written; everything before a
+/// segment is durable before the segment is begun.
 pub struct WalWorker {
     // Fixed.
     shared: Arc<SharedLog>,
@@ -88,8 +89,9 @@ struct EntryPosition {
 }
 
 impl WalWorker {
-    /// Creates the worker for the log that recovery has `found`, or for a new log if that is `None`. Also returns the
-    /// recovered state. All changes that opening a log makes to its files happen here.
+    /// Creates the worker for the log that recovery has `found`, or for a new log if that is `None`. The worker holds
+    /// `lock`, the lock of the log's directory, until it is dropped. Also returns the recovered state. All changes that
+    /// opening a log makes to its files happen here.
     pub(super) fn start(
         disk: Arc<dyn Disk>,
         options: WalOptions,

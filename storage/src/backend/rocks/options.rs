@@ -1,6 +1,7 @@
 //! The configuration of RocksDB. [`RocksOptions`] holds the few settings that the server chooses. When `RocksBackend`
 //! opens a database, `database_options` and `family_options` turn them into RocksDB's options: the sizes of files and
-//! caches, the pace of compactions, and the compaction filters that discard old history.
+//! caches, the pace of compactions, and the compaction filters that discard old history. In this file a compaction is
+//! RocksDB's merging of files, not etcd's Compact request.
 
 use std::ffi::{CStr, c_char};
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ const LEVEL_BASE_BYTES: u64 = 384 << 20;
 /// Approximate input of one compaction, and so the space that it needs before it removes the old files. Files that
 /// overlap with more than this of the next level are cut smaller. RocksDB's default, 25 target files, would need 1.6
 /// GiB of free space at once. A compaction of flushed files into the first level reads all overlapping files of that
-/// level, so a smaller value makes no sense.
+/// level, so a value below the level's size would not lower the space that is needed.
 const MERGE_BYTES_MAX: u64 = LEVEL_BASE_BYTES;
 
 /// Compression by level: flushed files are not compressed.
@@ -38,8 +39,8 @@ const FLUSHED_FILES_MERGED: i32 = 10;
 const DELAYED_WRITE_RATE: &str = "delayed_write_rate=67108864";
 
 /// Maximum rate of flushes and compactions. A disk answers a sync of the log only when everything that it has received
-/// is durable. Where this was measured, it took 1.3 ms per MiB, so 90 MB at once delayed all writes by 100 ms.
-/// Therefore the disk gets small portions, at a higher rate than compactions need in the long run.
+/// is durable. Where this was measured, that took 1.3 ms per MiB, so a flush of 90 MB at once delayed all writes by 100
+/// ms. Therefore the disk gets small portions, at a higher rate than compactions need in the long run.
 const BACKGROUND_BYTES_PER_SECOND: i64 = 256 << 20;
 /// Interval at which the rate limiter grants the next portion.
 const BACKGROUND_REFILL_MICROS: i64 = 4000;
@@ -75,16 +76,18 @@ pub struct RocksOptions {
     /// Whether writes wait for free space after a flush or a compaction found none. Otherwise they
     /// fail with [`StorageError::Full`](crate::StorageError::Full) at once.
     pub waits_for_space: bool,
-    /// Whether flushed files are compressed like all others. If keys are written in order, compactions then only move
-    /// these files.
+    /// Whether flushed files of `Family::Current` are compressed like all others. Normally they are not, because a
+    /// compaction soon rewrites them. This is for imports, which write keys in order: RocksDB can then move the files
+    /// to deeper levels without rewriting them, but only if they have the same compression.
     pub compresses_flushes: bool,
 }
 
 impl RocksOptions {
     /// The default of `memory_budget_bytes`. In small stores nearly all of it caches the current values of keys.
     pub const MEMORY_BUDGET_BYTES: usize = 256 << 20;
-    /// After a crash the content of the memtables is replayed from the log: some 200,000 puts of
-    /// 256 B, half a second. Larger memtables mean fewer compactions, smaller ones faster restarts.
+    /// Maximum size of the memtables. After a crash their content is replayed from the Raft log. At this size that is
+    /// some 200,000 puts of 256 B, which take half a second. Larger memtables mean fewer compactions, smaller ones
+    /// faster restarts.
     const MEMTABLE_BYTES_MAX: usize = 96 << 20;
     /// Minimum size of the memtables.
     const MEMTABLE_BYTES_MIN: usize = 4 << 20;
@@ -104,9 +107,9 @@ impl RocksOptions {
     }
 
     /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, within
-    /// the bounds above. Under load a memtable is flushed at half of this size, because the previous one is still being
-    /// written. Every ten flushes are compacted with the whole first level, so half the size means twice the work. A
-    /// small file system gets smaller memtables, because it lacks the space for larger compactions.
+    /// the bounds above. Large memtables are cheaper, because every ten flushed files are compacted with the whole
+    /// first level, however small they are. But a small file system gets smaller memtables, because it lacks the space
+    /// for larger compactions.
     pub(super) fn memtable_bytes(&self, volume_bytes: u64) -> usize {
         let of_volume = usize::try_from(volume_bytes / Self::MEMTABLE_VOLUME_DIVISOR).unwrap_or(usize::MAX);
         let bytes_max = Self::MEMTABLE_BYTES_MAX.min(of_volume).max(Self::MEMTABLE_BYTES_MIN);
@@ -170,8 +173,9 @@ fn no_waiting() -> String {
     format!("listeners={}", NO_WAITING.to_string_lossy())
 }
 
-/// Builds the options of one column family. `floor` is the history floor, the oldest revision whose records must be
-/// kept. The compaction filters read it to discard older history and tombstones.
+/// Builds the options of one column family. `memtable_bytes` and the block `cache` are shared by all families. `floor`
+/// is the history floor, the oldest revision whose records must be kept. The compaction filters read it to discard
+/// older history and tombstones.
 pub(super) fn family_options(
     options: &RocksOptions,
     family: Family,
