@@ -61,7 +61,7 @@ pub enum Change {
 /// How a member obtains the hash of its keys.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum HashSource {
-    /// Use the running hash that every write updates. This is cheap.
+    /// Use the kept hash, which every write updates. This is cheap.
     Kept,
     /// Compute the hash anew by reading all records from the database.
     Records,

@@ -1,6 +1,7 @@
 //! The hash of the keyspace at a revision, which HashKV returns and which the corruption checks compare between
-//! members. The writer updates a stored hash with every change, so a query need not read the keys. The hash is not a
-//! checksum of the bytes on disk, and it does not resist a client that chooses values to cause a collision.
+//! members. The database holds the hash of the newest state, called the kept hash. Every write updates it, so a query
+//! need not read the keys. The hash is not a checksum of the bytes on disk, and it does not resist a client that
+//! chooses values to cause a collision.
 //!
 //! A live record is the newest record of a key that is not deleted, as the column family `cur` stores it.
 //!
@@ -67,12 +68,12 @@ pub fn of_record(key: &[u8], record: &[u8], scratch: &mut Vec<u8>) -> u128 {
 
 impl Keyspace {
     /// Returns the hash at `revision`, or at the current revision if `revision` is 0 or less. It is derived from the
-    /// stored hash, so the cost depends only on the number of changes since `revision`. Returns `None` if `give_up`
+    /// kept hash, so the cost depends only on the number of changes since `revision`. Returns `None` if `give_up`
     /// cancelled the computation.
     pub fn hash(&self, revision: i64, give_up: &GiveUp<'_>) -> ReadResult<Option<KeyspaceHash>> {
         let shared = self.shared();
         let (revision, compact_revision) = hashable(&shared, revision)?;
-        // The committed hash, which may be newer than the published revision.
+        // The kept hash is that of the last write, which may be newer than the published revision.
         let (newest, sum) = stored(&shared)?.ok_or_else(|| StorageError::Invariant {
             what: "the hash of the keyspace is missing, although it was there at the start".into(),
         })?;
@@ -154,8 +155,8 @@ pub fn verify(keyspace: &Keyspace, revision: i64) -> ReadResult<KeyspaceHash> {
     Ok(kept)
 }
 
-/// Returns the sum of the hashes of all live records. The keyspace calls this when it is opened. If the stored sum is
-/// missing or does not belong to `current_revision`, computes it from all records and stores it.
+/// Returns the kept hash. The keyspace calls this when it is opened. If the kept hash is missing or does not belong to
+/// `current_revision`, computes it from all records and stores it.
 pub(super) fn open(shared: &KeyspaceState, current_revision: i64) -> Result<u128> {
     if let Some((revision, sum)) = stored(shared)?
         && revision == current_revision
