@@ -49,9 +49,10 @@ pub struct Position {
     /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// A key that serves as a sample of the history, normally the last one that was put and still exists. A cluster
-    /// that was rebuilt may have the same id and revision but another history. So a later run reads this key at
-    /// `revision` and compares it with `witness_digest`. [`ANY_KEY`] with an empty digest means that there are no keys.
+    /// The witness: a key that serves as a sample of the history, normally the last one that was put and still exists.
+    /// A cluster that was rebuilt may have the same id and revision but another history. So a later run reads this key
+    /// at `revision` and compares it with `witness_digest`. [`ANY_KEY`] with an empty digest means that there are no
+    /// keys.
     #[prost(bytes = "bytes", tag = "3")]
     pub witness_key: bytes::Bytes,
     /// The [`digest`] of `witness_key` at `revision`.

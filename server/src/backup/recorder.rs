@@ -141,12 +141,12 @@ impl Recorder {
     /// deletes expired files.
     pub fn run_once(mut self) -> anyhow::Result<()> {
         let mut run = || {
-            // First, because the place may be full. A failure must not keep the changes from being saved. If it lasts,
-            // it fails the run at the end.
+            // Delete expired files first, because the place may be full. A failure must not keep the changes from being
+            // saved, so only the second attempt, at the end, can fail the run.
             try_to_delete_expired(&self.place, self.schedule.keep);
             let mut series = self.open_series()?;
             let fetched = self.fetch_once(&mut series);
-            // Also after a failure: if the cluster is lost, these are its last changes.
+            // Write even after a failure: if the cluster is lost, these are its last changes.
             fetched.and(self.write(&mut series))?;
             println!("backed up to revision {} in {}", series.written_revision, self.place);
             delete_expired(&self.place, self.schedule.keep)

@@ -26,8 +26,9 @@ use crate::etcd_snapshot::reader::Change;
 use crate::etcd_snapshot::restore::{NewDirectory, NewMember};
 use crate::etcd_snapshot::writer::Lease;
 
-/// A restored cluster continues at least this far above the newest revision in the backups: eleven days of 1,000 writes
-/// a second.
+/// A restored cluster continues at least this far above the newest revision in the backups. The gap must exceed the
+/// revisions that were lost with the old cluster, so that no client has seen a higher one. It covers eleven days of
+/// 1,000 writes a second.
 const REVISION_GAP: i64 = 1_000_000_000;
 
 /// The backup notes the cluster's revision every second. If the last note before the wanted time is older than this, no

@@ -32,12 +32,13 @@ use crate::etcd_snapshot::save::PieceWriter;
 
 /// Files are sent and received in parts of this size, so a failure repeats only one part. S3 demands at least 5 MiB.
 const PART_BYTES: u64 = 8 << 20;
-/// S3 allows 10,000 parts. Larger files get larger parts.
+/// A file that would need more parts than this gets larger parts, to stay safely below the 10,000 that S3 allows.
 const PARTS_MAX: u64 = 9_000;
 /// The timeout of one request. It is enough for one part at 70 kB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pauses between the attempts of a request. The first failure is mostly an idle connection that was closed.
+/// The pauses between the attempts of a request. The first retry is immediate, because the usual cause is an idle
+/// connection that the store has closed.
 const PAUSES_MILLIS: [u64; 4] = [0, 200, 1_000, 4_000];
 
 /// How an object store is reached. The key is in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.

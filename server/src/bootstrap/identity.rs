@@ -25,8 +25,8 @@ use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::config::values::{Founders, Url};
 
-/// The directory below `member` in which `daymark snapshot restore` creates the state. It is renamed when the state
-/// is complete.
+/// The directory inside `<data-dir>/member` in which `daymark snapshot restore` creates the state. It is renamed when
+/// the state is complete.
 pub const RESTORING_DIR: &str = "db.restoring";
 
 /// The result of [`bootstrap`]: what a member knows about itself and its cluster before raft starts.
@@ -70,7 +70,7 @@ pub fn discover(
     }
     refuse_lost_log(config, disk, wal_dir)?;
     refuse_unusable(disk, &config.data_dir)?;
-    // DNS records may also name a running cluster.
+    // A discovery service serves only new clusters. DNS records may also name a running one.
     if !config.cluster_is_new && matches!(discovery, Discovery::Service(_)) {
         return Err(StartError::new(
             "discovery URL should not be set when joining existing initial cluster",
@@ -147,7 +147,7 @@ fn with_founders(config: &Config, discovery: &Discovery, find_founders: FindFoun
 ///
 /// If there is a log in `wal_dir`, the identity comes from there. Otherwise this checks the flags and asks the peers:
 /// with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. It fails if the
-/// answers contradict the flags, or show that this member has run before and has lost its data. It writes nothing.
+/// flags contradict a running cluster, or if this member has run before and has lost its data. It writes nothing.
 pub fn bootstrap(
     config: &Config,
     disk: &dyn Disk,
@@ -177,13 +177,13 @@ pub fn bootstrap(
     }
     let ours = ClusterInfo { cluster_id: identity.cluster_id, members: members.clone(), removed: Vec::new() };
     for (url, theirs) in answers.iter().filter(|(_, theirs)| theirs.cluster_id != ours.cluster_id) {
-        // Member ids depend on the cluster token. With another token, the operator may replace a cluster by a new
-        // one, member by member.
+        // Member ids depend on the cluster token, so a shared id shows the same token. A cluster with another token is
+        // no reason to fail, because the operator may be replacing it by a new one, member by member.
         let has_our_token = theirs.members.iter().any(|them| ours.members.iter().any(|one| one.id == them.id));
         if has_our_token && cluster_mismatch::is_serving(theirs) {
             return Err(cluster_mismatch::refuse(&ours, theirs, url, &local_member(config)));
         }
-        // A majority may still agree.
+        // Only warn: the peer may be the one with wrong flags, and a majority of the founders may still agree with us.
         let (error, remedy) = cluster_mismatch::explain(&ours, theirs, url, &local_member(config));
         tracing::warn!(error, remedy, "a peer was started with other --initial flags");
     }
@@ -255,6 +255,7 @@ fn restarted(config: &Config, founders: &[MemberInfo], identity: Identity) -> Bo
         return Bootstrapped { identity, raft: Bootstrap::Joining, members: Vec::new() };
     }
     let by_flags = derive_identity(founders, identity.member_id);
+    // A restore replaces the lower half of the cluster id, so only the upper half is compared.
     let is_founder = config.cluster_is_new
         && restored_identity(by_flags, identity.cluster_id as u32) == identity
         && founders.iter().any(|founder| founder.id == identity.member_id);
@@ -277,7 +278,7 @@ pub fn warn_of_ignored_flags(config: &Config, identity: Identity, in_log: &[Memb
     }
     let founders = founders(config);
     let by_flags = derive_identity(&founders, identity.member_id);
-    // Without any flags a member names only itself.
+    // Without any flags a member names only itself. That is normal for a restart, and needs no warning.
     let names_others = founders.len() > 1 || in_log.len() < 2;
     if restored_identity(by_flags, identity.cluster_id as u32) == identity || !names_others {
         return;

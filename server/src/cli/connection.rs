@@ -39,7 +39,7 @@ impl ConnectionArgs {
         let connection = Connection { config, token: token.map(str::to_owned), timeout };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let outcome = runtime.block_on(command(&connection));
-        // A lookup of a host name may still wait for its answer.
+        // A lookup of a host name may still block. Dropping the runtime would wait for it.
         runtime.shutdown_background();
         outcome.map_err(|error| match error.downcast::<ClientError>() {
             Ok(error) => {

@@ -72,7 +72,7 @@ impl MemberArgs {
 
 impl Command {
     async fn execute(&self, connection: &Connection, form: Form) -> anyhow::Result<()> {
-        // The list must work without a quorum, too.
+        // `member list` must work without a quorum, so only the changes read the list linearizably.
         let Contact { client, members, .. } = connection.members(!matches!(self, Self::List)).await?;
         let cluster = client.cluster();
         let (done, member) = match self {

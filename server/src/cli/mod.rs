@@ -31,7 +31,8 @@ use crate::config::values::lookalike;
 use crate::{backup, etcd_snapshot, migrate, version};
 
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
-/// single requests of etcdctl: it would stop a continuous backup, or interrupt a migration during its switch.
+/// single requests of etcdctl: it would stop a continuous backup, or interrupt a migration while it switches to the new
+/// cluster.
 const LONG_RUNNING: [&[&str]; 3] = [&["backup", "run"], &["migrate"], &["mirror"]];
 
 /// A sub-command with its arguments.

@@ -13,7 +13,7 @@ use super::values::{lookalike, parse_signed};
 
 /// Largest file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Deepest nesting. etcd's keys need three levels.
+/// The deepest nesting that is read. It bounds the recursion of the parser, and is far more than etcd's keys need.
 const DEPTH_MAX: usize = 16;
 
 /// Reads the configuration file at `path`. Returns the settings, and warnings about unknown or duplicate keys.

@@ -113,7 +113,7 @@ impl RawSettings {
     /// Finds values that seem to contain copy-and-paste mistakes, such as quotes or invisible characters. Returns the
     /// name of each such setting with an explanation for the operator.
     pub fn strays(&self) -> impl Iterator<Item = (&'static str, String)> {
-        // The other kinds ignore the space around a value, or refuse it.
+        // Only texts and lists are checked. The other kinds ignore the space around a value, or refuse it.
         let is_text = |name: &str| find_setting(name).is_some_and(|flag| matches!(flag.kind, Kind::Text | Kind::List));
         let texts = self.values.iter().filter(move |(name, _)| is_text(name));
         texts.filter_map(|(name, value)| Some((*name, values::stray(value)?)))

@@ -136,7 +136,7 @@ pub struct Config {
     pub memory_budget_bytes: u64,
     /// The number of threads that serve client connections. 0: one for each core.
     pub net_threads: usize,
-    /// Whether the threads that a request passes are pinned to one CPU core while the load is light.
+    /// Whether the threads that a request passes through are pinned to one CPU core while the load is light.
     pub shares_core: bool,
 }
 
@@ -558,7 +558,7 @@ fn transport(given: &RawSettings, max_request_bytes: usize) -> Result<TransportO
         streams => streams,
     };
     let (interval, timeout) = (duration(given, "grpc-keepalive-interval"), duration(given, "grpc-keepalive-timeout"));
-    // As in etcd, neither counts if one of them is zero.
+    // As in etcd, both take their defaults if one of them is zero.
     let (keepalive_interval, keepalive_timeout) = match interval.is_zero() || timeout.is_zero() {
         true => (KEEPALIVE_INTERVAL_DEFAULT, KEEPALIVE_TIMEOUT_DEFAULT),
         false => (interval, timeout),

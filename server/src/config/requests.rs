@@ -51,12 +51,12 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// How long a request may wait for raft. This is long enough for one election.
+    /// How long a request may wait for raft: 5 s plus two election timeouts, so that it outlasts an election.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }
 
-    /// Shortest TTL of a lease in seconds. A lease must outlive an election.
+    /// The shortest TTL of a lease in seconds: 1.5 election timeouts, rounded up, so that a lease outlives an election.
     pub fn lease_ttl_secs_min(&self) -> i64 {
         (self.election.as_millis() * 3).div_ceil(2000) as i64
     }

@@ -94,7 +94,7 @@ const fn old(name: &'static str, kind: Kind, default: &'static str) -> Flag {
     used(name, kind, default, "old name of the flag without experimental-")
 }
 
-/// An old name without effect. A file that still has it must not keep a member from starting.
+/// An old name without effect. In a configuration file it counts as an unknown key, which causes only a warning.
 const fn old_ignored(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Flag {
     ignored(name, kind, default, "old name", why).flag_only()
 }

@@ -31,10 +31,11 @@ use crate::published::leases::LeaseRecord;
 use crate::source::ENDED_LEASE_TTL_SECS;
 
 /// The disk space that a restore needs in addition to the database: for the first file of the write-ahead log, and for
-/// the temporary files of RocksDB's compactions.
+/// the files that RocksDB writes while it merges others.
 pub const ROOM_BESIDE_STATE_BYTES: u64 = limits::WAL_SEGMENT_BYTES + (128 << 20);
 
-/// Memory for sorting. A file of 8 GiB makes 128 runs, each an open file.
+/// The memory for sorting. Each time it is full, the sorter writes a temporary file and keeps it open. This size limits
+/// a snapshot of 8 GiB to about 128 open files.
 const SORT_MEMORY_BYTES: usize = 64 << 20;
 /// More than the sorter needs for a record, besides its key and its bytes.
 const SORT_OVERHEAD_BYTES: usize = 128;

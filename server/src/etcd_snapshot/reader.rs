@@ -22,7 +22,8 @@ use crate::apply::state::auth::StoredAuth;
 
 /// The checksum after the database in a saved file.
 const CHECKSUM_BYTES: u64 = 32;
-/// The size of a database is a multiple of this. So the size shows whether there is a checksum.
+/// The size of a database is a multiple of this. So a file has a checksum if its size leaves a remainder of
+/// `CHECKSUM_BYTES`.
 const SECTOR_BYTES: u64 = 512;
 
 /// Bytes that are read at once for the checksum.

@@ -133,7 +133,8 @@ impl Export<'_> {
         let (mut next, mut buffer) = (compact.max(2), Vec::new());
         while next <= revision && sorter.has_space_for(PIECE_BYTES) {
             (self.check_cancelled)()?;
-            // In memory, small changes take several times the bytes of their keys and values.
+            // Read less than `PIECE_BYTES`: in memory, small changes take several times the bytes of their keys and
+            // values.
             let chunk = pin.history(next, revision, PIECE_BYTES / 4)?;
             next = chunk.next_revision;
             for (key, kv) in changes(chunk) {
@@ -279,7 +280,8 @@ impl Content {
         let (mut next, mut buffer) = (self.next_revision, Vec::new());
         while next <= self.revision {
             (out.check_cancelled)()?;
-            // In memory, small changes take ten times the bytes of their keys and values.
+            // Read far less than `PIECE_BYTES`: in memory, small changes take ten times the bytes of their keys and
+            // values.
             let chunk = self.pin.history(next, self.revision, PIECE_BYTES / 16)?;
             next = chunk.next_revision;
             for (key, kv) in changes(chunk) {

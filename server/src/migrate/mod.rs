@@ -40,7 +40,8 @@ use crate::source;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The switch begins only when the new cluster is at most this far behind.
 const LAG_MAX: Duration = Duration::from_millis(500);
-/// If the new cluster has not caught up after this time, the old one takes writes again.
+/// How long the switch waits for the new cluster to catch up while writes are stopped. After this time, the old cluster
+/// takes writes again.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long the command tries to disarm its alarm in the old cluster, for example during an election.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,8 +81,9 @@ struct Clusters {
 impl MigrateArgs {
     /// Runs the migration, and returns after the switch. Progress goes to stderr, and the final result to stdout.
     ///
-    /// `--command-timeout` leaves both clusters as an interrupt does. It does not end the command of `--then`, because
-    /// the switch is complete by then, and the clients have to follow.
+    /// `--command-timeout` ends the migration without cleaning up, like Ctrl-C. If the switch has begun, the old
+    /// cluster then keeps its alarm. The timeout does not end the command of `--then`, because the switch is complete
+    /// by then, and the clients have to follow.
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = Background::start()?;
         runtime.wait(self.source.within_timeout(self.migrate(&runtime))).context(

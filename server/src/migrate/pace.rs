@@ -15,7 +15,7 @@ pub const WINDOW_MAX: usize = 256;
 /// The bounds of the pause between two transactions, unless the pause is zero.
 const GAP_MIN: Duration = Duration::from_micros(20);
 const GAP_MAX: Duration = Duration::from_micros(400);
-/// If at least this many stay in order, it is cheaper to repeat the rest than to leave gaps.
+/// If at least this many stay in order, it is cheaper to repeat the rest than to pause between transactions.
 const IN_ORDER_MIN: usize = 16;
 
 /// The current batch size, and the pause between two transactions of a batch.
@@ -36,7 +36,8 @@ impl Pace {
     /// the same order. The pauses block the calling thread.
     pub async fn send<T>(&self, calls: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
         let paced = async |call| {
-            // The timers of the runtime are too coarse. The connections have their own thread.
+            // tokio's timers are too coarse for these pauses. Blocking does no harm, because the connections run on
+            // another thread.
             std::thread::sleep(self.gap);
             call.await
         };
@@ -52,7 +53,7 @@ impl Pace {
         if is_reordered && applied < IN_ORDER_MIN {
             self.gap = (2 * self.gap).clamp(GAP_MIN, GAP_MAX);
         } else if sent > 1 {
-            // Even the shortest sleep takes as long as a call.
+            // A pause below `GAP_MIN` becomes zero, because even the shortest sleep takes as long as a call.
             self.gap = Some(self.gap * 7 / 8).filter(|gap| *gap >= GAP_MIN).unwrap_or_default();
         }
     }

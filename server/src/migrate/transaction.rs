@@ -5,9 +5,9 @@
 //! has up to two comparisons as guards: it succeeds only after its predecessor, and only once. The guards test one
 //! changed key of a revision, its [witness](Revision::witness).
 //!
-//! A revision may change a key more than once, although servers refuse a transaction that puts and deletes the same
-//! key. Their check overlooks two things: a delete of all keys from some key on, and a delete in a nested transaction
-//! that follows the nested transaction with the put. The replay uses the same two forms.
+//! Servers refuse a transaction that puts and deletes the same key. Yet a revision may contain both changes, because
+//! that check overlooks two forms: a delete of all keys from some key on, and a delete in a nested transaction that
+//! follows the nested transaction with the put. The replay uses the same two forms.
 
 use std::collections::HashSet;
 
@@ -19,7 +19,7 @@ use daymark_client::{Client, ClientError, KeyRange};
 
 /// The default of `--max-txn-ops`. The operations of a nested transaction and of those around it count together.
 const OPS_MAX: usize = 128;
-/// The operations of each level of a nested transaction. Four levels fit.
+/// The maximum number of operations on each level of a nested transaction, so that four levels fit into `OPS_MAX`.
 const OPS_OF_LEVEL: usize = 32;
 /// For fewer deletes than this, it is not worth a read to find out whether one range delete can replace them.
 const RANGE_KEYS_MIN: usize = 8;

@@ -225,6 +225,7 @@ impl<'a> Inspection<'a> {
         }
         let mut names = HostNames::of_system();
         let mut resolve = |urls: &[String]| names.resolve(urls);
+        // The peers cannot be asked with an unusable certificate. Making a self-signed one would write files.
         let lacks_certificate =
             self.checks.iter().any(|check| check.subject == "certificates" && check.outcome == Outcome::Failed)
                 || config

@@ -21,6 +21,7 @@ const EXPIRY: &str = "daymark_certificate_expiry_timestamp_seconds";
 pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> {
     let of_members = survey.members.iter().map(async |member| {
         let mut ends = member.report.as_ref().map(ends_of).unwrap_or_default();
+        // A member that has this metric also reports the expiry of its peer certificate, if it has one.
         let tells = member.answer().is_some_and(|report| report.metrics.value("daymark_disk_writes_refused").is_some());
         if let Some(url) = member.listed.peer_ur_ls.first().filter(|_| !tells) {
             ends.extend(peer_certificate_expiry(connection, url).await.map(|end| ("peer", end)));

@@ -25,6 +25,7 @@ pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark
     let Some((_, report)) = survey.leader().or(survey.answers().next()) else { return Vec::new() };
     let list = async { connection.client(&report.endpoint)?.bookmarks().list().await };
     let has_any = report.metrics.series("daymark_bookmarks").any(|series| series.value > 0.0);
+    // Skip the call if the metrics could be read and show that there are no bookmarks.
     let can_list =
         report.has_leader() && report.status.is_some() && (has_any || report.metrics.value("etcd_server_id").is_none());
     let mut bookmarks = if can_list { connection.in_time(list).await.unwrap_or_default() } else { Vec::new() };

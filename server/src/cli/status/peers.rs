@@ -8,11 +8,11 @@ use super::metrics::Series;
 use super::probe::{Failure, Report};
 use super::survey::{Member, Survey};
 
-/// A member is reported as lagging if it is more than this many log entries behind the leader. etcd refuses writes when
-/// its applied index is this far behind.
+/// A member is reported as lagging if it is more than this many log entries behind the leader. The figure is etcd's,
+/// which refuses writes when its applied index is this far behind its committed index.
 pub const LAG_ENTRIES_MAX: u64 = 5000;
-/// If unknown members keep calling a member for this long, they belong to another cluster. A new member that starts
-/// asks for at most 5 s.
+/// If unknown members keep calling a member for this long, they belong to another cluster. A shorter time proves
+/// nothing, because a new member calls its peers for up to 5 s when it starts.
 const ASKING_SECS_MAX: f64 = 8.0;
 /// The metric in which a member reports the peers that it cannot reach, with cause and remedy as labels.
 const UNREACHABLE: &str = "daymark_peer_unreachable";

@@ -8,7 +8,8 @@ use super::finding::Severity::{Problem, Warning};
 use super::probe::Report;
 use super::survey::Survey;
 
-/// Less free disk space than this causes a warning. A member reserves up to this much for its own work.
+/// Less free disk space than this causes a warning. Writes may soon be refused then, because a member reserves up to
+/// this much for its own work.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Data that fills at least this percentage of the quota causes a warning.
 const QUOTA_PERCENT_MAX: u64 = 80;
