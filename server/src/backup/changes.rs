@@ -4,7 +4,7 @@
 //! A file is one [`Changes`] message in protobuf, compressed with gzip. The checksum of gzip detects damage. See
 //! `docs/formats/backup.md`.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
@@ -107,7 +107,7 @@ impl Position {
 
 /// Returns the last put in `events` whose key no later one of them deletes.
 pub fn last_live_put(events: &[Event]) -> Option<&KeyValue> {
-    let mut deleted = HashSet::new();
+    let mut deleted = BTreeSet::new();
     events.iter().rev().find_map(|event| {
         let kv = event.kv.as_ref()?;
         if event.r#type() == EventType::Delete {

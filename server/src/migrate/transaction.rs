@@ -9,7 +9,7 @@
 //! key. Their check overlooks two things: a delete of all keys from some key on, and a delete in a nested transaction
 //! that follows the nested transaction with the put. The replay uses the same two forms.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
@@ -52,7 +52,7 @@ impl Revision {
             }
         }
         for revision in revisions.iter_mut().filter(|revision| revision.changes.len() > 1) {
-            let mut later_keys = HashSet::new();
+            let mut later_keys = BTreeSet::new();
             for Change { kv, is_superseded, .. } in revision.changes.iter_mut().rev() {
                 *is_superseded = !later_keys.insert(&kv.key[..]);
             }
