@@ -4,7 +4,7 @@
 //! A file is one [`Changes`] message in protobuf, compressed with gzip. The checksum of gzip detects damage. See
 //! `docs/formats/backup.md`.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
@@ -49,9 +49,10 @@ pub struct Position {
     /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// A key that serves as a sample of the history, normally the last one that was put and still exists. A cluster
-    /// that was rebuilt may have the same id and revision but another history. So a later run reads this key at
-    /// `revision` and compares it with `witness_digest`. [`ANY_KEY`] with an empty digest means that there are no keys.
+    /// The witness: a key that serves as a sample of the history, normally the last one that was put and still exists.
+    /// A cluster that was rebuilt may have the same id and revision but another history. So a later run reads this key
+    /// at `revision` and compares it with `witness_digest`. [`ANY_KEY`] with an empty digest means that there are no
+    /// keys.
     #[prost(bytes = "bytes", tag = "3")]
     pub witness_key: bytes::Bytes,
     /// The [`digest`] of `witness_key` at `revision`.
@@ -107,7 +108,7 @@ impl Position {
 
 /// Returns the last put in `events` whose key no later one of them deletes.
 pub fn last_live_put(events: &[Event]) -> Option<&KeyValue> {
-    let mut deleted = HashSet::new();
+    let mut deleted = BTreeSet::new();
     events.iter().rev().find_map(|event| {
         let kv = event.kv.as_ref()?;
         if event.r#type() == EventType::Delete {
