@@ -726,6 +726,15 @@ mod tests {
         assert!(config("--downgrade-check-time soon").is_err());
     }
 
+    /// An empty list would enable all suites of TLS 1.2.
+    #[test]
+    fn a_list_of_only_tls_1_3_suites_is_kept() {
+        let line = "--cert-file a.pem --key-file a.key --cipher-suites TLS_AES_128_GCM_SHA256";
+        let tls = config(line).expect("accepted").0.client_tls.expect("a certificate");
+        assert_eq!(tls.cipher_suites, ["TLS_AES_128_GCM_SHA256"]);
+        assert!(config(&format!("{line} --tls-max-version TLS1.2")).is_err());
+    }
+
     #[test]
     fn a_misleading_value_causes_a_warning() {
         for (line, words) in [

@@ -25,8 +25,8 @@ pub struct TlsOptions {
     /// A client certificate must have one of these common names. Empty: any name. Only one of this list and
     /// `allowed_hostnames` may have entries.
     pub allowed_common_names: Vec<String>,
-    /// The enabled cipher suites of TLS 1.2. Empty: all of [`SERVED_SUITES`]. As in Go, the suites of TLS 1.3 are
-    /// always enabled.
+    /// The configured cipher suites. Empty: all of [`SERVED_SUITES`]. As in Go, the suites of TLS 1.3 are always
+    /// enabled, so a list of only those disables TLS 1.2.
     pub cipher_suites: Vec<&'static str>,
     pub versions: Versions,
 }
@@ -311,11 +311,13 @@ fn cipher_suites(
             suites.push(suite);
         } else if NOT_SERVED.contains(&name.as_str()) {
             warnings.push(format!("--cipher-suites: {name} is not served, since it is not safe any more"));
-        } else if !ALWAYS_ON.contains(&name.as_str()) {
+        } else if let Some(suite) = ALWAYS_ON.iter().find(|suite| *suite == name) {
+            suites.extend(versions.tls13.then_some(*suite));
+        } else {
             return Err(format!("unexpected TLS cipher suite {name:?}"));
         }
     }
-    if !names.is_empty() && suites.is_empty() && !(versions.tls13 && names.iter().any(|n| ALWAYS_ON.contains(&&**n))) {
+    if !names.is_empty() && suites.is_empty() {
         return Err(format!("--cipher-suites: none of these is served; choose from {}", SERVED_SUITES.join(", ")));
     }
     Ok(suites)

@@ -464,6 +464,7 @@ fn versions_and_suites_are_as_configured() {
         // Suites are of TLS 1.2; TLS 1.3 keeps its own.
         (suites(&[aes256]), vec![(tls12, Some(aes256)), (tls13, None)], vec![(tls12, Some(chacha))]),
         (suites(&[aes256, chacha]), vec![(tls12, Some(aes256)), (tls12, Some(chacha))], vec![]),
+        (suites(&["TLS_AES_128_GCM_SHA256"]), vec![(tls13, None)], vec![(tls12, None)]),
     ] {
         run(serve(&options), |server| {
             let authority = &authority;
