@@ -49,38 +49,57 @@ fn a_lone_member_rests_after_its_start_and_after_a_write() {
     eventually("it rests after a write", || wakes_per_second(&server) <= WAKES_PER_SECOND_MAX);
 }
 
+/// The threads that a request passes.
+const REQUEST_PATH: [&str; 4] = ["net-0", "raft", "wal", "apply"];
+
+/// A file in the /proc directory of the thread with this name; empty if the kernel has no such file.
+fn thread_file(server: &Server, name: &str, file: &str) -> String {
+    let mut threads = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs").flatten();
+    let is_named = |comm: String| comm.trim_end() == name;
+    let thread = threads.find(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(is_named));
+    fs::read_to_string(thread.expect("the thread runs").path().join(file)).unwrap_or_default()
+}
+
 /// The cores that the thread with this name may use, as a list such as `0-3`.
 fn cores_of(server: &Server, name: &str) -> String {
-    let threads = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs").flatten();
-    let mut statuses = threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok());
-    let status = statuses.find(|status| status.starts_with(&format!("Name:\t{name}\n"))).expect("the thread runs");
+    let status = thread_file(server, name, "status");
     status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("a list").trim().to_owned()
+}
+
+/// Whether the kernel reports that the request path has waited for a core less than a fifth as long as it has run.
+fn has_found_idle_cores(server: &Server) -> bool {
+    let sum = |field: usize| -> u64 {
+        let nanos = |name| thread_file(server, name, "schedstat").split(' ').nth(field)?.parse::<u64>().ok();
+        REQUEST_PATH.into_iter().filter_map(nanos).sum()
+    };
+    5 * sum(1) < sum(0)
 }
 
 #[test]
 fn the_request_path_shares_a_core_under_a_light_load() {
-    let [shared, free] =
-        [&[][..], &["--daymark-share-core=false"]].map(|flags| Server::start(&Program::daymark(), flags));
-    let all = cores_of(&free, "apply");
-    let has_statistics = fs::read_to_string("/proc/self/schedstat").is_ok_and(|times| !times.starts_with("0 "));
-    if !all.contains(['-', ',']) || !has_statistics {
-        let why = "there is one core, or the kernel has no scheduler statistics";
-        return daymark_tests::skip::unable("the_request_path_shares_a_core_under_a_light_load", why);
-    }
-    let path = |server| ["net-0", "raft", "wal", "apply"].map(|name| cores_of(server, name));
-    let runtime = runtime();
-    eventually("they share one core", || {
+    let start = |flags| Server::start(&Program::daymark(), flags);
+    let (shared, free) = (start(&[]), start(&["--daymark-share-core=false"]));
+    let (all, runtime, begun) = (cores_of(&free, "apply"), runtime(), Instant::now());
+    let path = || REQUEST_PATH.map(|name| cores_of(&shared, name));
+    let is_one_core = |cores: [String; 4]| cores[0].parse::<usize>().is_ok() && cores.iter().all(|of| *of == cores[0]);
+    let mut is_pinned = false;
+    while !is_pinned && begun.elapsed() < Duration::from_secs(30) {
         for server in [&shared, &free] {
             runtime.block_on(async {
                 let client = Client::new(Config::new([server.endpoint()])).expect("a valid endpoint");
                 client.kv().put("key", "value").await.expect("it serves");
             });
         }
-        let cores = path(&shared);
-        cores[0].parse::<usize>().is_ok() && cores.iter().all(|core| *core == cores[0])
-    });
+        thread::sleep(Duration::from_millis(20));
+        is_pinned = is_one_core(path());
+    }
+    if !all.contains(['-', ',']) || !is_pinned && !has_found_idle_cores(&shared) {
+        let why = "the machine has no second idle core, or its kernel has no scheduler statistics";
+        return daymark_tests::skip::unable("the_request_path_shares_a_core_under_a_light_load", why);
+    }
+    assert!(is_pinned, "{:?}", path());
     assert_eq!([cores_of(&shared, "upkeep"), cores_of(&free, "apply")], [&all[..], &all[..]]);
-    eventually("an idle member has all cores", || path(&shared).iter().all(|cores| *cores == all));
+    eventually("an idle member has all cores", || path().iter().all(|cores| *cores == all));
 }
 
 #[test]
