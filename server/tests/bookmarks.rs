@@ -55,6 +55,23 @@ fn a_full_disk_refuses_only_new_bookmarks() {
 }
 
 #[test]
+fn a_full_disk_does_not_reveal_which_bookmarks_exist() {
+    let member = TestMember::new();
+    assert_eq!(call(&member, create("old", "a", "b", false)), Ok(()));
+    let root = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
+    member.wait(async |frontend| frontend.proposer.propose_own(Kind::UserAdd, &root).await).expect("added");
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    member.wait(async |frontend| frontend.proposer.propose_own(Kind::UserGrantRole, &grant).await).expect("granted");
+    assert_eq!(call(&member, Request::AuthEnable(pb::AuthEnableRequest {})), Ok(()));
+    let refusal = call(&member, create("new", "a", "b", false)).expect_err("the caller has not logged in");
+    member.frontend.shared.published.set_disk_space(DiskSpace::Low);
+    for name in ["old", "new"] {
+        assert_eq!(call(&member, create(name, "a", "b", false)).as_ref(), Err(&refusal), "{name}");
+    }
+    member.stop();
+}
+
+#[test]
 fn an_exceeded_quota_refuses_only_new_bookmarks() {
     let member = TestMember::with_settings(Settings { quota_bytes: 1, ..Settings::default() });
     let Request::BookmarkCreate(old) = create("old", "a", "b", false) else { unreachable!("it is a Create") };

@@ -210,7 +210,7 @@ impl Frontend {
     async fn answer(&self, context: &Context, request: Request) -> Result<Reply, Error> {
         let added_bytes = match self.check(context, &request) {
             Ok(Some(added_bytes)) => added_bytes,
-            Ok(None) | Err(Error::NoSpace) if Box::pin(self.resumes_bookmark(&request)).await? => 0,
+            Ok(None) | Err(Error::NoSpace) if Box::pin(self.resumes_bookmark(context, &request)).await? => 0,
             Ok(None) => return Err(Box::pin(self.refuse_for_quota(context, &request)).await),
             Err(error) => return Err(error),
         };
@@ -331,10 +331,15 @@ impl Frontend {
     /// Whether the request is a valid `Create` of a bookmark that exists and is not lost. It adds no data, so neither
     /// the quota nor a full disk refuses it. A consumer begins with this request, and frees space only afterwards, when
     /// it acknowledges events.
-    async fn resumes_bookmark(&self, request: &Request) -> Result<bool, Error> {
+    ///
+    /// Fails if the caller may not send this `Create`, so that such a caller does not learn whether the bookmark exists.
+    async fn resumes_bookmark(&self, context: &Context, request: &Request) -> Result<bool, Error> {
         let Request::BookmarkCreate(create) = request else { return Ok(false) };
-        let is_valid = check::request(request, self.shared.settings.max_txn_ops).is_ok();
-        Ok(is_valid && self.bookmarks.is_live(&create.name).await?)
+        if check::request(request, self.shared.settings.max_txn_ops).is_err() {
+            return Ok(false);
+        }
+        self.access.admit(context, request).await?;
+        self.bookmarks.is_live(&create.name).await
     }
 
     /// Refuses a request that exceeds the quota. The alarm stops all writes of the cluster, so it is raised only if the
