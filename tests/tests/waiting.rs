@@ -85,13 +85,12 @@ fn start_with_hanging_disk(ctl: &Etcdctl, directory: &Path) -> (Cluster, PathBuf
         cluster.wait_leader(ctl, &all) == 0
     });
     fs::write(&marker, "").expect("written");
-    runtime().block_on(async {
-        let kv = client(&cluster.endpoint(0)).kv();
-        // These are more entries than a leader sends to a member that acknowledges none.
-        for key in 0..100 {
-            kv.put(key.to_string(), "v").await.expect("two members are a quorum");
-        }
-    });
+    let runtime = runtime();
+    let kv = runtime.block_on(async { client(&cluster.endpoint(0)).kv() });
+    // These are more entries than a leader sends to a member that acknowledges none. A put may fail in an election.
+    for key in 0..100 {
+        eventually("a put with two of three members", || runtime.block_on(kv.put(key.to_string(), "v")).is_ok());
+    }
     (cluster, marker)
 }
 
@@ -226,6 +225,16 @@ fn a_voter_is_not_restarted_while_the_rest_cannot_commit() {
     let mut restart = Program::daymark().command();
     clear_settings(&mut restart);
     restart.args(["restart", "--endpoints", &cluster.endpoint(0), "--command", "false {name}"]);
-    let stderr = String::from_utf8(restart.output().expect("it runs").stderr).expect("UTF-8");
-    assert!(stderr.contains("wait for m2 to catch up"), "{stderr}");
+    // During an election, the restart is refused for another reason. `false` restarts nothing, so it can be repeated.
+    let mut refusals = String::new();
+    for _ in 0..5 {
+        let stderr = String::from_utf8(restart.output().expect("it runs").stderr).expect("UTF-8");
+        assert!(!stderr.contains("the command for"), "the command must not run: {stderr}");
+        if stderr.contains("wait for m2 to catch up") {
+            return;
+        }
+        refusals += &stderr;
+        thread::sleep(Duration::from_secs(1));
+    }
+    panic!("no refusal names m2: {refusals}");
 }
