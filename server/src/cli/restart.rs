@@ -154,9 +154,13 @@ impl Rollout<'_> {
         let settle_by = Instant::now() + SETTLE_TIMEOUT;
         let mut goal = None;
         let (id, name, command, started) = loop {
-            match self.prepare_next(&mut goal).await {
+            let had_goal = goal.is_some();
+            let attempt = self.prepare_next(&mut goal).await;
+            // The attempt that sets the goal is never the last one, because the followers had no time to reach it.
+            let is_goal_new = !had_goal && goal.is_some();
+            match attempt {
                 Ok(next) => break next,
-                Err(error) if Instant::now() >= settle_by => return Err(error),
+                Err(error) if !is_goal_new && Instant::now() >= settle_by => return Err(error),
                 Err(_) => tokio::time::sleep(POLL).await,
             }
         };
