@@ -63,9 +63,9 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep_until(deadline)
     }
 
-    /// Waits longer than openraft asks for. openraft uses this to limit messages to other members: a heartbeat to one
-    /// heartbeat interval, a vote to the shortest election timeout. Answers from distant members and slow disks would
-    /// always be late. The transport has its own timeout for each kind of message.
+    /// Waits longer than openraft asks for. openraft calls this to time out its requests to other members. It allows
+    /// one heartbeat interval for the answer to a heartbeat, and the shortest election timeout for a vote. Answers from
+    /// distant members and slow disks would always be late. The transport has its own timeout for each kind of message.
     ///
     /// Upstream: not reported. This can go when openraft's `Config` has separate timeouts for messages.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {

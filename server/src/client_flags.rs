@@ -65,7 +65,7 @@ pub struct ClientFlags {
     #[arg(long, short = 'd', hide = true)]
     discovery_srv: Option<String>,
 
-    // Without effect on a file.
+    // The remaining flags are accepted and ignored, so that command lines for etcdctl and etcdutl keep working.
     #[arg(long, hide = true)]
     discovery_srv_name: Option<String>,
     #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]

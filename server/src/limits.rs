@@ -48,11 +48,12 @@ pub const STREAMS_OF_THREAD_MAX: usize = 131_072;
 /// answers. Above this bound, connections close the streams that hold most of these bytes. A million renewals of leases
 /// take a quarter of it.
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
-/// How long one connection may run before the net thread serves others. The requests of a thousand clients take less.
-/// The same bound holds for passing applied batches to watchers.
+/// How long a net thread may work on one connection, or on passing applied batches to watchers, without a break. After
+/// this time, it runs its other tasks before it continues.
 pub const TURN_TIME_MAX: Duration = Duration::from_millis(5);
-/// Revisions that watchers receive in one turn if one of them requests its progress or is canceled. They take about as
-/// long as [`TURN_TIME_MAX`].
+/// Before a net thread answers a progress request or cancels a watcher, it delivers the events that are applied but not
+/// delivered yet. It stops after this many revisions, because new ones may arrive all the time. The rest is delivered
+/// in later turns.
 pub const REVISIONS_AT_ONCE_MAX: i64 = 4096;
 /// Memory for large requests of one net thread, until they are answered: 40 of 1.5 MB at a time. Further ones wait, and
 /// their HTTP/2 flow-control windows stay closed.
@@ -64,10 +65,25 @@ pub const PARTIAL_REQUESTS_BYTES_MAX: usize = 64 << 20;
 /// Memory for large decompressed messages of one net thread: 40 of 1.5 MB at a time. Others wait.
 pub const INFLATED_BYTES_MAX: usize = 64 << 20;
 
+/// The number of client connections for a limit of open files and the memory of the machine. With 8 GiB it is 65,536,
+/// enough for 5,000 nodes with a dozen agents each. The rest of the files is reserved, because the member stops if the
+/// log cannot open its next segment. If the limit is low, clients still get a quarter of the files, because RocksDB
+/// rarely opens all that it may.
+pub fn connections_max(files_max: u64, machine_bytes: u64) -> u64 {
+    // While a snapshot replaces the state, both are open.
+    let reserved = FILES_RESERVED + 2 * (backend_files_max(files_max) - BACKEND_FILES_MIN);
+    files_max.saturating_sub(reserved).max(files_max / 4).min(machine_bytes / 4 / CONNECTION_BYTES)
+}
+
+/// The number of files that RocksDB may open, for a limit of open files.
+pub fn backend_files_max(files_max: u64) -> u64 {
+    (files_max / 32).clamp(BACKEND_FILES_MIN, BACKEND_FILES_MAX)
+}
+
 // Streams.
 
-/// Encoded messages that wait for the client of one stream. Above this bound, the service waits. It is about
-/// what a connection sends in one turn.
+/// Bytes of encoded messages that wait for the client of one stream. Above this bound, the stream produces no more
+/// messages until the client has read some.
 pub const STREAM_QUEUE_BYTES_MAX: usize = 256 * 1024;
 /// Encoded events that wait in all watch streams of a net thread together. Above it, a stream gets its next message
 /// only when its queue is empty. So 256 clients may stop reading before the others get smaller responses.
@@ -84,7 +100,7 @@ pub const WITHDRAWAL_BYTES: usize = 2048;
 pub const QUEUE_PAUSE_MIN: Duration = Duration::from_millis(100);
 pub const QUEUE_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-// Write path.
+// Proposing and applying writes.
 
 /// Command batches of one net thread that are proposed and not answered: one is written to the log while the previous
 /// one is applied. Later commands join the next batch, so batches grow with the load, and a single client never waits.
@@ -96,9 +112,9 @@ pub const COMMAND_BATCH_BYTES_MAX: usize = 1 << 20;
 pub const COMMAND_BATCH_RESERVED_BYTES_MAX: usize = 256 << 10;
 /// A command batch with this many commands is full.
 pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
-/// A waiting command batch accepts no more commands after the request timeout divided by this number, because all of
-/// its commands time out together. A write that waits for two batches in flight waits for three syncs, so it succeeds
-/// only if a sync takes less than a third of the timeout.
+/// A batch that waits to be proposed accepts new commands only for the request timeout divided by this number. Later
+/// commands begin a new batch. All commands of a batch time out together, so a command that joined an old batch would
+/// have little time left.
 pub const COMMAND_BATCH_AGE_SHARE: u32 = 3;
 /// Commands of one net thread that wait to be proposed; more are refused. Half of this is for large requests, which
 /// have a bound of their own. The rest is enough for 64,000 small ones.
@@ -106,21 +122,31 @@ pub const COMMANDS_WAITING_BYTES_MAX: usize = 2 * LARGE_REQUESTS_BYTES_MAX;
 /// With the feature gate `PriorityRequest`, this bound replaces `COMMANDS_WAITING_BYTES_MAX` for revocations of leases.
 /// It is higher, because leases that cannot end keep the data of disconnected clients.
 pub const REVOKES_WAITING_BYTES_MAX: usize = 2 * COMMANDS_WAITING_BYTES_MAX;
-/// A read barrier that takes longer is logged and counted, as in etcd.
-pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// The interval at which a net thread looks for timed-out commands, and passes events to watchers even if nothing has
 /// woken it.
 pub const NET_TICK: Duration = Duration::from_millis(100);
 
-/// Applied batches that wait for one net thread: three seconds of 5,000 updates of 1 KiB a second. The events of
-/// further ones are read from history.
+/// Bytes of applied batches that wait for one net thread to pass their events to its watchers: three seconds of 5,000
+/// updates of 1 KiB a second. Further batches are not queued, and their events are read from history.
 pub const APPLIED_BYTES_MAX: usize = 32 << 20;
 
+// Reads.
+
+/// A read barrier that takes longer is logged and counted, as in etcd.
+pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// Bytes of key-value pairs that a range reads on the net thread. Longer ranges are read on the pool.
 pub const RANGE_INLINE_BYTES_MAX: usize = 32 << 10;
-/// Records that any read may visit on the net thread, which takes about a millisecond. Large records count as several.
-/// Longer reads continue on the pool. A count reads up to a thousand keys at each end of its range.
+/// Records (stored keys and their old versions) that a read may visit on the net thread, which takes about a
+/// millisecond. A large record counts as several. A read that needs more runs on the pool. Counting the keys of a range
+/// visits only records near its two ends; the key count index has the number of keys in between.
 pub const RANGE_INLINE_STEPS_MAX: usize = 4096;
+
+/// How often the keys that were created and deleted are entered into the key count index. That index divides the
+/// keyspace into intervals and stores the number of keys in each, so that the `count` of a Range response does not
+/// require reading the whole range.
+pub const KEY_COUNTS_INTERVAL: Duration = Duration::from_millis(50);
+
+// Transactions that write.
 
 /// Records that the ranges and historical reads of a writing transaction may visit, which takes a quarter of a second.
 /// The front end measures this before it proposes the transaction, because all other writes wait while apply runs it.
@@ -133,6 +159,9 @@ pub const TXN_READ_STEPS_EACH: usize = 16;
 /// while apply builds it. It is enough for 40 values of 1.5 MB. All members must have the same bound, see
 /// `docs/formats/commands.md`.
 pub const TXN_ANSWER_BYTES_MAX: usize = 64 << 20;
+
+// Responses.
+
 /// The memory of a pair in addition to its key and value, while a response is built.
 pub const PAIR_OVERHEAD_BYTES: usize = 256;
 /// Responses whose pairs need more memory are encoded on the pool: 2 MiB of large values, or 16,384 small pairs. On the
@@ -155,6 +184,8 @@ pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
     (all, all / 2)
 }
 
+// Deletes.
+
 /// One delete of many keys may use half of the machine's memory, but at least this much.
 pub const DELETE_MEMORY_BYTES_MIN: u64 = 256 << 20;
 /// The memory of a deleted key until it is written, in addition to twice the size of the key and its value.
@@ -172,6 +203,8 @@ pub fn delete_memory(machine_bytes: u64) -> u64 {
     (machine_bytes / 2).max(DELETE_MEMORY_BYTES_MIN)
 }
 
+// Long reads and the pool.
+
 /// The size of the pieces in which long ranges are read. After each one, the read ends if its client has disconnected.
 pub const RANGE_PIECE_BYTES: usize = 256 << 10;
 /// Pairs in the first piece of a RangeStream, as in etcd. The net thread reads it, so it is sent early.
@@ -185,6 +218,13 @@ pub const POOL_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
 pub const READ_TRIES_MAX: usize = 8;
 
+// The log.
+
+/// The size of a log file, which must fit the largest entry. Larger files would make starts slower and take more disk
+/// space: a start reads the newest file, and two or three exist, in a cluster some more.
+pub const WAL_SEGMENT_BYTES: u64 = daymark_raft::limits::BATCH_BYTES_MAX as u64 + (1 << 20);
+/// Bytes of entries that wait for the log. Raft admits fewer, so an append is never refused.
+pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
 /// The backend is flushed when more than this many bytes of the log are applied but not durable in it. This bounds the
 /// replay after a crash.
 pub const REPLAY_BYTES_MAX: u64 = 32 << 20;
@@ -208,8 +248,7 @@ pub const SNAPSHOT_LOG_STATES: u64 = 4;
 /// That log may be this large however small the state is, if the disk has the space: 90 seconds of writes at 45 MiB/s.
 pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 4 << 30;
 
-/// The interval at which the key count index is updated.
-pub const KEY_COUNTS_INTERVAL: Duration = Duration::from_millis(50);
+// Disk space.
 
 /// The interval at which the free disk space is checked. The reserve must be enough for all writes between two checks.
 pub const DISK_SPACE_INTERVAL: Duration = Duration::from_millis(100);
@@ -224,7 +263,8 @@ pub const DISK_RESERVE_BYTES_MAX: u64 = 1 << 30;
 pub const DISK_RESERVE_SMALL_SHARE: u64 = 3;
 /// Deletes are refused below this free space, because they add to history. Compaction needs it to free space.
 pub const DISK_HARD_RESERVE_BYTES: u64 = 128 << 20;
-/// A smaller volume has hardly enough space for the log.
+/// On a smaller volume, the member logs a warning, but starts. The log takes nearly all of such a volume, so writes
+/// will soon be refused.
 pub const VOLUME_BYTES_MIN: u64 = 160 << 20;
 
 /// Returns two bounds on the free space of a volume. Below the first, writes that add data are refused. Below the
@@ -234,45 +274,48 @@ pub fn disk_reserves(volume_bytes: u64) -> (u64, u64) {
     let reserve = share.min(volume_bytes / DISK_RESERVE_SMALL_SHARE);
     (reserve, DISK_HARD_RESERVE_BYTES.min(reserve / 2))
 }
-/// What a merge of flushed files may write before it removes the old ones: about the size of these files and of the
-/// first level.
+/// An estimate of the disk space that a merge (a RocksDB compaction) needs, because it writes new files before it
+/// removes the old ones. It does not limit what RocksDB writes. Defragment is refused, and no merge is started to drop
+/// deleted records, unless the disk has this much to spare, or the size of the data if that is less.
 pub const MERGE_BYTES_MAX: u64 = 768 << 20;
 
-/// Renewals of one stream that are in progress. Each forwarded one takes a part of [`PEER_QUESTIONS_MAX`].
+// Leases.
+
+/// Renewals of one LeaseKeepAlive stream that are in progress at the same time. Further requests of the stream wait.
+/// Each renewal that is forwarded to the leader counts against the leader's [`PEER_QUESTIONS_MAX`].
 pub const RENEWALS_AT_ONCE_MAX: usize = 16;
 /// The interval at which the lessor looks for expired leases.
 pub const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A command that ends leases takes no further lease once it has this many keys, which take apply some 40 ms. With a
-/// smaller bound, other leases would have to wait for large ones.
+/// Expired leases are revoked several in one command. No further lease is added to a command once its leases have this
+/// many keys together; the others go into later commands. Other writes wait while apply deletes the keys, some 40 ms
+/// for this many. The bound does not split a lease, so a command may exceed it.
 pub const LEASE_KEYS_PER_COMMAND: u64 = 4096;
 /// The interval of lease checkpoints if these are enabled, as in etcd.
 pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
-/// Bytes of keys that the permission check of a renewal reads in one turn.
+/// A renewal requires the permission to write every key of the lease. The check reads this many bytes of keys, and then
+/// lets the net thread run other tasks before it continues.
 pub const LEASE_KEYS_INLINE_BYTES_MAX: usize = 64 << 10;
-/// Leases and keys that are counted on the net thread before leases end, which takes at most a millisecond.
+/// Before leases are revoked, their keys are counted to reserve memory and disk space for the delete. The net thread
+/// counts up to this many leases and keys together, which takes at most a millisecond. More are measured on another
+/// thread.
 pub const LEASE_KEYS_COUNTED_INLINE_MAX: usize = 256;
-/// Bytes of keys in the response about one lease: some 500,000 usual keys. Kubernetes attaches at most a thousand.
+/// Bytes of keys in a LeaseTimeToLive response: some 500,000 usual keys. A request for more fails. Kubernetes attaches
+/// at most a thousand keys to a lease.
 pub const LEASE_KEYS_BYTES_MAX: usize = 64 << 20;
-
-/// How many times a login is tried if users or roles change while its password is checked.
-pub const AUTHENTICATE_TRIES_MAX: usize = 8;
-
-/// The size of a log file, which must fit the largest entry. Larger files would make starts slower and take more disk
-/// space: a start reads the newest file, and two or three exist, in a cluster some more.
-pub const WAL_SEGMENT_BYTES: u64 = daymark_raft::limits::BATCH_BYTES_MAX as u64 + (1 << 20);
-/// Bytes of entries that wait for the log. Raft admits fewer, so an append is never refused.
-pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
 
 // Auth.
 
+/// How many times a login is tried if users or roles change while its password is checked.
+pub const AUTHENTICATE_TRIES_MAX: usize = 8;
 /// A call that waits for other clients, such as Lock, renews its token this many times within the token's lifetime. So
 /// the token is valid when the wait ends.
 pub const TOKEN_USES_IN_LIFE: u32 = 3;
-/// Calls of one net thread that wait because this member may not have applied the login that created their token yet.
-/// Further ones are refused at once. A valid token never waits here, because a read barrier finds its login.
+/// Calls of one net thread whose refusal is being delayed by [`TOKEN_WAIT`]. Further ones are refused without the
+/// delay. Anybody can make up a token that causes the delay, so the number needs a bound.
 pub const TOKEN_WAITS_MAX: usize = 64;
-/// How long a call waits until the login of its token is applied. Clients wait longer, mostly five seconds, and log in
-/// again after the refusal. They must do so after a restore, which makes all tokens invalid.
+/// How long the refusal of a token is delayed if the token names a log index that this member has not applied, even
+/// after a read barrier. Such a token is made up, or was issued before a restore. etcd waits for the index until the
+/// client gives up, mostly after five seconds. This delay is shorter, so the client gets the refusal and logs in again.
 pub const TOKEN_WAIT: Duration = Duration::from_secs(1);
 
 // Snapshots.
@@ -289,7 +332,7 @@ pub const EXPORT_SORT_BYTES: usize = 32 << 20;
 /// read twice, which is slower.
 pub const EXPORT_SPACE_PARTS: u64 = 4;
 
-// Members.
+// Peer connections and membership changes.
 
 /// Connections on the peer listeners that have not identified themselves. One more closes the oldest. The other
 /// six members of the largest usual cluster open at most 30 at a time.
@@ -303,15 +346,24 @@ pub const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub const LEARNER_WAIT: Duration = Duration::from_millis(300);
 /// How long a member watches the member list for a requested change after the leader's answer was lost.
 pub const CHANGE_SEEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a member waits for a revision whose hash another member has requested.
+
+// Corruption checks.
+
+/// How long a member waits until it has applied the revision whose hash another member has requested.
 pub const HASH_WAIT: Duration = Duration::from_secs(2);
-/// How long a starting member whose data differs from another member's waits for a majority that agrees with its hash.
-/// The other members need less time to read their records, and do not answer until they have read them.
+/// For the corruption check at the start of a member. If another member reports a different hash, the starting member
+/// keeps asking those that have not answered, to find a majority with its own hash. If it has found none after this
+/// time, the start fails.
 pub const HASH_MAJORITY_WAIT: Duration = Duration::from_secs(120);
-/// The pause before a starting member asks the other members for their hashes again.
+/// In the check at the start, the pause before the members that have not answered are asked again.
 pub const HASH_AGAIN_PAUSE: Duration = Duration::from_secs(2);
-/// How long another member may take to read all of its records.
+/// For the periodic corruption check (`--corrupt-check-time`), in which each member reads all of its stored keys and
+/// values from the disk to hash them. This is how long the leader waits for the hash of another member. A member that
+/// takes longer is not compared in that round.
 pub const HASH_RECORDS_WAIT: Duration = Duration::from_secs(3600);
+
+// Asking and waiting for other members.
+
 /// The interval at which a waiting caller checks whether there is a leader.
 pub const LEADER_POLL: Duration = Duration::from_millis(20);
 /// Requests of other members that are being answered. Further ones are dropped, and asked again. Most are forwarded
@@ -321,7 +373,8 @@ pub const PEER_QUESTIONS_MAX: usize = 4096;
 pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long one peer may take to return the member list, as in etcd.
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-/// As [`ASK_TIMEOUT`], for a member of a new cluster. Such a member can start without the answer.
+/// As [`ASK_TIMEOUT`], for a founder: an initial member of a new cluster. It is shorter, because a founder can start
+/// without the answer.
 pub const ASK_TIMEOUT_OF_FOUNDERS: Duration = Duration::from_secs(1);
 /// How long a joining member repeats its request for the member list, until the list has as many members as its flags
 /// name.
@@ -332,6 +385,8 @@ pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
 pub const WAIT_LOGGED_AFTER: Duration = Duration::from_secs(5);
 /// Time until it logs that again.
 pub const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+// Peer URLs.
 
 /// Peer URLs of one member. It has one for each network and scheme.
 pub const PEER_URLS_MAX: usize = 64;
@@ -352,6 +407,8 @@ pub const WATCHERS_OF_THREAD_BYTES_MAX: usize = 1 << 30;
 /// The most memory of a watcher without its key range, including its entries in tables that have just grown. It is some
 /// 200 bytes before they grow, and some 100 if many watchers have the same range.
 pub const WATCHER_BYTES: usize = 1024;
+
+// The memory budget.
 
 /// The parts of the memory budget. Their sum is [`CACHED_FIFTHS`] of it. The rest is for the program, its connections,
 /// usual requests, merging, and free memory of the allocator. Large requests need additional memory, which has bounds
@@ -378,21 +435,6 @@ pub const CACHED_FIFTHS: u64 = 3;
 /// The most memory for the newest log entries, some 50,000 small puts. Other members mostly need these; older ones are
 /// read from the disk. A lone member keeps none.
 pub const WAL_TAIL_BYTES_MAX: u64 = 16 << 20;
-
-/// The number of client connections for a limit of open files and the memory of the machine. With 8 GiB it is 65,536,
-/// enough for 5,000 nodes with a dozen agents each. The rest of the files is reserved, because the member stops if the
-/// log cannot open its next segment. If the limit is low, clients still get a quarter of the files, because RocksDB
-/// rarely opens all that it may.
-pub fn connections_max(files_max: u64, machine_bytes: u64) -> u64 {
-    // While a snapshot replaces the state, both are open.
-    let reserved = FILES_RESERVED + 2 * (backend_files_max(files_max) - BACKEND_FILES_MIN);
-    files_max.saturating_sub(reserved).max(files_max / 4).min(machine_bytes / 4 / CONNECTION_BYTES)
-}
-
-/// The number of files that RocksDB may open, for a limit of open files.
-pub fn backend_files_max(files_max: u64) -> u64 {
-    (files_max / 32).clamp(BACKEND_FILES_MIN, BACKEND_FILES_MAX)
-}
 
 /// The effective memory budget: `given_bytes` or, if that is 0, a quarter of the machine's memory up to
 /// [`MEMORY_BUDGET_BYTES_DEFAULT`]. It is at least [`MEMORY_BUDGET_BYTES_MIN`].

@@ -45,7 +45,8 @@ pub struct Bootstrapped {
 pub type AskCluster<'a> = &'a mut dyn FnMut(&[String], Option<usize>) -> Option<ClusterInfo>;
 
 /// A function that asks all of the given peer URLs for their cluster, and returns each answer with its URL. The second
-/// argument is the id of the cluster that this member is about to create.
+/// argument is the cluster id that this member has derived from its own flags. If a peer names another id and no answer
+/// shows a running cluster, the function asks again for a few seconds.
 pub type AskFounders<'a> = &'a mut dyn FnMut(&[String], u64) -> Vec<(String, ClusterInfo)>;
 
 /// A function that replaces the host names in peer URLs by IP addresses and sorts the URLs. It may block for long.

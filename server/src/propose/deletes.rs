@@ -5,8 +5,10 @@
 //! write batch of the database. Both must be checked before the proposal: every member has to apply a committed
 //! command, and a member that crashes on it would find it in its log again after each start.
 //!
-//! The same write batch also gets a row for each key and each journal whose range contains the key. A journal is a
-//! stored copy of the events in the range of a bookmark. These rows count, too.
+//! Bookmarks add to the cost. A bookmark is a named position of a watch on a key range, which the cluster stores so
+//! that a consumer can resume there even after a compaction (see `docs/bookmarks.md`). For this, the events in its
+//! range are copied to a journal, which compaction does not remove. So the write batch also gets a row for each key and
+//! each journal whose range contains the key. These rows count, too.
 //!
 //! A reservation is either estimated, from a cheap upper bound, or measured, by reading the keys. An estimate never
 //! causes a refusal: if it does not fit, the keys are measured.
@@ -144,7 +146,9 @@ pub enum Deleted {
 /// The next step in revoking a list of expired leases, as planned by [`Deletes::measure_expired`]. It covers the first
 /// leases of the list; the others are left for later steps.
 pub struct ExpiryStep {
-    /// The command to propose. It has as many leases as one command may revoke, and may have none.
+    /// The command to propose. Leases are added to it in order, until they have [`limits::LEASE_KEYS_PER_COMMAND`] keys
+    /// together or the next one does not fit into memory. If the first lease alone does not fit, the command deletes
+    /// only a part of its keys. The command has no lease if all of them are in `without_space`.
     pub expire: LeaseExpire,
     /// Ids of the leases that have to wait, because the disk has no space for deleting their keys.
     pub without_space: Vec<i64>,
@@ -155,7 +159,8 @@ pub struct ExpiryStep {
 pub struct Deletes {
     /// Gives access to the keyspace, the settings and the threads for long reads.
     pub reader: Rc<Reader>,
-    /// Knows how many keys one batch of commands may write.
+    /// Its batcher enforces how many keys one batch of commands may write. [`Deletes::keys_per_batch`] computes that
+    /// number, and the front end passes it to the batcher at each tick.
     pub proposer: Rc<Proposer>,
     /// The reservations of all threads.
     pub reserved: Arc<Reserved>,
@@ -229,8 +234,9 @@ impl Deletes {
     /// Reserves an upper bound for deleting the keys of the leases `ids`. Returns `None` if the bound does not fit, or
     /// if the leases have too many keys to count quickly. The caller then has to measure them.
     ///
-    /// If the whole store has at most `most` keys and a delete of all of them fits, that is reserved and nothing is
-    /// read. Otherwise the keys of the leases are counted, up to a small limit.
+    /// `most` is the largest number of keys that the caller wants to delete in one command. If the whole store has no
+    /// more keys than that, and a delete of all of them fits, that is reserved and nothing is read. Otherwise the keys
+    /// of the leases are counted, up to [`limits::LEASE_KEYS_COUNTED_INLINE_MAX`].
     pub fn estimate_leases(&self, ids: &[i64], most: u64) -> Result<Option<Reservation>, Error> {
         let keyspace = self.reader.keyspace();
         let overlap = self.reader.published.journals.load().overlap();

@@ -1,6 +1,7 @@
-//! The writer of the write-ahead log. `Wal` handles only queue their operations. The [`WalWorker`] takes a batch of
-//! them from the queue, writes it to the current log file (segment), syncs once, and calls each operation's callback.
-//! It also starts new segments and recycles those whose entries have all been released (purged).
+//! The writer of the write-ahead log. A `Wal` does not write to the disk itself: it puts its operations into a queue.
+//! The [`WalWorker`] takes a batch of them from the queue, writes it to the current log file (segment), syncs once, and
+//! calls each operation's callback. It also starts new segments and recycles those whose entries have all been released
+//! (purged).
 //!
 //! A server runs the worker on its own thread with [`run`]. A simulation calls [`WalWorker::step`] directly.
 
