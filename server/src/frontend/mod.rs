@@ -332,7 +332,7 @@ impl Frontend {
     /// the quota nor a full disk refuses it. A consumer begins with this request, and frees space only afterwards, when
     /// it acknowledges events.
     ///
-    /// Fails if the caller may not send this `Create`, so that such a caller does not learn whether the bookmark exists.
+    /// Fails if the caller may not send this `Create`, so that it does not learn whether the bookmark exists.
     async fn resumes_bookmark(&self, context: &Context, request: &Request) -> Result<bool, Error> {
         let Request::BookmarkCreate(create) = request else { return Ok(false) };
         if check::request(request, self.shared.settings.max_txn_ops).is_err() {
