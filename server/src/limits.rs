@@ -337,8 +337,10 @@ pub const EXPORT_SPACE_PARTS: u64 = 4;
 /// Connections on the peer listeners that have not identified themselves. One more closes the oldest. The other
 /// six members of the largest usual cluster open at most 30 at a time.
 pub const PENDING_PEERS_MAX: usize = 256;
-/// How long a member must have been reachable to count for a membership change, as in etcd.
-pub const STEADY_MEMBER_TIME: Duration = Duration::from_secs(5);
+/// How long the leader must have heard from a member for it to count in a membership change. etcd asks for five seconds
+/// since the member has connected, and scripts wait that long. The leader notices a new member only by a heartbeat, a
+/// little later, so this is half a second less.
+pub const STEADY_MEMBER_TIME: Duration = Duration::from_millis(4500);
 /// The pause before a membership change is repeated because another one came first.
 pub const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a promotion waits until the learner has the last entries. Clients wait longer (kubeadm: two seconds). One
