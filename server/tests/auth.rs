@@ -307,7 +307,7 @@ fn a_token_stays_valid_while_its_caller_waits_for_a_lock() {
 /// Runs `test` on a member with JSON web tokens, on which root holds the lock `l` with lease 7 and bob waits for it
 /// with lease 8. `test` gets the clock of the tokens, the context of root, and the call of bob.
 fn with_jwt_waiter(test: impl AsyncFnOnce(Rc<Frontend>, &TestClock, Context, JoinHandle<Result<Reply, Error>>)) {
-    let spec = concat!("jwt,sign-method=ES256,ttl=1h,priv-key=", env!("CARGO_MANIFEST_DIR"), "/tests/keys/p256.pem");
+    let spec = "jwt,sign-method=ES256,ttl=1h,priv-key=tests/keys/p256.pem";
     let clock = Arc::new(TestClock::default());
     let member =
         TestMember::with_tokens(Tokens::with_clock(spec.parse().expect("valid"), Duration::ZERO, clock.clone()));

@@ -21,7 +21,7 @@ use daymark_tests::{
     changing::{Cluster, eventually},
     ctl::Etcdctl,
     etcd, ports,
-    process::{Program, Server, clear_settings},
+    process::{Program, Server},
     wire::runtime,
 };
 
@@ -215,26 +215,4 @@ fn a_voter_is_not_removed_while_the_rest_cannot_commit() {
     assert_eq!(cluster.ctl(&ctl, &[0], "put k v").code, Some(0));
     fs::remove_file(marker).expect("it is there");
     cluster.change(&ctl, &[0], &remove);
-}
-
-#[test]
-fn a_voter_is_not_restarted_while_the_rest_cannot_commit() {
-    let Some(ctl) = etcd::etcdctls("a_voter_is_not_restarted_while_the_rest_cannot_commit").pop() else { return };
-    let directory = tempfile::tempdir().expect("a directory");
-    let (cluster, _) = start_with_hanging_disk(&ctl, directory.path());
-    let mut restart = Program::daymark().command();
-    clear_settings(&mut restart);
-    restart.args(["restart", "--endpoints", &cluster.endpoint(0), "--command", "false {name}"]);
-    // During an election, the restart is refused for another reason. `false` restarts nothing, so it can be repeated.
-    let mut refusals = String::new();
-    for _ in 0..5 {
-        let stderr = String::from_utf8(restart.output().expect("it runs").stderr).expect("UTF-8");
-        assert!(!stderr.contains("the command for"), "the command must not run: {stderr}");
-        if stderr.contains("wait for m2 to catch up") {
-            return;
-        }
-        refusals += &stderr;
-        thread::sleep(Duration::from_secs(1));
-    }
-    panic!("no refusal names m2: {refusals}");
 }

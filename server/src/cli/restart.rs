@@ -152,15 +152,10 @@ impl Rollout<'_> {
     /// Restarts a follower, or the leader if no follower is left.
     async fn restart_next(&mut self) -> anyhow::Result<()> {
         let settle_by = Instant::now() + SETTLE_TIMEOUT;
-        let mut goal = None;
         let (id, name, command, started) = loop {
-            let had_goal = goal.is_some();
-            let attempt = self.prepare_next(&mut goal).await;
-            // The attempt that sets the goal is never the last one, because the followers had no time to reach it.
-            let is_goal_new = !had_goal && goal.is_some();
-            match attempt {
+            match self.prepare_next().await {
                 Ok(next) => break next,
-                Err(error) if !is_goal_new && Instant::now() >= settle_by => return Err(error),
+                Err(error) if Instant::now() >= settle_by => return Err(error),
                 Err(_) => tokio::time::sleep(POLL).await,
             }
         };
@@ -175,18 +170,13 @@ impl Rollout<'_> {
     }
 
     /// Chooses the next member and takes the leadership from it. Returns its id, name, command and start time.
-    ///
-    /// `goal` is the log index that the other voters must have applied. The first attempt that finds a leader sets it
-    /// to the committed index. Later attempts keep it, because followers of a busy leader are always a little behind.
-    async fn prepare_next(&self, goal: &mut Option<u64>) -> anyhow::Result<(u64, String, String, f64)> {
+    async fn prepare_next(&self) -> anyhow::Result<(u64, String, String, f64)> {
         let survey = Survey::take(self.connection, &self.endpoints).await;
         let pending = survey.members.iter().filter(|member| self.pending.contains(&member.listed.id));
         let member = pending.min_by_key(|member| is_leader(member)).context("a member has left the cluster")?;
         let name = member.name();
         let report = member.answer().filter(|_| serves(member)).with_context(|| format!("{name} does not serve"))?;
         keeps_quorum(&survey, member)?;
-        *goal = goal.or(survey.leader().and_then(|(_, leader)| leader.committed_index()));
-        others_have_caught_up(&survey, member, goal.context("no leader answers")?)?;
         if report.is_leader() {
             let others = survey.voters().filter(|other| serves(other) && other.listed.id != member.listed.id);
             let heir = others
@@ -286,20 +276,5 @@ fn keeps_quorum(survey: &Survey, member: &Member) -> anyhow::Result<()> {
     };
     let (name, needed, left) = (member.name(), survey.quorum(), serving.len());
     ensure!(left >= needed, "a restart of {name} would lose the quorum, which is {needed}, with {left} left: {remedy}");
-    Ok(())
-}
-
-/// Fails unless a quorum of voters other than `member` serves and has applied the log up to the index `goal`. A voter
-/// also serves while its disk hangs or while it receives a snapshot, but it acknowledges no writes then.
-fn others_have_caught_up(survey: &Survey, member: &Member, goal: u64) -> anyhow::Result<()> {
-    let others = survey.voters().filter(|other| other.listed.id != member.listed.id && serves(other));
-    let (current, behind): (Vec<_>, Vec<_>) =
-        others.partition(|other| other.answer().and_then(Report::applied_index) >= Some(goal));
-    ensure!(
-        current.len() >= survey.quorum(),
-        "a restart of {} would stop all writes: wait for {} to catch up with the leader",
-        member.name(),
-        listing(behind.iter().map(|other| other.name()))
-    );
     Ok(())
 }
