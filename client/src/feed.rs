@@ -208,8 +208,8 @@ impl Feed {
         let caller = &self.namespace.caller;
         let request = RangeRequest { key: self.namespace.full_key(&self.position_key), ..Default::default() };
         let answer = caller.persist(|| caller.range(request.clone())).await?;
-        // The cluster has gone back to an older state, so the received events are void. A new stream tells whether the
-        // bookmark still exists.
+        // The cluster was restored to an older state, so the received events are invalid. A new stream shows whether
+        // the bookmark still exists.
         if revision_of(answer.header.as_ref()) < self.watcher.revision() {
             self.reopen();
         }

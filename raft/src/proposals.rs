@@ -61,7 +61,7 @@ pub(crate) async fn propose(
 }
 
 /// Passes a batch to openraft, without waiting for its commit. If openraft refuses the batch, for example because this
-/// member does not lead, `origin` is told later. An error means that openraft has ended.
+/// member does not lead, it notifies `origin` later. An error means that openraft has ended.
 pub(crate) async fn append(
     raft: &DaymarkRaft,
     batch: SealedBatch,

@@ -99,8 +99,8 @@ pub trait Apply: Send + 'static {
 
 /// Implements openraft's state machine on top of an [`Apply`].
 ///
-/// openraft is told that an entry is applied as soon as the entry is queued. Clients are answered later by the apply
-/// thread, through the waiter that travels with the entry.
+/// It reports an entry to openraft as applied as soon as the entry is queued. The apply thread answers clients later,
+/// through the waiter that travels with the entry.
 pub struct StateMachine {
     /// openraft requires `Sync`; the lock is never contended.
     apply: Mutex<Box<dyn Apply>>,
@@ -330,22 +330,25 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
+/// A state for tests, which discards all entries.
+#[cfg(test)]
+pub(crate) struct NoState;
+
+#[cfg(test)]
+impl Apply for NoState {
+    fn applied(&mut self) -> Result<Applied, StorageError> {
+        Ok(Applied::default())
+    }
+    fn submit(&mut self, _entries: Vec<Committed>) -> Result<(), StorageError> {
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::batch::testing::{Failures, proposal};
     use crate::shared::AppliedProgress;
-
-    struct NoState;
-
-    impl Apply for NoState {
-        fn applied(&mut self) -> Result<Applied, StorageError> {
-            Ok(Applied::default())
-        }
-        fn submit(&mut self, _entries: Vec<Committed>) -> Result<(), StorageError> {
-            Ok(())
-        }
-    }
 
     /// Clients would retry it, although it may have been proposed.
     #[test]

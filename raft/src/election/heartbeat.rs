@@ -64,29 +64,18 @@ mod tests {
 
     use openraft::Instant as _;
 
+    use daymark_storage::LogId;
     use daymark_storage::sim_disk::SimDisk;
     use daymark_storage::wal::{Identity, Wal, WalOptions, run};
-    use daymark_storage::{LogId, StorageError};
 
     use super::*;
     use crate::log_store::LogStore;
     use crate::shared::{AppliedProgress, Shared};
-    use crate::state_machine::{Applied, Apply, Committed, StateMachine};
+    use crate::state_machine::{NoState, StateMachine};
     use crate::transport::network::Factory;
     use crate::transport::peers::Peers;
     use crate::types::{LeaderId, raft_log_id};
     use crate::{PeerOptions, config, runtime};
-
-    struct NoState;
-
-    impl Apply for NoState {
-        fn applied(&mut self) -> Result<Applied, StorageError> {
-            Ok(Applied::default())
-        }
-        fn submit(&mut self, _entries: Vec<Committed>) -> Result<(), StorageError> {
-            Ok(())
-        }
-    }
 
     /// A member with an empty log, which follows any leader and never campaigns.
     async fn follower() -> DaymarkRaft {

@@ -75,7 +75,7 @@ pub(crate) struct Lost(pub(crate) String);
 
 impl Connection {
     /// Creates a connection, which transfers nothing until [`run`](Self::run) is called. `kind` is the kind of messages
-    /// that it carries. `pending` is told when the peer refuses a forwarded command batch.
+    /// that it carries. The connection notifies `pending` when the peer refuses a forwarded command batch.
     pub(crate) fn new(number: u64, kind: Kind, stats: Arc<PeerStats>, pending: Arc<Pending>) -> Arc<Self> {
         Arc::new(Self {
             number,

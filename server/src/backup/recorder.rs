@@ -1,7 +1,7 @@
 //! `daymark backup run`: the loop that backs up a running cluster to a directory or bucket (a [`Place`]).
 //!
 //! The [`Recorder`] watches all keys, and writes the events to a new file of changes at regular intervals. From time to
-//! time it also saves a full backup, which is a snapshot. That happens on a separate thread, so that the watch goes on
+//! time it also saves a full backup, which is a snapshot. A separate thread does that, so that the watch continues
 //! without a gap. The files that belong to one unbroken history of revisions are called a series.
 
 use std::collections::BTreeMap;

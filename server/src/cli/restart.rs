@@ -1,7 +1,7 @@
 //! `daymark restart`: a rolling restart of a cluster.
 //!
 //! The operator supplies a shell command that restarts one member. This file runs it for one member at a time,
-//! followers first, and waits until the member has caught up before it goes on. It moves the leadership away before it
+//! followers first, and waits until each member has caught up again. It moves the leadership away before it
 //! restarts the leader, and it stops if a restart would lose the quorum.
 
 use std::collections::BTreeSet;

@@ -63,9 +63,9 @@ pub struct Config {
     pub listen_console: Vec<Url>,
     /// Whether users of the console may change keys and delete bookmarks.
     pub console_allows_writes: bool,
-    /// The URLs at which clients are told to reach this member.
+    /// The URLs that this member advertises to clients.
     pub advertise_client: Vec<Url>,
-    /// The URLs at which the other members are told to reach this member.
+    /// The URLs that this member advertises to the other members.
     pub advertise_peer: Vec<Url>,
     pub socket: SocketOptions,
     /// TLS for client connections. `None`: there is no certificate, and no listener uses TLS.

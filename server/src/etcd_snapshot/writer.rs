@@ -1,6 +1,6 @@
 //! Writes the state of this member as an etcd snapshot file: a bbolt database with etcd's buckets. The service for the
 //! `Snapshot` call uses it, and sends the bytes to the client. The file shows the state at one revision, while the
-//! member goes on applying writes.
+//! member continues to apply writes.
 //!
 //! The size of a bbolt file must be known before its first page is written. So there are two passes over the data:
 //! [`Export::prepare`] makes a draft that only counts pages, and [`Exported::write`] produces the file. The buckets

@@ -2,7 +2,7 @@
 //!
 //! A write passes through a net thread, which serves the client's connection, and the threads `raft`, `wal` and
 //! `apply`, one after the other. Linux wakes each of them on an idle core. That takes an interrupt, the core must leave
-//! its sleep state, and its caches are cold. Under a light load these wake-ups cost as much as the work itself. On one
+//! its sleep state, and its caches are cold. Under a light load these wake-ups cost latency and CPU time. On one
 //! core, a handover is only a context switch.
 //!
 //! The member calls [`Affinity::step`] at each [`INTERVAL`]. A step reads from the scheduler how long these threads

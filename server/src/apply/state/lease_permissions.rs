@@ -1,4 +1,4 @@
-//! Checks whether a user may attach keys to a lease, or revoke it. Whoever does either can influence when the keys of
+//! Checks whether a user may attach keys to a lease, or revoke it. Both actions influence when the keys of
 //! the lease are deleted, so the user needs write permission for every key that is already attached. While
 //! authentication is enabled, the state machine runs this check before it applies a command.
 

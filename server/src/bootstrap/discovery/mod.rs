@@ -1,6 +1,6 @@
 //! Finds the founders of a new cluster, that is, its initial members, if `--initial-cluster` does not name them. As in
 //! etcd, there are two ways: a discovery service (`service`) and DNS SRV records (`dns`). A member uses
-//! [`find_founders`] at its first start, and then goes on as if the result were its `--initial-cluster`.
+//! [`find_founders`] at its first start, and treats the result as its `--initial-cluster`.
 
 mod dns;
 mod service;
