@@ -40,6 +40,8 @@ pub(super) fn source(
         data(published, out);
         disk(&shared, &wal, out);
         watchers(&watched, out);
+        let records = published.keyspace.history_records_read();
+        out.counter("daymark_watch_records_read_total", "records read for watchers that were behind", records);
         bookmarks(published, out);
         published.counters.expose(metrics, out);
         published.failures.expose(out);

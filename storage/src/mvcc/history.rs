@@ -4,6 +4,8 @@
 //! Each change of a key has an undo record, which is stored under its revision and holds what the change replaced. A
 //! scan reads these records in order and rebuilds the [`Event`] of each change whose key is wanted.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 
 use super::event::{Event, EventKind, KeyValue};
@@ -11,7 +13,7 @@ use super::layout::{self, Op, Record, UndoRecord};
 use super::range::KeyRange;
 use super::revision::Revision;
 use super::rewind::Source;
-use super::{Keyspace, KeyspaceState, ReadError, ReadResult};
+use super::{Keyspace, ReadError, ReadResult};
 use crate::backend::{Direction, Family, Span};
 
 /// The events of a run of consecutive revisions, as one call of [`Keyspace::history`] returns them.
@@ -58,7 +60,15 @@ impl Keyspace {
             return Err(ReadError::Compacted);
         }
         let options = Scan { wants, with_prev, bytes_max, compact };
-        scan(&shared, from_revision, to_revision_inclusive.min(current), &options)
+        let source = Source::new(&shared, None);
+        let chunk = scan(&source, from_revision, to_revision_inclusive.min(current), &options);
+        self.history_records_read.fetch_add(source.records_read(), Ordering::Relaxed);
+        chunk
+    }
+
+    /// Returns how many records were read to find past events since the start, by scans and by key.
+    pub fn history_records_read(&self) -> u64 {
+        self.history_records_read.load(Ordering::Relaxed)
     }
 }
 
@@ -77,12 +87,7 @@ pub(super) struct Scan<'a> {
 
 /// Reads the events from `from_revision` up to and including `to`, which must have been written to the backend. Stops
 /// early at the size limit in `options`.
-pub(super) fn scan(
-    shared: &KeyspaceState,
-    from_revision: i64,
-    to: i64,
-    options: &Scan<'_>,
-) -> ReadResult<HistoryChunk> {
+pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &Scan<'_>) -> ReadResult<HistoryChunk> {
     let Scan { wants, with_prev, bytes_max, compact } = *options;
     // Revision 1 is the empty store: it has no events.
     let from = from_revision.max(2);
@@ -92,7 +97,7 @@ pub(super) fn scan(
     }
     let [start, end] = [from, to + 1].map(|main| layout::revision_key(Revision::first_of(main)));
     let span = Span { start: &start, end: Some(&end) };
-    let reader = Reader { source: Source::new(shared, None), compact, with_prev };
+    let (shared, reader) = (source.shared, Reader { source, compact, with_prev });
     let mut cursor = shared.backend.iterate(Family::Undo, span, Direction::Forward)?;
     let mut expected = Revision::first_of(from);
     let mut bytes = 0;
@@ -116,6 +121,7 @@ pub(super) fn scan(
         reader.check_unbroken(revision, expected)?;
         expected.sub += 1;
         read += record.len();
+        source.count_record();
         if let Some(event) = reader.event(revision, record, wants)? {
             bytes += event.byte_len();
             match chunk.events_by_revision.last_mut() {
@@ -141,7 +147,7 @@ const READ_PER_RETURNED: usize = 8;
 /// Rebuilds events from undo records.
 pub(super) struct Reader<'a> {
     /// Where records are looked up.
-    pub source: Source<'a>,
+    pub source: &'a Source<'a>,
     /// The compact revision. Events up to this revision have no previous key-value pair.
     pub compact: i64,
     /// Whether events include the previous key-value pair.
@@ -225,7 +231,7 @@ mod tests {
         keyspace.drop_history().unwrap();
         // As asked for before the compaction.
         let options = Scan { wants: &|_| true, with_prev: false, bytes_max: 1 << 20, compact: -1 };
-        let overtaken = scan(&keyspace.shared(), 2, 3, &options);
+        let overtaken = scan(&Source::new(&keyspace.shared(), None), 2, 3, &options);
         assert!(matches!(overtaken, Err(ReadError::Compacted)), "{overtaken:?}");
     }
 }

@@ -5,6 +5,7 @@
 //! holds the key's previous state and revision, so the changes of a key form a chain that can be followed backwards.
 
 use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::atomic::Ordering;
 
 use super::event::Event;
 use super::history::Reader;
@@ -54,11 +55,12 @@ impl Keyspace {
         if from == compact {
             return Ok(None);
         }
-        let reader = Reader { source: Source::new(&shared, None), compact, with_prev };
+        let reader = Reader { source: &Source::new(&shared, None), compact, with_prev };
         let mut events = Vec::new();
         let read = reader.source.newest_in(range, Direction::Forward, &mut |key, record| {
             reader.read_changes(key, record, &revisions, &mut bounds, &mut events).map(ControlFlow::Continue)
         });
+        self.history_records_read.fetch_add(reader.source.records_read(), Ordering::Relaxed);
         shared.check_floor(from - 1)?;
         if let Err(ReadError::TooLong) = read {
             return Ok(None);

@@ -112,6 +112,8 @@ pub struct Keyspace {
     replaced: Mutex<Vec<Arc<KeyspaceState>>>,
     /// Bytes of keys and values in all write batches since the start.
     written_bytes: AtomicU64,
+    /// See [`Keyspace::history_records_read`].
+    history_records_read: AtomicU64,
     cache_bytes_max: usize,
 }
 
@@ -154,7 +156,8 @@ impl Keyspace {
     pub fn open_with(backend: Arc<dyn Backend>, cache_bytes_max: usize) -> Result<(Arc<Self>, Writer)> {
         let (shared, position, hash) = KeyspaceState::open(backend)?;
         let (shared, replaced) = (ArcSwap::from_pointee(shared), Mutex::default());
-        let keyspace = Arc::new(Self { shared, replaced, written_bytes: AtomicU64::new(0), cache_bytes_max });
+        let (written_bytes, history_records_read) = Default::default();
+        let keyspace = Arc::new(Self { shared, replaced, written_bytes, history_records_read, cache_bytes_max });
         let shared = keyspace.shared();
         Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, cache_bytes_max)))
     }

@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering;
 use super::history::{self, HistoryChunk};
 use super::layout::{self, Position};
 use super::read::ReadTxn;
-use super::{Keyspace, KeyspaceState, ReadResult, rewind};
+use super::rewind::{self, Source};
+use super::{Keyspace, KeyspaceState, ReadResult};
 use crate::backend::{Direction, Family, Span, View, VisitRow};
 use crate::error::Result;
 use crate::log_id::LogId;
@@ -74,7 +75,7 @@ impl Pin {
     ) -> ReadResult<HistoryChunk> {
         assert!(from_revision >= self.floor, "a pin holds what is above {}", self.floor);
         let options = history::Scan { wants: &|_| true, with_prev: false, bytes_max, compact: self.floor };
-        history::scan(&self.shared, from_revision, to_revision_inclusive, &options)
+        history::scan(&Source::new(&self.shared, None), from_revision, to_revision_inclusive, &options)
     }
 }
 

@@ -55,6 +55,8 @@ pub(super) struct Source<'a> {
     bytes_per_step: usize,
     /// Decides whether the read may take more steps.
     is_wanted: Option<&'a IsWanted>,
+    /// How many records were read, for metrics. Scans of background work are left out.
+    records_read: Cell<u64>,
 }
 
 impl<'a> Source<'a> {
@@ -62,7 +64,15 @@ impl<'a> Source<'a> {
     /// of steps, and fills the backend's block cache.
     pub fn new(shared: &'a KeyspaceState, overlay: Option<&'a Overlay>) -> Self {
         let (steps_left, bytes_per_step) = (Cell::new(usize::MAX), BYTES_PER_STEP);
-        Self { shared, overlay, fills_cache: true, steps_left, bytes_per_step, is_wanted: None }
+        Self {
+            shared,
+            overlay,
+            fills_cache: true,
+            steps_left,
+            bytes_per_step,
+            is_wanted: None,
+            records_read: Cell::new(0),
+        }
     }
 
     /// Creates a source for background work that reads much data only once. It does not fill the cache with its scans.
@@ -104,6 +114,21 @@ impl<'a> Source<'a> {
         self.step(changes / CHANGES_PER_STEP)
     }
 
+    /// Counts a record that the caller has taken from a cursor. Records that the source looks up count by themselves.
+    pub fn count_record(&self) {
+        self.records_read.set(self.records_read.get() + 1);
+    }
+
+    /// Returns the number of records that were looked up or counted.
+    pub fn records_read(&self) -> u64 {
+        self.records_read.get()
+    }
+
+    fn look_up(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
+        self.count_record();
+        self.shared.backend.get(family, key, out)
+    }
+
     /// Copies the newest record of `key`, which may be a tombstone, to `out`. Returns whether the key has a record.
     pub fn newest(&self, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
         if let Some(record) = self.overlay.and_then(|overlay| overlay.newest(key)) {
@@ -111,7 +136,7 @@ impl<'a> Source<'a> {
             out.extend_from_slice(record);
             return Ok(true);
         }
-        self.shared.backend.get(Family::Current, key, out)
+        self.look_up(Family::Current, key, out)
     }
 
     /// Calls `visit` with the newest record of each key in `range`, including tombstones, in the order `direction`,
@@ -145,6 +170,7 @@ impl<'a> Source<'a> {
         }
         let mut tombstones = self.shared.tombstones();
         let walked = merge(cursor, own, direction, &mut |key, record| {
+            self.count_record();
             tombstones.pass(key, record);
             visit(key, record)
         });
@@ -212,11 +238,10 @@ impl<'a> Source<'a> {
         scratch: &'b mut Vec<u8>,
     ) -> ReadResult<Record<'b>> {
         let is_it = |record: &Record<'_>| matches!(record, Record::Live(meta, _) if meta.modified == at);
-        let backend = &self.shared.backend;
-        if backend.get(Family::Current, key, scratch)? && is_it(&self.shared.decode_record(key, scratch)?) {
+        if self.look_up(Family::Current, key, scratch)? && is_it(&self.shared.decode_record(key, scratch)?) {
             return Ok(layout::decode_record(scratch).expect("it was decoded just now"));
         }
-        if !backend.get(Family::Next, &layout::revision_key(at), scratch)? {
+        if !self.look_up(Family::Next, &layout::revision_key(at), scratch)? {
             self.shared.check_floor(revision)?;
             return Err(self.broken(format!("nothing tells what superseded the change {at}")));
         }
@@ -238,7 +263,7 @@ impl<'a> Source<'a> {
         if let Some(record) = self.overlay.and_then(|overlay| overlay.undo(at)) {
             scratch.clear();
             scratch.extend_from_slice(record);
-        } else if !self.shared.backend.get(Family::Undo, &layout::revision_key(at), scratch)? {
+        } else if !self.look_up(Family::Undo, &layout::revision_key(at), scratch)? {
             self.shared.check_floor(revision)?;
             return Err(self.broken(format!("undo record {at} is missing for a read at revision {revision}")));
         }

@@ -27,6 +27,10 @@ fn revisions(client: &Client) -> Vec<i64> {
     events.map(|event| event.kv.expect("a pair").mod_revision).collect()
 }
 
+fn records_read(world: &World) -> u64 {
+    world.engine.borrow().keyspace.history_records_read()
+}
+
 #[test]
 fn a_quiet_range_is_read_without_the_changes_of_others() {
     let mut world = World::new();
@@ -38,6 +42,7 @@ fn a_quiet_range_is_read_without_the_changes_of_others() {
     world.run_until_idle();
     assert_eq!(client.read()[1..], ["events 0 @10003: a/1=one #2, a/2=two #10003, del a/1 #10003 was one"]);
     assert_eq!(world.jobs, 1);
+    assert_eq!(records_read(&world), 5, "two keys and three changes");
 }
 
 #[test]
@@ -66,6 +71,7 @@ fn a_busy_range_is_scanned() {
     quiet.create(from(2, on_key("a")));
     world.run_until_idle();
     assert_eq!((revisions(&busy), revisions(&quiet)), ((3..=10_002).collect(), vec![2]));
+    assert!(records_read(&world) > 10_000);
 }
 
 #[test]
