@@ -147,12 +147,14 @@ ROWS = (
     Row("keepalives", "cpu_us", "server CPU of a lease renewal, us", 0.25),
     Row("events", "cpu_us", "10,000 watchers of one prefix on 100 streams: server CPU of an event, us", 0.08),
     Row("event-latency", "p50_us", "1,000 watchers, 1,000 puts a second: p50 from put to event, us", 0.4),
+    Row("event-latency", "p50_us", "its floor, us", None, "floor"),
     Row("event-latency", "p99_us", "p99, us", 0.4),
     Row("fan-out", "seconds", "one change until the last of {watchers:,} watchers has it, s", None),
-    Row("idle-watchers", "bytes", "{watchers:,} idle watchers, 100 a stream: memory of one, bytes", 0.18),
+    Row("idle-watchers", "bytes", "{watchers:,} idle watchers, 100 a stream: memory of one, bytes", None, value_max=300),
     Row("resume", "seconds", "1,000 watchers on 10 connections resume after {missed_puts:,} other changes, s", 0.05),
-    Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None),
-    Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None),
+    Row("resume", "records", "records read for them", None),
+    Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None, value_max=5000),
+    Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None, value_max=1.2),
     Row("slow-readers", "growth_mb", "memory that they add, MB", None),
     Row("overwrites", "cpu_times",
         "{overwritten_keys:,} keys put twice: server CPU of an update, times that of an insert", None, value_max=1.2),
@@ -260,6 +262,8 @@ def lists(side: Side) -> None:
     everything = ("range", "", "--prefix", "--must-exist")
     with side.cluster() as cluster:
         side.bench(cluster, "put", *MANY_CLIENTS, "--total", side.size.listed_keys)
+        # Both servers finish the background work of the puts in this time.
+        time.sleep(2)
         side.add("counts", side.bench(cluster, *everything, "--count-only", "--total", 20))
         # One operation is a whole list, for which etcd needs minutes.
         side.add("lists", side.bench(cluster, *everything, "--page-size", 500, "--total", 1, "--stall-timeout", 3600))
@@ -296,6 +300,9 @@ def events(side: Side) -> None:
         side.add("events", {"cpu_us": seen["server_cpu_micros_per_event"]})
         seen = watch(1000, 100, "--prefixes", 100, "--rate", 1000, "--clients", 100, "--total", 1000 * size.update_seconds)
         side.add("event-latency", {"p50_us": seen["latency_micros"]["p50"], "p99_us": seen["latency_micros"]["p99"]})
+        if side.name == "daymark":
+            floor = bench(side.options, cluster, "floor", "--rate", 1000, "--total", 1000 * size.update_seconds, "--dir", side.root)
+            side.results.add("floor", "event-latency", {"p50_us": floor["event_p50_micros"]})
         seen = watch(size.watchers, size.watchers // 100, "--prefixes", 1, "--total", 1)
         side.add("fan-out", {"seconds": seen["latency_micros"]["max"] / 1e6})
 
@@ -319,6 +326,9 @@ def resume(side: Side) -> None:
         report = bench(side.options, cluster, "watch-resume", *MANY_CLIENTS, "--total", size.missed_puts,
                        "--events", size.watchers // 1000, "--stall-timeout", 600)
         side.add("resume", {"seconds": report["watch"]["caught_up_in_seconds"]})
+        # etcd has no such metric.
+        for records in re.findall(r"^daymark_watch_records_read_total (\S+)$", cluster[0].metrics(), re.MULTILINE):
+            side.add("resume", {"records": float(records)})
 
 
 def progress(side: Side) -> None:
@@ -406,12 +416,18 @@ def table(results: Results, size: Size) -> str:
     for row in ROWS:
         if row.load not in results.loads:
             continue
-        etcd, daymark = (results.median(row.load, row.figure, side) for side in ("etcd", row.side))
+        what, sides = row.what.format(**size._asdict()), results.loads[row.load].get(row.figure, {})
+        if row.side not in sides:
+            continue
+        daymark = results.median(row.load, row.figure, row.side)
+        if "etcd" not in sides:
+            lines.append(f"| {what} | | {number(daymark)} | | |")
+            continue
+        etcd = results.median(row.load, row.figure, "etcd")
         ratio = daymark / etcd if etcd else float("inf")
         shown = f"{ratio:.2g}" if row.ratio_max is None or ratio <= row.ratio_max else f"**{ratio:.2g}**"
-        what = row.what.format(**size._asdict())
         value = number(daymark) if row.value_max is None or daymark <= row.value_max else f"**{number(daymark)}**"
-        aim = f"{row.value_max} for Daymark itself" if row.value_max else row.ratio_max or ""
+        aim = f"{row.value_max:,} for Daymark itself" if row.value_max else row.ratio_max or ""
         lines.append(f"| {what} | {number(etcd)} | {value} | {shown} | {aim} |")
     return "\n".join(lines)
 

@@ -1,7 +1,7 @@
-//! `daymark bench floor` measures a lower bound for the CPU time of an update in `bench updates`. It needs no server.
-//! It imitates a cluster inside this process, which does only the unavoidable work: it syncs a log file, and sends
-//! messages of realistic sizes over loopback TCP, without gRPC, Raft or keys. No server that syncs each update and
-//! sends each event at once can be much cheaper.
+//! `daymark bench floor` measures lower bounds for the CPU time of an update in `bench updates`, and for the time until
+//! watchers have its event. It needs no server. It imitates a cluster inside this process, which does only the
+//! unavoidable work: it syncs a log file, and sends messages of realistic sizes over loopback TCP, without gRPC, Raft or
+//! keys. No server that syncs each update and sends each event at once can be much cheaper or faster.
 //!
 //! Each member is one thread. It reads all messages that have arrived, writes and syncs their entries once, and then
 //! writes to each of its connections once:
@@ -39,6 +39,8 @@ use crate::{loads::put::PutArgs, pacing::Schedule};
 const VALUE_BYTES: usize = 1024;
 const REPLY_BYTES: usize = 64;
 const WATCHERS: usize = 10;
+/// An event has the new and the previous value.
+const EVENT_BYTES: usize = 2 * VALUE_BYTES;
 /// The rate if `--rate` is not given.
 const RATE_DEFAULT: f64 = 1000.0;
 /// The log is a file of zeros of this size. It is overwritten in a circle.
@@ -202,13 +204,13 @@ impl Member {
         self.peers.iter_mut().for_each(|peer| message.put(&mut peer.bytes));
     }
 
-    /// Queues the replies and the events of newly committed entries. An event has the new and the previous value.
+    /// Queues the replies and the events of newly committed entries.
     fn apply(&mut self, committed: u64) {
         for client in self.uncommitted.drain(..(committed - self.applied) as usize) {
             if client % self.members == self.number {
                 self.clients[(client / self.members) as usize].bytes.extend_from_slice(&[1; REPLY_BYTES]);
             }
-            self.watchers.iter_mut().for_each(|watcher| watcher.bytes.extend_from_slice(&[1; 2 * VALUE_BYTES]));
+            self.watchers.iter_mut().for_each(|watcher| watcher.bytes.extend_from_slice(&[1; EVENT_BYTES]));
         }
         self.applied = committed;
     }
@@ -247,19 +249,38 @@ fn log_file(dir: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Reads and drops everything that arrives on these connections until they end.
-async fn receive(sockets: Vec<TcpStream>) -> Result<()> {
-    let mut readers = JoinSet::new();
-    for socket in sockets {
+/// Reads the replies of `clients` and `total` events of each of the `watchers`. Returns when each watcher got its events.
+async fn receive(clients: Vec<TcpStream>, watchers: Vec<TcpStream>, total: u64) -> Result<Vec<Vec<Instant>>> {
+    let (mut replies, mut events) = (JoinSet::new(), JoinSet::new());
+    for socket in clients {
         let mut socket = tokio::net::TcpStream::from_std(socket)?;
-        readers.spawn(async move { tokio::io::copy(&mut socket, &mut tokio::io::sink()).await });
+        replies.spawn(async move { tokio::io::copy(&mut socket, &mut tokio::io::sink()).await });
     }
-    readers.join_all().await;
-    Ok(())
+    for socket in watchers {
+        let mut socket = BufReader::new(tokio::net::TcpStream::from_std(socket)?);
+        events.spawn(async move {
+            let (mut event, mut arrivals) = ([0; EVENT_BYTES], Vec::new());
+            for _ in 0..total {
+                socket.read_exact(&mut event).await?;
+                arrivals.push(Instant::now());
+            }
+            Ok(arrivals)
+        });
+    }
+    events.join_all().await.into_iter().collect()
 }
 
-/// Sends the updates when they are due, from each client in turn.
-fn send(clients: &[TcpStream], rate: f64, total: u64) -> Result<()> {
+/// The median time from an update to its event, over all watchers.
+fn median_latency(sent: &[Instant], arrivals: &[Vec<Instant>]) -> Duration {
+    let pairs = arrivals.iter().flat_map(|of_watcher| of_watcher.iter().zip(sent));
+    let mut latencies: Vec<Duration> = pairs.map(|(arrived, sent)| arrived.saturating_duration_since(*sent)).collect();
+    latencies.sort_unstable();
+    latencies[latencies.len() / 2]
+}
+
+/// Sends the updates when they are due, from each client in turn. Returns when each one was sent.
+fn send(clients: &[TcpStream], rate: f64, total: u64) -> Result<Vec<Instant>> {
+    let mut sent = Vec::new();
     let (schedule, start, mut bytes) = (Schedule::new(rate), Instant::now(), Vec::new());
     for op in 0..total {
         thread::sleep(schedule.due(op).saturating_sub(start.elapsed()));
@@ -267,6 +288,7 @@ fn send(clients: &[TcpStream], rate: f64, total: u64) -> Result<()> {
         bytes.clear();
         Message::Update(client).put(&mut bytes);
         let mut unsent = &bytes[..];
+        sent.push(Instant::now());
         while !unsent.is_empty() {
             match (&clients[client as usize]).write(unsent) {
                 Ok(written) => unsent = &unsent[written..],
@@ -276,7 +298,7 @@ fn send(clients: &[TcpStream], rate: f64, total: u64) -> Result<()> {
             }
         }
     }
-    Ok(())
+    Ok(sent)
 }
 
 /// Runs `work` on a new thread with a runtime of its own.
@@ -284,24 +306,25 @@ fn spawn<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'stat
     thread::spawn(move || runtime::Builder::new_current_thread().enable_io().build()?.block_on(work))
 }
 
-/// Runs the imitated cluster for `--total` updates, and prints the CPU time of its members for each update.
+/// Runs the imitated cluster for `--total` updates, and prints the CPU time of its members for each update and the
+/// median time from an update to its event.
 pub fn run(args: &FloorArgs) -> Result<()> {
     let (common, members) = (&args.put.common, usize::from(args.members));
     let (rate, total) = (if common.rate > 0.0 { common.rate } else { RATE_DEFAULT }, common.total);
     ensure!(total > 0, "--total must not be 0");
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut sockets: Vec<Sockets> = (0..members).map(|_| Sockets::default()).collect();
-    let (mut clients, mut received) = (Vec::new(), Vec::new());
+    let (mut clients, mut replies, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
     for client in 0..common.conns as usize {
         let [near, far] = connect(&listener)?;
         sockets[client % members].clients.push(far);
-        received.push(near.try_clone()?);
+        replies.push(near.try_clone()?);
         clients.push(near);
     }
     for watcher in 0..WATCHERS {
         let [near, far] = connect(&listener)?;
         sockets[watcher % members].watchers.push(far);
-        received.push(near);
+        watchers.push(near);
     }
     // A member that has applied everything ends. Its connections stay open, because the others may still write.
     let mut kept_open = Vec::new();
@@ -317,13 +340,16 @@ pub fn run(args: &FloorArgs) -> Result<()> {
         let log = log_file(&dir).with_context(|| format!("cannot write a file in {}", dir.display()))?;
         running.push(spawn(Member::run(number, members as u64, sockets, log, total)));
     }
-    spawn(receive(received));
-    send(&clients, rate, total)?;
+    let receiver = spawn(receive(replies, watchers, total));
+    let sent = send(&clients, rate, total)?;
     let ended = running.into_iter().map(|member| member.join().map_err(|_| anyhow!("a member panicked"))?);
     let cpu_micros_per_op = ended.sum::<Result<Duration>>()?.as_secs_f64() * 1e6 / total as f64;
+    let arrivals = receiver.join().map_err(|_| anyhow!("the receiver panicked"))??;
+    let event_p50_micros = median_latency(&sent, &arrivals).as_secs_f64() * 1e6;
     println!("{total} updates at {rate}/s, {members} members: {cpu_micros_per_op:.1} us of CPU time for each update");
+    println!("from update to event: p50 {event_p50_micros:.0} us");
     if let Some(path) = &common.json {
-        let report = serde_json::json!({ "command": "floor", "cpu_micros_per_op": cpu_micros_per_op });
+        let report = serde_json::json!({ "command": "floor", "cpu_micros_per_op": cpu_micros_per_op, "event_p50_micros": event_p50_micros });
         fs::write(path, report.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
