@@ -6,6 +6,7 @@
 //! The engine's *cursor* is the last revision that it has processed.
 
 use std::mem;
+use std::num::NonZeroU32;
 
 use slotmap::SlotMap;
 
@@ -35,11 +36,12 @@ impl Engine {
                     if group.live.is_empty() || !group.interest.wants(event) {
                         return;
                     }
-                    let place = *group.payload.get_or_insert_with(|| {
+                    let position = *group.payload.get_or_insert_with(|| {
                         touched.push((key, Payload::default()));
-                        touched.len() as u32 - 1
+                        NonZeroU32::new(touched.len() as u32).expect("the list is not empty")
                     });
-                    touched[place as usize].1.push(bytes.get(group.interest.flags.has(Flags::PREV_KV)));
+                    let (_, payload) = &mut touched[position.get() as usize - 1];
+                    payload.push(bytes.get(group.interest.flags.has(Flags::PREV_KV)));
                 });
             }
             if !touched.is_empty() {
@@ -127,11 +129,12 @@ const MISSING_TICKS_MAX: u32 = 3;
 /// Removes a watcher from the live watchers of its group. The caller sets its new state.
 pub(super) fn leave_live(groups: &mut Groups, watchers: &mut SlotMap<SlotKey, Watcher>, key: SlotKey) {
     let watcher = &watchers[key];
-    let WatcherState::Live { index } = watcher.state else { unreachable!("only a live watcher leaves") };
+    assert_eq!(watcher.state, WatcherState::Live);
+    let index = watcher.live_index;
     let live = &mut groups.rows[watcher.group].live;
     assert_eq!(live.swap_remove(index as usize), key);
     groups.live -= 1;
     if let Some(moved) = live.get(index as usize) {
-        watchers[*moved].state = WatcherState::Live { index };
+        watchers[*moved].live_index = index;
     }
 }

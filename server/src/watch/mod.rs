@@ -422,6 +422,7 @@ impl Engine {
             watch_id,
             next_revision,
             state: WatcherState::Parked,
+            live_index: 0,
             flags,
         });
         state.watchers.insert(watch_id, key);
@@ -483,7 +484,7 @@ impl Engine {
         if watcher.next_revision > self.cursor {
             watcher.flags.set(Flags::SCANS, false);
             let live = &mut self.groups.rows[watcher.group].live;
-            watcher.state = WatcherState::Live { index: live.len() as u32 };
+            (watcher.state, watcher.live_index) = (WatcherState::Live, live.len() as u32);
             live.push(key);
             self.groups.live += 1;
             return;
@@ -528,7 +529,7 @@ impl Engine {
     fn drop_watcher(&mut self, key: SlotKey) {
         let Some(watcher) = self.watchers.get(key) else { return };
         match watcher.state {
-            WatcherState::Live { .. } => deliver::leave_live(&mut self.groups, &mut self.watchers, key),
+            WatcherState::Live => deliver::leave_live(&mut self.groups, &mut self.watchers, key),
             WatcherState::Future => {
                 let found = self.future.remove(&(watcher.next_revision, key));
                 assert!(found, "a watcher that waits for its revision is named under it");

@@ -5,6 +5,8 @@
 //! The engine's *cursor* is the last revision that it has processed. A watcher is *live* if it has received all of its
 //! events up to the cursor, and *behind* if it still needs some of them.
 
+use std::num::NonZeroU32;
+
 use bytes::Bytes;
 use daymark_api::etcdserverpb::WatchCreateRequest;
 use daymark_api::etcdserverpb::watch_create_request::FilterType;
@@ -67,8 +69,8 @@ impl Flags {
 /// Where the next events of a watcher come from.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum WatcherState {
-    /// It is up to date and receives every applied batch. `index` is its index in [`Group::live`].
-    Live { index: u32 },
+    /// It is up to date and receives every applied batch.
+    Live,
     /// Its start revision is later than the revision after the cursor, so there is nothing to deliver yet.
     Future,
     /// It is behind, and waits in the queue of `CatchUp` to be served from recent events in memory or from disk.
@@ -102,6 +104,8 @@ pub struct Watcher {
     /// The first revision that it may still need. For a live watcher, this advances only when it gets an event.
     pub next_revision: i64,
     pub state: WatcherState,
+    /// Its index in [`Group::live`], while it is live.
+    pub live_index: u32,
     pub flags: Flags,
 }
 
@@ -112,7 +116,7 @@ impl Watcher {
     pub fn has_seen(&self, cursor: i64) -> bool {
         let is_future = self.flags.has(Flags::FUTURE);
         let least = if is_future { self.next_revision } else { self.next_revision - 1 };
-        matches!(self.state, WatcherState::Live { .. }) && cursor >= least
+        self.state == WatcherState::Live && cursor >= least
     }
 }
 
@@ -213,12 +217,12 @@ impl Interest {
 pub struct Group {
     pub interest: Interest,
     /// Its live watchers, in no order.
-    pub live: SmallVec<[SlotKey; 2]>,
+    pub live: SmallVec<[SlotKey; 1]>,
     /// The number of all its watchers. The group is removed with the last one.
     pub watchers: u32,
-    /// Scratch space for the delivery of one revision: the index of this group's encoded events in the list that is
-    /// being built. `None` at all other times.
-    pub payload: Option<u32>,
+    /// Scratch space for the delivery of one revision: the position of this group's encoded events in the list that is
+    /// being built, counted from 1. `None` at all other times.
+    pub payload: Option<NonZeroU32>,
 }
 
 /// All groups of one engine.
@@ -268,7 +272,8 @@ mod tests {
 
     #[test]
     fn a_watcher_takes_tens_of_bytes() {
-        assert!(size_of::<Watcher>() <= 48, "{}", size_of::<Watcher>());
+        assert!(size_of::<Watcher>() <= 40, "{}", size_of::<Watcher>());
+        assert!(size_of::<Group>() <= 56, "{}", size_of::<Group>());
     }
 
     /// Right after a hash table has grown, it is half empty.
