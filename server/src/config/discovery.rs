@@ -3,9 +3,10 @@
 //!
 //! This file only checks the options. The module `bootstrap::discovery` uses them at the first start of a member.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use daymark_client::config::{Config, Credentials, Tls};
 
 use super::flags::RawSettings;
 use super::tls::both_or_none;
@@ -15,7 +16,7 @@ use super::{duration, truth};
 #[derive(Clone, Debug)]
 pub enum Discovery {
     /// All members register in a running cluster of etcd or Daymark.
-    Service(DiscoveryOptions),
+    Service(Box<DiscoveryOptions>),
     /// SRV records name the members.
     Dns(DnsOptions),
 }
@@ -36,43 +37,8 @@ pub struct DiscoveryOptions {
     /// Identifies the new cluster in the discovery service. As in etcd, it replaces `--initial-cluster-token` when the
     /// ids of cluster and members are derived.
     pub token: String,
-    /// The client URLs of the discovery service, at least one.
-    pub endpoints: Vec<String>,
-    pub dial_timeout: Duration,
-    pub request_timeout: Duration,
-    /// The idle time after which the member pings the service.
-    pub keepalive_time: Duration,
-    /// How long the member waits for the answer to a ping.
-    pub keepalive_timeout: Duration,
-    /// `None`: without TLS.
-    pub tls: Option<DiscoveryTls>,
-    /// `None`: without authentication.
-    pub user: Option<DiscoveryUser>,
-}
-
-/// The TLS options for connections to the discovery service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiscoveryTls {
-    /// The CA certificates that verify the service.
-    pub cacert: Option<PathBuf>,
-    /// The member's client certificate. It is set if and only if `key` is.
-    pub cert: Option<PathBuf>,
-    pub key: Option<PathBuf>,
-    /// Whether to accept any certificate of the service.
-    pub insecure_skip_verify: bool,
-}
-
-/// A user of the discovery service. `Debug` hides the password.
-#[derive(Clone, PartialEq, Eq)]
-pub struct DiscoveryUser {
-    pub name: String,
-    pub password: String,
-}
-
-impl fmt::Debug for DiscoveryUser {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DiscoveryUser").field("name", &self.name).finish_non_exhaustive()
-    }
+    /// The settings of the client that talks to the discovery service. They name at least one endpoint.
+    pub client: Config,
 }
 
 impl Discovery {
@@ -90,7 +56,7 @@ impl Discovery {
         }
         let service = DiscoveryOptions::from_given(given)?;
         if domain.is_empty() {
-            return Ok(service.map(Self::Service));
+            return Ok(service.map(Box::new).map(Self::Service));
         }
         let service_suffix = match given.text("discovery-srv-name") {
             "" => String::new(),
@@ -114,16 +80,16 @@ impl DiscoveryOptions {
         if endpoints.iter().any(String::is_empty) {
             return Err("--discovery-endpoints must not contain empty endpoints".into());
         }
-        Ok(Some(Self {
-            token: token.to_owned(),
-            dial_timeout: time(given, "discovery-dial-timeout"),
-            request_timeout: time(given, "discovery-request-timeout"),
-            keepalive_time: time(given, "discovery-keepalive-time"),
+        let client = Config {
+            connect_timeout: time(given, "discovery-dial-timeout"),
+            request_timeout: Some(time(given, "discovery-request-timeout")),
+            keepalive_interval: time(given, "discovery-keepalive-time"),
             keepalive_timeout: time(given, "discovery-keepalive-timeout"),
             tls: tls(given, &endpoints)?,
-            user: user(given)?,
-            endpoints,
-        }))
+            credentials: credentials(given)?,
+            ..Config::new(endpoints)
+        };
+        Ok(Some(Self { token: token.to_owned(), client }))
     }
 }
 
@@ -136,10 +102,10 @@ fn time(given: &RawSettings, flag: &str) -> Duration {
 }
 
 /// As in etcd, any TLS flag and any `https` endpoint enable TLS. An `http` endpoint never uses it.
-fn tls(given: &RawSettings, endpoints: &[String]) -> Result<Option<DiscoveryTls>, String> {
+fn tls(given: &RawSettings, endpoints: &[String]) -> Result<Option<Tls>, String> {
     let (cert, key) = both_or_none(given, "discovery-cert", "discovery-key")?;
     let path = |text: &str| Some(text).filter(|text| !text.is_empty()).map(PathBuf::from);
-    let tls = DiscoveryTls {
+    let tls = Tls {
         cacert: path(given.text("discovery-cacert")),
         cert: path(cert),
         key: path(key),
@@ -154,7 +120,7 @@ fn tls(given: &RawSettings, endpoints: &[String]) -> Result<Option<DiscoveryTls>
     Ok(is_wanted.then_some(tls))
 }
 
-fn user(given: &RawSettings) -> Result<Option<DiscoveryUser>, String> {
+fn credentials(given: &RawSettings) -> Result<Option<Credentials>, String> {
     let (name, password) = match (given.text("discovery-user"), given.text("discovery-password")) {
         ("", "") => return Ok(None),
         ("", _) => return Err("--discovery-password is nobody's; add --discovery-user".into()),
@@ -163,7 +129,7 @@ fn user(given: &RawSettings) -> Result<Option<DiscoveryUser>, String> {
             .ok_or("--discovery-user has no password; give name:password, or add --discovery-password")?,
         (name, password) => (name, password),
     };
-    Ok(Some(DiscoveryUser { name: name.to_owned(), password: password.to_owned() }))
+    Ok(Some(Credentials { user: name.to_owned(), password: password.to_owned() }))
 }
 
 #[cfg(test)]
@@ -178,11 +144,11 @@ mod tests {
         }
     }
 
-    /// The options from `more` flags, a token and an endpoint.
-    fn complete(more: &str) -> DiscoveryOptions {
+    /// The settings of the client from `more` flags, a token and an endpoint.
+    fn complete(more: &str) -> Config {
         let line = format!("--discovery-token t --discovery-endpoints h:1 {more}");
         match discovery(&line).expect(&line) {
-            Some(Discovery::Service(options)) => options,
+            Some(Discovery::Service(options)) => options.client,
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -226,8 +192,9 @@ mod tests {
 
     #[test]
     fn zero_means_the_default_time() {
-        let seconds = |options: DiscoveryOptions| {
-            [options.dial_timeout, options.request_timeout, options.keepalive_time, options.keepalive_timeout]
+        let seconds = |client: Config| {
+            let request_timeout = client.request_timeout.expect("always set");
+            [client.connect_timeout, request_timeout, client.keepalive_interval, client.keepalive_timeout]
                 .map(|time| time.as_secs())
         };
         assert_eq!(seconds(complete("")), [2, 5, 2, 6]);
@@ -250,11 +217,11 @@ mod tests {
 
     #[test]
     fn a_password_follows_the_name_or_has_its_own_flag() {
-        let user = Some(DiscoveryUser { name: "u".into(), password: "s3cret:1".into() });
+        let user = Some(Credentials { user: "u".into(), password: "s3cret:1".into() });
         for more in ["--discovery-user u:s3cret:1", "--discovery-user u --discovery-password s3cret:1"] {
-            let options = complete(more);
-            assert_eq!(options.user, user, "{more}");
-            assert!(!format!("{options:?}").contains("s3cret"));
+            let client = complete(more);
+            assert_eq!(client.credentials, user, "{more}");
+            assert!(!format!("{client:?}").contains("s3cret"));
         }
     }
 }

@@ -305,7 +305,9 @@ impl Member {
 /// What a member without a log waits for, to learn who the other members are.
 fn source_of_members(config: &Config) -> String {
     match &config.discovery {
-        Some(Discovery::Service(service)) => format!("all founders to register with {}", service.endpoints.join(",")),
+        Some(Discovery::Service(service)) => {
+            format!("all founders to register with {}", service.client.endpoints.join(","))
+        }
         Some(Discovery::Dns(records)) => format!("the SRV records of {} and their addresses", records.domain),
         None => PEERS.to_owned(),
     }

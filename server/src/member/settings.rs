@@ -129,20 +129,21 @@ fn log_discovery(discovery: &Discovery) {
             "discovery settings"
         ),
         Discovery::Service(service) => {
-            let tls = service.tls.as_ref();
+            let client = &service.client;
+            let tls = client.tls.as_ref();
             tracing::info!(
-                "discovery-endpoints" = service.endpoints.join(","),
+                "discovery-endpoints" = client.endpoints.join(","),
                 "discovery-token" = service.token,
-                "discovery-dial-timeout" = duration_text(service.dial_timeout),
-                "discovery-request-timeout" = duration_text(service.request_timeout),
-                "discovery-keepalive-time" = duration_text(service.keepalive_time),
-                "discovery-keepalive-timeout" = duration_text(service.keepalive_timeout),
+                "discovery-dial-timeout" = duration_text(client.connect_timeout),
+                "discovery-request-timeout" = duration_text(client.request_timeout.unwrap_or_default()),
+                "discovery-keepalive-time" = duration_text(client.keepalive_interval),
+                "discovery-keepalive-timeout" = duration_text(client.keepalive_timeout),
                 "discovery-insecure-transport" = tls.is_none(),
                 "discovery-insecure-skip-tls-verify" = tls.is_some_and(|tls| tls.insecure_skip_verify),
                 "discovery-cert" = path_text(tls.and_then(|tls| tls.cert.as_ref())),
                 "discovery-key" = path_text(tls.and_then(|tls| tls.key.as_ref())),
                 "discovery-cacert" = path_text(tls.and_then(|tls| tls.cacert.as_ref())),
-                "discovery-user" = service.user.as_ref().map_or("", |user| user.name.as_str()),
+                "discovery-user" = client.credentials.as_ref().map_or("", |credentials| credentials.user.as_str()),
                 "discovery settings"
             );
         }

@@ -13,13 +13,12 @@ use std::future::Future;
 use std::time::Duration;
 
 use daymark_api::mvccpb::KeyValue;
-use daymark_client::config::{Credentials, Tls};
 use daymark_client::watch::WatchOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_raft::MemberInfo;
 
 use crate::bootstrap::start_error::StartError;
-use crate::config::discovery::{DiscoveryOptions, DiscoveryTls, DiscoveryUser};
+use crate::config::discovery::DiscoveryOptions;
 use crate::config::values::{Founders, parse_founders};
 
 /// Pause before a request to the service is repeated. It doubles up to the maximum.
@@ -40,27 +39,13 @@ const LASTING: [&str; 3] = [
 /// Registers this member, `me`, and waits without a timeout until all founders have registered. Returns the founders.
 /// Fails if the cluster is already full or another member has the same name.
 pub async fn find_founders(options: &DiscoveryOptions, me: &MemberInfo) -> Result<Founders, StartError> {
-    let client = Client::new(client_config(options)).map_err(|error| {
+    let keepalive_interval = options.client.keepalive_interval.max(KEEPALIVE_TIME_MIN);
+    let client = Client::new(Config { keepalive_interval, ..options.client.clone() }).map_err(|error| {
         let remedy = "correct the --discovery flags; with TLS they need --discovery-cacert";
         StartError::new(format!("the discovery service cannot be asked: {error}"), remedy)
     })?;
     let prefix = format!("/_etcd/registry/{}", options.token);
-    RegistryClient { client, endpoints: options.endpoints.join(","), prefix }.join(me).await
-}
-
-fn client_config(options: &DiscoveryOptions) -> Config {
-    let tls =
-        |DiscoveryTls { cacert, cert, key, insecure_skip_verify }| Tls { cacert, cert, key, insecure_skip_verify };
-    let credentials = |DiscoveryUser { name, password }| Credentials { user: name, password };
-    Config {
-        connect_timeout: options.dial_timeout,
-        request_timeout: Some(options.request_timeout),
-        keepalive_interval: options.keepalive_time.max(KEEPALIVE_TIME_MIN),
-        keepalive_timeout: options.keepalive_timeout,
-        tls: options.tls.clone().map(tls),
-        credentials: options.user.clone().map(credentials),
-        ..Config::new(&options.endpoints)
-    }
+    RegistryClient { client, endpoints: options.client.endpoints.join(","), prefix }.join(me).await
 }
 
 /// The client with which one member reads and writes the keys of its new cluster in the discovery service.
