@@ -24,6 +24,7 @@ pub mod command;
 #[allow(clippy::disallowed_methods, reason = "it reads its file")]
 pub mod config;
 pub mod error;
+mod go_duration;
 pub mod limits;
 #[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
 pub mod logging;

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::auth::keys::{Keys, Method};
 use crate::auth::token::TokenSpecError;
 use crate::error::Error;
+use crate::go_duration;
 
 /// Life of a token if no `ttl` is given, as in etcd.
 const TTL_DEFAULT: Duration = Duration::from_secs(300);
@@ -167,18 +168,8 @@ fn unix_secs(time: SystemTime) -> u64 {
 /// Reads a duration in Go's notation: `1h30m`, `1.5s`.
 fn parse_ttl(text: &str) -> Result<Duration, TokenSpecError> {
     let wrong = || TokenSpecError(format!("jwt option ttl={text} is no duration; write one as in 5m, 90s or 1h30m"));
-    const UNITS: [(&str, f64); 7] =
-        [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("h", 3600.0), ("m", 60.0), ("s", 1.0)];
-    let mut rest = text;
-    let mut secs = 0.0;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
-        let number: f64 = rest[..end].parse().map_err(|_| wrong())?;
-        let (unit, factor) = UNITS.iter().find(|(unit, _)| rest[end..].starts_with(unit)).ok_or_else(wrong)?;
-        secs += number * factor;
-        rest = &rest[end + unit.len()..];
-    }
-    Duration::try_from_secs_f64(secs).ok().filter(|ttl| !ttl.is_zero()).ok_or_else(wrong)
+    let nanos = go_duration::parse_nanos(text).ok_or_else(wrong)?;
+    Duration::try_from_secs_f64(nanos / 1e9).ok().filter(|ttl| !ttl.is_zero()).ok_or_else(wrong)
 }
 
 #[cfg(test)]

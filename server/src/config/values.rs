@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::go_duration;
+
 /// Parses a boolean like Go's `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
@@ -58,31 +60,7 @@ pub fn parse_signed(text: &str) -> Result<i64, NumberError> {
 /// Parses a duration like Go's `time.ParseDuration`: `1h30m`, `1.5s`, `100ms`, `0`. Returns `None` if the text is
 /// invalid or negative.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut nanos = 0_f64;
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let length = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        let unit = match &rest[..length] {
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            _ => return None,
-        };
-        nanos += number * unit;
-        rest = &rest[length..];
-    }
+    let nanos = go_duration::parse_nanos(text)?;
     // Go's durations are 63 bits of nanoseconds.
     (nanos <= i64::MAX as f64).then(|| Duration::from_nanos(nanos.round() as u64))
 }
