@@ -143,8 +143,8 @@ fn data(published: &Published, out: &mut Exposition) {
     out.gauge("etcd_mvcc_db_total_size_in_bytes", "size on disk", published.size.bytes(keyspace));
     out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "size in use", published.size.bytes_in_use(keyspace));
     let durations = &published.durations;
-    out.histogram("etcd_mvcc_hash_duration_seconds", "duration of hashing all data", &durations.hash.sample());
-    let sample = durations.hash_rev.sample();
+    out.histogram("etcd_mvcc_hash_duration_seconds", "duration of hashing all data", &durations.hash.lock().sample());
+    let sample = durations.hash_rev.lock().sample();
     out.histogram("etcd_mvcc_hash_rev_duration_seconds", "duration of hashing the keys at a revision", &sample);
 }
 
@@ -161,7 +161,7 @@ fn disk(shared: &Shared, wal: &Wal, out: &mut Exposition) {
     let writes = bucket_histogram(&stats.write_buckets, stats.write_total);
     out.histogram("etcd_disk_wal_write_duration_seconds", "duration of writes to the log", &writes);
     out.gauge("etcd_disk_wal_write_bytes_total", "bytes written to the log", stats.bytes_written_total);
-    let (defrag, snapshot) = (published.durations.defrag.sample(), published.durations.snapshot.sample());
+    let (defrag, snapshot) = (published.durations.defrag.lock().sample(), published.durations.snapshot.lock().sample());
     out.gauge(
         "etcd_disk_defrag_inflight",
         "whether a defragmentation runs",

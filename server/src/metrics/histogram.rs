@@ -1,6 +1,5 @@
 //! Histograms for the member's Prometheus metrics, with the same buckets as etcd's. The measured code records values in
-//! a [`Histogram`], or in a [`SharedHistogram`] if several threads do so. A request to `/metrics` copies the counts
-//! into a [`HistogramSample`], which is then printed.
+//! a [`Histogram`]. A request to `/metrics` copies the counts into a [`HistogramSample`], which is then printed.
 
 use std::time::Duration;
 
@@ -62,7 +61,7 @@ pub static USUAL: Bounds = Bounds {
     unit: SECOND,
 };
 
-/// A histogram in which only one thread records values, and that any thread may read.
+/// A histogram in which only one thread at a time records values, and that any thread may read.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static Bounds,
@@ -78,8 +77,7 @@ impl Histogram {
         Self { bounds, buckets, count: Counter::default(), sum: Counter::default() }
     }
 
-    /// Records a value, given in the same unit as the upper bounds of the buckets. All calls must come from the same
-    /// thread.
+    /// Records a value, given in the same unit as the upper bounds of the buckets. Calls must not overlap.
     pub fn observe(&self, value: u64) {
         let bucket = self.bounds.ends.partition_point(|end| *end < value);
         if let Some(bucket) = self.buckets.get(bucket) {
@@ -89,7 +87,7 @@ impl Histogram {
         self.sum.add(value);
     }
 
-    /// Records a duration in nanoseconds. All calls must come from the same thread.
+    /// Records a duration in nanoseconds. Calls must not overlap.
     pub fn observe_duration(&self, duration: Duration) {
         self.observe(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
@@ -105,42 +103,23 @@ impl Histogram {
     }
 }
 
-/// A histogram behind a mutex, so that any thread may record values. It is meant for rare events.
-#[derive(Debug)]
-pub struct SharedHistogram(Mutex<Histogram>);
-
-impl SharedHistogram {
-    fn new(bounds: &'static Bounds) -> Self {
-        Self(Mutex::new(Histogram::new(bounds)))
-    }
-
-    /// Records a duration.
-    pub fn observe(&self, duration: Duration) {
-        self.0.lock().observe_duration(duration);
-    }
-
-    /// The current counts.
-    pub fn sample(&self) -> HistogramSample {
-        self.0.lock().sample()
-    }
-}
-
-/// How long the member's maintenance operations took.
+/// How long the member's maintenance operations took. Any thread may record these, so each histogram has a mutex.
 #[derive(Debug)]
 pub struct MemberDurations {
     /// Calls of `Defragment`.
-    pub defrag: SharedHistogram,
+    pub defrag: Mutex<Histogram>,
     /// Calls of `Hash`, which hashes all stored data except history.
-    pub hash: SharedHistogram,
+    pub hash: Mutex<Histogram>,
     /// Calls of `HashKV`, which hashes the keys at a revision.
-    pub hash_rev: SharedHistogram,
+    pub hash_rev: Mutex<Histogram>,
     /// Calls of `Snapshot`, until the client has been sent the whole snapshot.
-    pub snapshot: SharedHistogram,
+    pub snapshot: Mutex<Histogram>,
 }
 
 impl Default for MemberDurations {
     fn default() -> Self {
-        let [defrag, hash, hash_rev, snapshot] = [&DEFRAGS, &HASHES, &HASHES, &SNAPSHOTS].map(SharedHistogram::new);
+        let [defrag, hash, hash_rev, snapshot] =
+            [&DEFRAGS, &HASHES, &HASHES, &SNAPSHOTS].map(Histogram::new).map(Mutex::new);
         Self { defrag, hash, hash_rev, snapshot }
     }
 }

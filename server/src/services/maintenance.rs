@@ -90,7 +90,7 @@ impl Maintenance {
         };
         self.defragmentations.run(work).await?;
         let took = begun.elapsed();
-        self.reader.published.durations.defrag.observe(took);
+        self.reader.published.durations.defrag.lock().observe_duration(took);
         tracing::info!(took_ms = took.as_millis() as u64, "finished defragment");
         Ok(pb::DefragmentResponse { header: None })
     }
@@ -101,7 +101,7 @@ impl Maintenance {
         let revision = self.reader.keyspace().current_revision();
         let keyspace = self.reader.published.keyspace.clone();
         let hashed = self.reader.pool.run(move |caller| Ok(keyspace.hash_everything(&|| caller.has_gone())?)).await?;
-        self.reader.published.durations.hash.observe(begun.elapsed());
+        self.reader.published.durations.hash.lock().observe_duration(begun.elapsed());
         Ok(pb::HashResponse { header: header(revision), hash: hashed.ok_or(Error::Canceled)? })
     }
 
@@ -113,7 +113,7 @@ impl Maintenance {
         let keyspace = self.reader.published.keyspace.clone();
         let hashed = self.reader.pool.run(move |caller| Ok(keyspace.hash(revision, &|| caller.has_gone())?)).await?;
         let hashed = hashed.ok_or(Error::Canceled)?;
-        self.reader.published.durations.hash_rev.observe(begun.elapsed());
+        self.reader.published.durations.hash_rev.lock().observe_duration(begun.elapsed());
         Ok(pb::HashKvResponse {
             header: self.reader.current_header(),
             hash: hashed.to_u32(),

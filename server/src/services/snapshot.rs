@@ -81,7 +81,7 @@ impl Maintenance {
         }
         made?;
         let took = begun.elapsed();
-        self.reader.published.durations.snapshot.observe(took);
+        self.reader.published.durations.snapshot.lock().observe_duration(took);
         tracing::info!(total_bytes, took_ms = took.as_millis() as u64, "sent database snapshot");
         Ok(())
     }
