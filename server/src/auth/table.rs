@@ -85,11 +85,6 @@ impl User {
         self.is_root || self.read.is_everything()
     }
 
-    /// Whether the user may write every key.
-    pub fn may_write_everything(&self) -> bool {
-        self.is_root || self.write.is_everything()
-    }
-
     /// The sorted names of the user's roles.
     pub fn roles(&self) -> &[String] {
         &self.record.roles

@@ -177,8 +177,6 @@ pub struct WalStats {
     pub queue_depth: u64,
     /// Bytes of entries that wait to be written.
     pub queue_bytes: u64,
-    /// Whether the disk has no space for the next segment.
-    pub full: bool,
 }
 
 impl WalStats {
@@ -382,7 +380,6 @@ impl Wal {
             live_bytes: counters.live_bytes.load(Ordering::Relaxed),
             queue_depth,
             queue_bytes,
-            full: self.shared.full.load(Ordering::Relaxed),
         }
     }
 }

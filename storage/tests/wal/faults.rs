@@ -119,7 +119,7 @@ fn a_full_disk_refuses_before_an_append_fails() {
     };
     assert!(matches!(refused, StorageError::Full { .. }), "{refused}");
     assert!(warned.is_some_and(|warned| warned + 4 < index), "warned at {warned:?}, refused at {index}");
-    assert!(wal.stats().full);
+    assert!(wal.check_space().is_err());
     // Smaller writes still fit. Then recycling makes space.
     wal.save_vote(vote(2, None, false), ignore()).unwrap();
     wal.release(id(1, index - 1)).unwrap();
