@@ -20,6 +20,15 @@ use crate::config::values;
 /// How long a member may take to answer a TLS handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Creates a client that authenticates with `token` if there is one, and otherwise as `config` says. Must be called
+/// within a tokio runtime.
+pub fn new_client(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
+    match token {
+        Some(token) => Client::with_token(config, token),
+        None => Client::new(config),
+    }
+}
+
 /// The flags that etcdctl has for every command.
 #[derive(Args, Clone, Debug)]
 pub struct ClientFlags {
@@ -124,10 +133,7 @@ impl ClientFlags {
     /// Creates a client for all members in `--endpoints`. Must be called within a tokio runtime.
     pub fn client(&self) -> anyhow::Result<Client> {
         let (config, token) = self.settings()?;
-        Ok(match token {
-            Some(token) => Client::with_token(config, token)?,
-            None => Client::new(config)?,
-        })
+        Ok(new_client(config, token)?)
     }
 
     /// Returns the configuration for a client, and the value of `--auth-jwt-token` if it is given. With a token,

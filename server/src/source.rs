@@ -11,6 +11,8 @@ use daymark_client::kv::GetOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use crate::client_flags::new_client;
+
 /// The smallest possible key. It serves for reads in which the key does not matter, such as a read that only fetches
 /// the response header.
 pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
@@ -25,11 +27,7 @@ pub const ENDED_LEASE_TTL_SECS: i64 = 60;
 /// Creates a client that requires a leader, so that its watches move to another member if theirs is cut off from the
 /// cluster. If there is a `token`, the client authenticates with it. Must be called within a tokio runtime.
 pub fn connect(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
-    let config = Config { require_leader: true, ..config };
-    match token {
-        Some(token) => Client::with_token(config, token),
-        None => Client::new(config),
-    }
+    new_client(Config { require_leader: true, ..config }, token)
 }
 
 /// Returns the header of a linearizable read, which has the cluster id and the current revision.

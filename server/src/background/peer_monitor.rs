@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use daymark_api::etcdserverpb as pb;
 use daymark_raft::{Handle, Unreachable};
 use hashbrown::HashMap;
 use tokio::time::Instant;
@@ -17,6 +16,7 @@ use crate::limits::{WAIT_LOG_INTERVAL, WAIT_LOGGED_AFTER};
 use crate::peers::ask;
 use crate::peers::tls::PeerTls;
 use crate::published::Published;
+use crate::published::members::name;
 
 /// Time between two checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -187,11 +187,6 @@ impl PeerMonitor {
             }
         }
     }
-}
-
-/// The member's name, or its id if the name is not known yet.
-fn name(member: &pb::Member) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }
 
 #[cfg(test)]

@@ -14,7 +14,8 @@ use daymark_client::{Client, ClientError};
 use futures_util::future::{join_all, select_ok};
 
 use super::output::Form;
-use crate::client_flags::ClientFlags;
+use crate::client_flags::{ClientFlags, new_client};
+use crate::published::members::name;
 
 /// The default of `--command-timeout`, as in etcdctl.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,10 +73,7 @@ impl Connection {
     /// Creates a client that talks only to the member at `endpoint`, and logs in if the flags name a user.
     pub fn client(&self, endpoint: &str) -> Result<Client, ClientError> {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
-        match &self.token {
-            Some(token) => Client::with_token(config, token),
-            None => Client::new(config),
-        }
+        new_client(config, self.token.as_deref())
     }
 
     /// Creates a client for the member at `endpoint` that does not log in. Unlike a login, this works without a quorum.
@@ -130,9 +128,4 @@ pub struct Contact {
     pub client: Client,
     /// All members of the cluster, ordered by name.
     pub members: Vec<pb::Member>,
-}
-
-/// Returns the name of a member, or its id in hexadecimal if it has no name because it has never started.
-pub fn name(member: &pb::Member) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }

@@ -11,8 +11,9 @@ use daymark_client::ClientError;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::connection::{Connection, ConnectionArgs, name};
+use super::connection::{Connection, ConnectionArgs};
 use super::{http, output};
+use crate::published::members::name;
 
 #[derive(Args)]
 pub struct HealthArgs {

@@ -11,8 +11,9 @@ use daymark_client::ClientError;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
-use super::connection::{Connection, ConnectionArgs, Contact, name};
+use super::connection::{Connection, ConnectionArgs, Contact};
 use super::output::{self, Form};
+use crate::published::members::name;
 
 #[derive(Args)]
 pub struct AlarmArgs {

@@ -11,9 +11,10 @@ use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
 use serde_json::{Value, json};
 
-use super::connection::{Connection, ConnectionArgs, Contact, name};
+use super::connection::{Connection, ConnectionArgs, Contact};
 use super::output::{self, Form};
 use crate::config::values::parse_urls;
+use crate::published::members::name;
 
 /// A cluster refuses a change until all members have been connected for 5 s, and a promotion until the learner has
 /// caught up. A command repeats its request for this long.

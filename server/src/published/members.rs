@@ -24,3 +24,8 @@ impl MemberList {
         self.members.iter().find(|member| member.id == id)
     }
 }
+
+/// Returns the name of a member, or its id in hexadecimal if it has no name because it has never started.
+pub fn name(member: &pb::Member) -> String {
+    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+}

@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use super::probe::{Failure, Report};
-use crate::cli::connection::{self, Connection};
+use crate::cli::connection::Connection;
+use crate::published::members::name;
 
 /// The members of a cluster and their answers at one moment.
 pub struct Survey {
@@ -34,7 +35,7 @@ pub struct Member {
 impl Member {
     /// The member's name, or its id in hexadecimal if it has no name yet.
     pub fn name(&self) -> String {
-        connection::name(&self.listed)
+        name(&self.listed)
     }
 
     /// The member's report if it has answered, by gRPC or with its metrics. `None` if it has not.
