@@ -29,6 +29,11 @@ async function kv() {
   assert.deepStrictEqual(keys, ['node/kv/b', 'node/kv/a']);
   assert.strictEqual(await c.getAll().prefix('node/kv/').count(), 2);
   assert.strictEqual((await c.delete().prefix('node/kv/')).deleted, '2');
+  // These requests use up their HTTP/2 flow-control window. The first has exactly the 64 KiB of the initial window.
+  for (const bytes of [65515, 100000]) {
+    await c.put('node/large').value(Buffer.alloc(bytes, 'a')).options({ deadline: Date.now() + 30000 });
+    assert.strictEqual((await c.get('node/large').buffer()).length, bytes);
+  }
 }
 
 async function txn() {

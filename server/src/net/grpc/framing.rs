@@ -158,7 +158,7 @@ impl MessageReader {
     }
 
     /// Reads the request of a unary or server-streaming call. Fails unless the body has exactly one message. To check
-    /// that, it waits for the end of the body, which official clients send together with the message.
+    /// that, it waits for the end of the body, which some clients send in an empty frame after the message.
     ///
     /// The future is boxed, so that it does not enlarge the usual calls, whose message arrives at once and needs no
     /// reader.
@@ -171,6 +171,11 @@ impl MessageReader {
             let received = poll_fn(|cx| self.poll_received(cx)).await;
             let received = received.unwrap_or_else(|| Err(Error::Protocol(none.into())))?;
             self.single_message_bytes = Some(received.bytes.len());
+            if PREFIX_BYTES + received.bytes.len() >= STREAM_WINDOW_BYTES as usize {
+                // The message has used up the window. Some clients, such as grpc-js, then hold back even the empty
+                // frame that ends the body.
+                self.body.open_window(1);
+            }
             let mut rest = !self.buffer.is_empty();
             while !rest && !self.body.is_end_stream() {
                 let more = poll_fn(|cx| match self.body.poll_data(cx) {

@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 
 use super::*;
 use crate::net::grpc::compression::deflate;
+use crate::net::http2::STREAM_WINDOW_BYTES;
 
 /// A few kilobytes may become megabytes.
 #[test]
@@ -74,5 +75,27 @@ fn large_requests_that_stop_keep_no_small_ones_out() {
             stopped.push((answer, stream));
         }
         assert_eq!(client.put("k").await.code, 0);
+    });
+}
+
+/// grpc-js ends a body with an empty frame, and sends that frame only while the window is open.
+#[test]
+fn a_window_is_left_for_the_end_of_a_large_body() {
+    with_server(async |server| {
+        let client = server.connect().await;
+        let window = STREAM_WINDOW_BYTES as usize;
+        for body_bytes in [window - 1, window, window + 1, 1_000_000] {
+            // The prefix, the key, and the tag and length of the value take 12 bytes.
+            let put = frame(&pb::PutRequest { value: vec![7; body_bytes - 12].into(), ..put_request("k") });
+            assert_eq!(put.len(), body_bytes);
+            let mut send = client.send.clone().ready().await.expect("ready");
+            let (response, mut stream) =
+                send.send_request(Client::head("/etcdserverpb.KV/Put", &[]), false).expect("sent");
+            stream.send_data(put, false).expect("sent");
+            stream.reserve_capacity(1);
+            eventually(&format!("the window is open after {body_bytes} bytes"), || stream.capacity() > 0).await;
+            stream.send_data(Bytes::new(), true).expect("sent");
+            assert_eq!(answer(response.await.expect("headers")).await.expect("answer").code, 0);
+        }
     });
 }
