@@ -459,12 +459,16 @@ fn refusal(data: &Path, flags: &[String]) -> String {
     ended.stderr
 }
 
-/// What others than us check a server of HTTP/2 for, without three cases: a preface that is none is taken for HTTP/1
-/// and answered as that (3.5); and the tool takes it for granted that nothing is answered before it has made its
-/// mistake, or has asked a hundred times (5.1.2 and 8.1).
-const RULES: &str = "generic http2/3.5/1 http2/4 http2/5.1/1 http2/5.1/2 http2/5.1/3 http2/5.1/4 http2/5.1/5 http2/5.1/6 \
+/// The cases of h2spec, which checks a server against the rules of HTTP/2. These are left out:
+/// - 3.5/2: a connection with a wrong preface is taken for HTTP/1 and answered as that.
+/// - 5.1.2 and 8.1: the tool takes it for granted that nothing is answered before it has made its mistake, or has asked
+///   a hundred times.
+/// - 5.1/2 ("idle: Sends a RST_STREAM frame") and 6.4/2 ("Sends a RST_STREAM frame on a idle stream"): like etcd,
+///   Daymark ignores this frame, because some gRPC clients send it.
+const RULES: &str = "generic http2/3.5/1 http2/4 http2/5.1/1 http2/5.1/3 http2/5.1/4 http2/5.1/5 http2/5.1/6 \
                      http2/5.1/7 http2/5.1/8 http2/5.1/9 http2/5.1/10 http2/5.1/11 http2/5.1/12 http2/5.1/13 \
-                     http2/5.1.1 http2/5.3 http2/5.4 http2/6 http2/7 http2/8.1.2 http2/8.2 hpack";
+                     http2/5.1.1 http2/5.3 http2/5.4 http2/6.1 http2/6.2 http2/6.3 http2/6.4/1 http2/6.4/3 http2/6.5 \
+                     http2/6.7 http2/6.8 http2/6.9 http2/6.10 http2/7 http2/8.1.2 http2/8.2 hpack";
 
 /// Over TLS, where there is something that answers with data. An answer that comes before the mistake is no fault: what
 /// fails once has to pass in one of the next rounds.
@@ -497,6 +501,6 @@ fn failing_rules(tool: &Path, server: &Server) -> BTreeSet<String> {
     command.args(["--tls", "--insecure", "--path", "/version", "--timeout", "2", "--host", host, "--port", port]);
     let output = command.args(RULES.split(' ')).output().expect("run h2spec");
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(said.contains("140 tests, "), "all of them are run: {said}");
+    assert!(said.contains("138 tests, "), "all of them are run: {said}");
     said.lines().filter_map(|line| line.trim().strip_prefix('\u{d7}')).map(str::to_owned).collect()
 }

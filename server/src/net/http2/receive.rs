@@ -352,10 +352,12 @@ impl Receiver {
         if payload.len() != 4 {
             return Err(ConnectionError::size("RST_STREAM of another length"));
         }
-        if streams.is_idle(head.stream) {
-            return Err(ConnectionError::protocol("RST_STREAM on an idle stream"));
+        if head.stream.is_multiple_of(2) {
+            return Err(ConnectionError::protocol("RST_STREAM on a stream that clients cannot open"));
         }
-        // The stream is closed already, so nothing is cancelled.
+        // The stream is closed already or was never opened, so nothing is cancelled. RFC 9113 makes the second case a
+        // connection error. But gRPC's C core before 1.72 sends only RST_STREAM for a call that is cancelled before its
+        // HEADERS are written, and the other calls of the connection must not fail because of that.
         if !streams.is_open(head.stream) {
             return Ok(None);
         }

@@ -96,7 +96,9 @@ fn header_blocks_that_are_none() {
 fn states_of_streams() {
     for idle in [8, 9, 0] {
         connection_error(&data(idle, b"x", true), Reason::PROTOCOL_ERROR);
-        connection_error(&frame(frame::RST_STREAM, 0, idle, &[0; 4]), Reason::PROTOCOL_ERROR);
+        if idle.is_multiple_of(2) {
+            connection_error(&frame(frame::RST_STREAM, 0, idle, &[0; 4]), Reason::PROTOCOL_ERROR);
+        }
         if idle > 0 {
             connection_error(&window(idle, 1), Reason::PROTOCOL_ERROR);
         }
@@ -122,6 +124,16 @@ fn states_of_streams() {
     assert_eq!(server.says(&closed), Ok(vec![head_seen(1), Seen::Reset]));
     let late = [window(1, 1), frame(frame::RST_STREAM, 0, 1, &[0; 4]), frame(frame::PRIORITY, 0, 1, &[0; 5])].concat();
     assert_eq!(server.says(&late), Ok(vec![]));
+    assert!(server.out().is_empty());
+}
+
+/// This departs from RFC 9113 on purpose: see `Receiver::on_reset`.
+#[test]
+fn a_reset_of_a_stream_that_was_never_opened_is_ignored() {
+    let mut server = Server::new();
+    // The reset may overtake the HEADERS of an earlier call, here those of stream 3.
+    let bytes = [post(1), frame(frame::RST_STREAM, 0, 5, &[0, 0, 0, 8]), post(3), post(7)].concat();
+    assert_eq!(server.says(&bytes), Ok(vec![head_seen(1), head_seen(3), head_seen(7)]));
     assert!(server.out().is_empty());
 }
 
