@@ -2,6 +2,7 @@
 
 import base64
 import os
+import queue
 import threading
 import time
 from typing import Any
@@ -10,6 +11,7 @@ import requests
 from checks import refused, run, want
 from etcd3gw.client import Etcd3Client
 from etcd3gw.exceptions import ConnectionFailedError, Etcd3Exception
+from etcd3gw.watch import Watcher
 
 HOST, PORT = os.environ["ENDPOINT"].rsplit(":", 1)
 
@@ -58,6 +60,14 @@ def watch() -> None:
     cancel()
     want("put", (put["kv"]["key"], put["kv"]["value"]), (b"gw/watch/a", b"1"))
     want("delete", (delete["type"], delete["kv"]["key"]), ("DELETE", b"gw/watch/a"))
+    # etcd3gw parses each HTTP chunk as JSON, so even a response of more than 64 KiB must be one chunk.
+    large: queue.Queue[Any] = queue.Queue()
+    watcher = Watcher(c, "gw/large", large.put)
+    try:
+        c.put("gw/large", "a" * 50_000)
+        want("size of a large value", len(large.get(timeout=30)["kv"]["value"]), 50_000)
+    finally:
+        watcher.stop()
 
 
 def watch_resume() -> None:
@@ -69,6 +79,16 @@ def watch_resume() -> None:
     seen = [next(events)["kv"]["value"] for _ in range(6)]
     cancel()
     want("values", seen, [b"4", b"5", b"6", b"7", b"8", b"9"])
+    # Together, these events make a response of more than 64 KiB.
+    keys = [f"gw/missed/{i}" for i in range(60)]
+    for key in keys:
+        c.put(key, "a" * 1000)
+    missed: queue.Queue[Any] = queue.Queue()
+    watcher = Watcher(c, "gw/missed/", missed.put, range_end="gw/missed0", start_revision=2)
+    try:
+        want("missed keys", [missed.get(timeout=30)["kv"]["key"].decode() for _ in keys], keys)
+    finally:
+        watcher.stop()
 
 
 def lease() -> None:

@@ -28,8 +28,7 @@ pub(crate) fn pieces(body: Incoming) -> RequestBody {
     pieces.boxed_local()
 }
 
-/// The largest piece of a response body. An HTTP/1 connection keeps a buffer of this size. Some clients of streams
-/// treat each piece as a whole line, so an ordinary watch event must fit into one.
+/// The largest piece of a response body. Over HTTP/1, the lines of a stream are not cut into pieces.
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// The body of a response.
@@ -69,12 +68,19 @@ impl ResponseBody {
     }
 }
 
+/// The body as `hyper` sends it over HTTP/1. Each frame of a stream becomes one HTTP chunk.
 impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.poll_piece(cx).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+        let data = match &mut *self {
+            // As in etcd, a message is one chunk, however long it is. Clients such as etcd3gw parse each chunk as JSON.
+            Self::Lines { line, lines } if line.is_empty() => ready!(lines.poll_next_unpin(cx)),
+            Self::Lines { line, .. } => Some(std::mem::take(line)),
+            body => ready!(body.poll_piece(cx)),
+        };
+        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -5,7 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -75,6 +75,9 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
         // This timeout begins at the end of the previous request, so it also limits the time between requests.
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
+        // Otherwise the library copies each line of a stream into a buffer that never shrinks. A line may have
+        // megabytes.
+        .writev(true)
         // A client may close its side after its request, as `nc -N` does, and wait for the response.
         .half_close(true)
         .serve_connection(TokioIo::new(socket.clone()), service);
@@ -207,6 +210,18 @@ impl AsyncRead for Http1Socket {
 impl AsyncWrite for Http1Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_by(cx, |socket, cx| socket.poll_write(cx, bytes))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_by(cx, |socket, cx| socket.poll_write_vectored(cx, parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.borrow().socket.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

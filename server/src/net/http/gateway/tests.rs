@@ -5,6 +5,9 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use daymark_api::etcdserverpb::WatchResponse;
+use prost::Message as _;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -194,6 +197,28 @@ fn line(stream: &mut BufReader<TcpStream>) -> String {
             return line;
         }
     }
+}
+
+/// etcd3gw parses each chunk as JSON.
+#[test]
+fn each_line_of_a_stream_is_one_chunk() {
+    let server = Server::start();
+    let reason = "a".repeat(300_000);
+    // The handler answers with the key, so the key is an encoded response.
+    let key = WatchResponse { cancel_reason: reason.clone(), ..Default::default() }.encode_to_vec();
+    let request = format!(r#"{{"create_request":{{"key":"{}"}}}}"#, BASE64_STANDARD.encode(key));
+    let wanted = format!("{{\"result\":{{\"cancel_reason\":\"{reason}\"}}}}\n");
+    // The first line of a response takes another way than the later ones.
+    let stream = open(&server, "/v3/watch", &request.repeat(2));
+    stream.get_ref().set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+    let mut body = stream.lines().map(|line| line.expect("read")).skip_while(|line| !line.is_empty()).skip(1);
+    for _ in 0..2 {
+        assert_eq!(body.next(), Some(format!("{:X}", wanted.len())), "the size of the chunk");
+        assert!(body.next().is_some_and(|line| line == wanted.trim_end()), "the message");
+        assert_eq!(body.next().as_deref(), Some(""), "the end of the chunk");
+    }
+    drop(body);
+    assert!(server.threads.stop());
 }
 
 #[test]
