@@ -10,6 +10,7 @@ use std::{
 
 use daymark_client::{Client, Config};
 use daymark_tests::{
+    changing::eventually,
     history::History,
     powercut::LoopDisk,
     process::{Dialect, Ended, Program, Server, http_get},
@@ -210,6 +211,21 @@ fn find(log: &Path, needle: &[u8]) -> Place {
     panic!("no file in {} holds the acknowledged record", log.display());
 }
 
+/// Takes all free space of the disk, as another process could. Returns the file that holds it.
+fn fill(disk: &LoopDisk) -> PathBuf {
+    let ballast = disk.root().join("ballast");
+    let filled = Command::new("dd").arg("if=/dev/zero").arg(format!("of={}", ballast.display())).arg("bs=1M").output();
+    assert!(filled.is_ok(), "dd runs until the disk is full");
+    ballast
+}
+
+/// Waits until the member reports that it refuses writes for lack of disk space.
+fn wait_until_writes_are_refused(server: &Server) {
+    eventually("the refusal of writes", || {
+        http_get(server.client_port(), "/health").is_ok_and(|(_, body)| body.contains("ALARM NOSPACE"))
+    });
+}
+
 /// A disk without room: writes are refused or the member stops; what was acknowledged is there once there is room
 /// again.
 #[test]
@@ -217,9 +233,7 @@ fn a_full_disk_loses_nothing() {
     let Some(disk) = LoopDisk::mount_or_skip("a_full_disk_loses_nothing", 512 << 20) else { return };
     let program = Program::daymark();
     let mut server = Server::start_on(&program, &disk.root().join("data"), &[]);
-    let ballast = disk.root().join("ballast");
-    let filled = Command::new("dd").arg("if=/dev/zero").arg(format!("of={}", ballast.display())).arg("bs=1M").output();
-    assert!(filled.is_ok(), "dd runs until the disk is full");
+    let ballast = fill(&disk);
     let deadline = Instant::now() + Duration::from_secs(5);
     let mut acknowledged = 0_u32;
     runtime().block_on(async {
@@ -241,6 +255,32 @@ fn a_full_disk_loses_nothing() {
     });
     assert!(answer.kvs.len() >= acknowledged as usize, "{} of {acknowledged} are left", answer.kvs.len());
     println!("{acknowledged} writes acknowledged on a full disk, all there afterwards");
+}
+
+/// Dropping history needs a flush. One that finds no space would make RocksDB refuse all writes.
+#[test]
+fn a_compaction_on_a_full_disk_does_not_stop_the_member() {
+    let test = "a_compaction_on_a_full_disk_does_not_stop_the_member";
+    let Some(disk) = LoopDisk::mount_or_skip(test, 512 << 20) else { return };
+    let server = Server::start_on(&Program::daymark(), &disk.root().join("data"), &[]);
+    runtime().block_on(async {
+        let client = Client::new(Config::new([server.endpoint()])).expect("a valid endpoint");
+        // Revisions 2 to 41, which stay in the memtables.
+        for number in 0..40 {
+            client.kv().put(format!("k{number:06}"), vec![b'x'; 64 << 10]).await.expect("put");
+        }
+        let ballast = fill(&disk);
+        wait_until_writes_are_refused(&server);
+        client.kv().compact(20, false).await.expect("a compaction is accepted");
+        client.kv().compact(30, true).await.expect_err("the history cannot be removed yet");
+        assert_eq!(client.kv().get("k000000").await.expect("reads go on").kvs.len(), 1);
+
+        fs::remove_file(&ballast).expect("make room");
+        eventually("the recovery of the member", || server.is_healthy());
+        client.kv().put("later", "value").await.expect("writes are served again");
+        client.kv().compact(40, true).await.expect("the history is removed");
+    });
+    assert!(server.is_healthy(), "{}", server.log());
 }
 
 /// As small as a claim for tests may be: it takes keys. Once the disk is nearly full the member says so wherever

@@ -5,12 +5,14 @@
 //! - Release the log: let Raft delete the entries whose effects are durable in RocksDB.
 //! - Delete the history below the compact revision, and merge files that have many tombstones.
 //! - Close the files of a state that a snapshot from the leader has replaced, and measure the size of the data.
+//!
+//! While the disk is too full for a flush, the jobs that may need one are left for a later step.
 
 use std::sync::Arc;
 
 use daymark_raft::Handle;
 use daymark_raft::limits::LOG_KEPT_FOR_PEERS_BYTES;
-use daymark_storage::{LogId, Result};
+use daymark_storage::{LogId, Result, StorageError};
 
 use super::tombstones::TombstoneMerger;
 use crate::limits;
@@ -37,7 +39,7 @@ impl Upkeep {
         Self { published, raft, replay: DurabilityLag::default(), release: LogRelease::default(), members, tombstones }
     }
 
-    /// Does each maintenance job that is due, once. Fails if the storage fails.
+    /// Does each maintenance job that is due, once. Fails if the storage fails for another reason than a full disk.
     pub fn step(&mut self) -> Result<()> {
         let keyspace = self.published.keyspace.clone();
         // The bytes are read before the index, so that they include no entry after it.
@@ -52,7 +54,7 @@ impl Upkeep {
         self.raft.set_log_retention(for_peers.min(volume_bytes / limits::LOG_KEPT_VOLUME_SHARE), for_snapshots);
         let mut durable = keyspace.durable_applied()?;
         if self.replay.bytes_behind(durable, bytes) > limits::REPLAY_BYTES_MAX {
-            keyspace.flush()?;
+            if_flush_fits(&self.published, || keyspace.flush())?;
             durable = keyspace.durable_applied()?;
         }
         let due = self.release.due(durable, bytes, space);
@@ -61,18 +63,31 @@ impl Upkeep {
             self.raft.release_log(due);
         }
         let members = self.published.members.load_full();
-        if space == DiskSpace::Ok && self.members.is_outdated(&members) {
-            keyspace.flush()?;
+        let is_outdated = space == DiskSpace::Ok && self.members.is_outdated(&members);
+        if is_outdated && if_flush_fits(&self.published, || keyspace.flush())? {
             self.members.written = members;
             self.release.keep_after(due, keyspace.durable_applied()?, bytes);
         }
         if keyspace.has_history_to_drop() {
-            keyspace.drop_history()?;
+            if_flush_fits(&self.published, || keyspace.drop_history())?;
         }
         self.tombstones.step();
         keyspace.close_replaced();
         self.published.size.measure(&keyspace)?;
         self.published.size.measure_wanted_uncompressed(&keyspace)
+    }
+}
+
+/// Runs `job`, which may flush, unless the disk is too full for that. Returns whether the job is done. A full disk is
+/// no error here, because the member can still serve reads.
+fn if_flush_fits(published: &Published, job: impl FnOnce() -> Result<()>) -> Result<bool> {
+    // The flush checks this, too, but first waits for seconds, which would delay all other jobs.
+    if published.free_bytes() < published.keyspace.size()?.flush_bytes_min() {
+        return Ok(false);
+    }
+    match job() {
+        Err(StorageError::Full { .. }) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 
@@ -156,10 +171,25 @@ impl MembersOnDisk {
 #[cfg(test)]
 mod tests {
     use daymark_api::etcdserverpb as pb;
+    use daymark_storage::backend::MemBackend;
+    use daymark_storage::mvcc::Keyspace;
 
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_job_without_space_to_flush_is_left_for_later() {
+        let (keyspace, _writer) = Keyspace::open(MemBackend::new()).expect("an empty keyspace");
+        let published = Published::new(keyspace, 1, 1, Vec::new());
+        published.set_free_bytes(0);
+        assert!(!if_flush_fits(&published, || panic!("the job must not begin")).expect("no error"));
+        published.set_free_bytes(8 * MIB);
+        assert!(if_flush_fits(&published, || Ok(())).expect("no error"));
+        let filled_meanwhile = || Err(StorageError::Full { path: "/data".into() });
+        assert!(!if_flush_fits(&published, filled_meanwhile).expect("no error"));
+        if_flush_fits(&published, || Err(StorageError::Stopped)).expect_err("other errors stop the member");
+    }
 
     #[test]
     fn the_log_is_kept_up_to_the_size_of_the_state() {

@@ -23,6 +23,12 @@ pub use mem::MemBackend;
 pub use rocks::{RocksBackend, RocksOptions};
 pub use write_batch::{ChangeRef, Mark, ValueRef, WriteBatch};
 
+/// Free space that a flush should have in addition to the size of the memtables, because merges continue to write.
+pub(crate) const FLUSH_SPARE_BYTES: u64 = 32 << 20;
+/// With less spare space than this, a flush is not even tried. The bound is low, because only a flush lets a nearly
+/// full member delete its history and its log.
+const FLUSH_SPARE_BYTES_MIN: u64 = 4 << 20;
+
 /// A column family: an ordered map from bytes to bytes. The numbers are indexes into arrays and are
 /// not stored; the names are stored and frozen.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -116,6 +122,13 @@ pub struct BackendSize {
     pub newest_bytes: u64,
 }
 
+impl BackendSize {
+    /// The least free disk space with which a flush is tried.
+    pub fn flush_bytes_min(&self) -> u64 {
+        self.memtable_bytes + FLUSH_SPARE_BYTES_MIN
+    }
+}
+
 /// An ordered store of bytes. Writes are atomic but not synced: after a crash the store is at some
 /// earlier write batch, and the raft log replays the rest.
 pub trait Backend: Send + Sync + 'static {
@@ -139,7 +152,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Applies all changes of `batch` atomically, across families. The batch is emptied even if the write fails, so
     /// that a large batch need not be in memory twice. The changes are visible on return and durable after a flush.
     fn write(&self, batch: &mut WriteBatch) -> Result<()>;
-    /// Makes everything written so far durable.
+    /// Makes everything written so far durable. Fails with [`StorageError::Full`](crate::StorageError::Full) if the
+    /// disk lacks the space; the call may be repeated later.
     fn flush(&self) -> Result<()>;
     /// Deletes the files that hold only keys below `key`. This cannot be undone, so the caller must
     /// first store durably that these keys are not read any more.

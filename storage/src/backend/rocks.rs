@@ -25,7 +25,7 @@ use rocksdb::{
     ReadOptions, ReadTier, Snapshot, WaitForCompactOptions, WriteBufferManager, WriteOptions,
 };
 
-use super::{Backend, BackendSize, CopyMode, Cursor, Direction, Family, Span, View, WriteBatch};
+use super::{Backend, BackendSize, CopyMode, Cursor, Direction, FLUSH_SPARE_BYTES, Family, Span, View, WriteBatch};
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Result, StorageError};
 use crate::mvcc::{Revision, layout};
@@ -34,8 +34,6 @@ pub use options::RocksOptions;
 
 use options::{database_options, family_options};
 
-/// Free space that a flush needs in addition to the size of the memtables, because compactions continue to write.
-const FLUSH_SPARE_BYTES: u64 = 32 << 20;
 /// Checks for free space before a flush, and the pause between them. A compaction that fills the
 /// disk fails and frees its files within a second or two.
 const SPACE_CHECKS_MAX: u32 = 100;
@@ -331,6 +329,10 @@ impl Backend for RocksBackend {
         let disk = RealDisk::new();
         let wanted = self.memtables.get_usage() as u64 + FLUSH_SPARE_BYTES;
         wait_for_space(|| disk.has_space(&self.dir, wanted));
+        // After a flush that has failed, RocksDB refuses all writes. One that is not begun does no harm.
+        if !disk.has_space(&self.dir, self.size()?.flush_bytes_min()) {
+            return Err(StorageError::Full { path: self.dir.clone() });
+        }
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = Family::ALL.map(|family| self.family(family));
