@@ -174,6 +174,11 @@ pub trait Backend: Send + Sync + 'static {
     fn uncompressed_bytes(&self) -> Result<u64>;
     /// Writes a consistent copy of everything written so far into the new directory `dir`.
     fn checkpoint(&self, dir: &Path) -> Result<()>;
+    /// Whether a checkpoint in the new directory `dir` would copy the data files, because it cannot share them through
+    /// hard links. Such a checkpoint takes as much disk space as the state.
+    fn checkpoint_copies_files(&self, _dir: &Path) -> Result<bool> {
+        Ok(false)
+    }
     /// Opens the copy that `checkpoint` has written into `dir`, with the settings of this backend.
     fn open_copy(&self, dir: &Path, mode: CopyMode) -> Result<Arc<dyn Backend>>;
     /// Marks the backend as replaced by a snapshot: when its last user drops it, its files are removed and unflushed

@@ -400,6 +400,10 @@ impl Backend for RocksBackend {
         }
     }
 
+    fn checkpoint_copies_files(&self, dir: &Path) -> Result<bool> {
+        Ok(!copy::can_link(&RealDisk::new(), &self.dir, dir)?)
+    }
+
     fn open_copy(&self, dir: &Path, mode: CopyMode) -> Result<Arc<dyn Backend>> {
         let options = RocksOptions { dir: dir.into(), ..self.options.clone() };
         match mode {

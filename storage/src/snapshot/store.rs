@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::manifest::{Manifest, SnapshotFile, is_file_name};
 use super::transfer::{Files, Incoming, Received, SnapshotPosition, checksum};
 use super::{INCOMING_PREFIX, OUTGOING_PREFIX, read_position};
-use crate::backend::{Backend, CopyMode};
+use crate::backend::{Backend, CopyMode, FLUSH_SPARE_BYTES};
 use crate::disk::{Disk, OpenMode};
 use crate::mvcc::Keyspace;
 use crate::{LogId, Result, StorageError};
@@ -41,7 +41,7 @@ pub struct SnapshotStore {
     keyspace: Arc<Keyspace>,
     /// The row of `meta` with raft's membership.
     membership_row: &'static [u8],
-    /// Free space that has to remain when a snapshot is made or received.
+    /// Free space that has to remain when a snapshot is received, or is made by copying files.
     free_bytes_min: u64,
     // Locked only briefly.
     made: Mutex<Vec<Arc<OutgoingSnapshot>>>,
@@ -74,7 +74,8 @@ pub struct OutgoingSnapshot {
 impl SnapshotStore {
     /// Creates the store. `member` is the directory that contains the state's directory, and snapshots are put there,
     /// too. `keyspace` is that state, and `membership_row` is the key of raft's membership in its column family `meta`.
-    /// A snapshot is refused if it would leave less than `free_bytes_min` of free disk space.
+    /// A snapshot is refused if receiving or copying its files would leave less than `free_bytes_min` of free disk
+    /// space. An outgoing snapshot normally consists of hard links, and may use that reserve.
     pub fn new(
         disk: Arc<dyn Disk>,
         member: impl Into<PathBuf>,
@@ -167,10 +168,10 @@ impl SnapshotStore {
 
     fn make(&self, id: u64, least: Option<LogId>) -> Result<Arc<OutgoingSnapshot>> {
         self.make_space()?;
-        self.check_space(self.keyspace.size()?.memtable_bytes)?;
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         let dir = self.member.join(format!("{OUTGOING_PREFIX}{number}"));
         let backend = self.keyspace.backend();
+        self.check_space(self.bytes_to_make(&*backend, &dir)?)?;
         let files = Files { disk: self.disk.clone(), dir: dir.clone(), is_kept: false };
         self.keyspace.store_key_counts()?;
         backend.checkpoint(&dir)?;
@@ -202,8 +203,20 @@ impl SnapshotStore {
         Ok(())
     }
 
+    /// The free space that is needed to make a snapshot in `dir`. With hard links, only the flush takes space. Such a
+    /// snapshot must not depend on the reserve: a leader that lacks it keeps little log, so other members need
+    /// snapshots more often.
+    fn bytes_to_make(&self, backend: &dyn Backend, dir: &Path) -> Result<u64> {
+        let size = backend.size()?;
+        Ok(match backend.checkpoint_copies_files(dir)? {
+            // The memtables are flushed, and their files are then copied with the others.
+            true => (size.on_disk_bytes + 2 * size.memtable_bytes).saturating_add(self.free_bytes_min),
+            false => size.memtable_bytes + FLUSH_SPARE_BYTES.min(self.free_bytes_min),
+        })
+    }
+
     fn check_space(&self, bytes: u64) -> Result<()> {
-        match self.disk.has_space(&self.member, bytes.saturating_add(self.free_bytes_min)) {
+        match self.disk.has_space(&self.member, bytes) {
             true => Ok(()),
             false => Err(StorageError::Full { path: self.member.clone() }),
         }
@@ -252,7 +265,7 @@ impl SnapshotStore {
         slot.transfer_id += 1;
         if slot.incoming.as_ref().is_none_or(|incoming| *incoming.manifest != manifest) {
             slot.incoming = None;
-            self.check_space(manifest.total_bytes())?;
+            self.check_space(manifest.total_bytes().saturating_add(self.free_bytes_min))?;
             let number = self.numbers.fetch_add(1, Ordering::Relaxed);
             let dir = self.member.join(format!("{INCOMING_PREFIX}{number}"));
             slot.incoming = Some(Incoming::begin(self.disk.clone(), dir, manifest)?);

@@ -437,6 +437,32 @@ fn a_snapshot_without_disk_space_is_refused() {
     assert!(matches!(error, StorageError::Full { .. }), "{error}");
 }
 
+/// A leader whose disk space is low keeps little log, so other members depend on its snapshots.
+#[cfg(feature = "rocksdb")]
+#[test]
+fn only_a_snapshot_of_hard_links_may_use_the_reserve() {
+    use daymark_storage::backend::{RocksBackend, RocksOptions};
+    use std::os::unix::fs::MetadataExt;
+    let dir = tempfile::tempdir().unwrap();
+    let backend = RocksBackend::open(RocksOptions::new(dir.path().join("db"))).unwrap();
+    let (keyspace, mut writer) = Keyspace::open(backend).unwrap();
+    fill(&mut writer, 1, 5);
+    // No disk has this reserve.
+    let store_in =
+        |dir: &Path| SnapshotStore::new(Arc::new(RealDisk::new()), dir, CLUSTER, keyspace.clone(), ROW, u64::MAX);
+    let store = store_in(dir.path());
+    let made = store.snapshot(None, 1).unwrap();
+    assert_eq!(made.manifest.applied, log_id(5));
+    assert!(matches!(store.receive(made.manifest.clone()), Err(StorageError::Full { .. })));
+
+    // Hard links cannot lead to another file system, if this machine has one.
+    let device = |dir: &tempfile::TempDir| dir.path().metadata().unwrap().dev();
+    if let Some(other) = tempfile::tempdir_in("/dev/shm").ok().filter(|other| device(other) != device(&dir)) {
+        assert!(matches!(store_in(other.path()).snapshot(None, 2), Err(StorageError::Full { .. })));
+        assert!(RealDisk::new().list(other.path()).unwrap().is_empty());
+    }
+}
+
 #[test]
 fn snapshots_to_be_sent_are_few_and_kept_only_while_needed() {
     let dir = tempfile::tempdir().unwrap();

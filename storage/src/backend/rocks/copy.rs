@@ -2,6 +2,7 @@
 //! files, and copies them instead only after the errors EXDEV and ENOTSUP. If linking fails with another error,
 //! `RocksBackend::checkpoint` calls [`copy_database`].
 
+use std::fs;
 use std::path::Path;
 
 use crate::disk::{Disk, OpenMode};
@@ -16,6 +17,14 @@ const CURRENT: &str = "CURRENT";
 /// Whether `message`, the text of a RocksDB error, says that a hard link failed for a reason other than a full disk.
 pub(super) fn is_link_refused(message: &str) -> bool {
     message.contains("while link file") && !super::is_full(message)
+}
+
+/// Tries whether files of the database in `from` can be linked into the new directory `to`, which is removed again.
+pub(super) fn can_link(disk: &dyn Disk, from: &Path, to: &Path) -> Result<bool> {
+    disk.create_dir_all(to)?;
+    let is_linked = fs::hard_link(from.join(CURRENT), to.join(CURRENT)).is_ok();
+    disk.remove_dir(to)?;
+    Ok(is_linked)
 }
 
 /// Copies the open database in the directory `from` to the new directory `to`. The copy contains everything that was
