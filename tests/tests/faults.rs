@@ -9,6 +9,7 @@ use std::{
 };
 
 use daymark_client::{Client, Config};
+use daymark_storage::disk::{Disk, OpenMode, RealDisk};
 use daymark_tests::{
     changing::eventually,
     history::History,
@@ -281,6 +282,28 @@ fn a_compaction_on_a_full_disk_does_not_stop_the_member() {
         client.kv().compact(40, true).await.expect("the history is removed");
     });
     assert!(server.is_healthy(), "{}", server.log());
+}
+
+#[test]
+fn free_space_is_measured_behind_symbolic_links() {
+    for linked in ["member", "member/wal"] {
+        let Some(disk) = LoopDisk::mount_or_skip("free_space_is_measured_behind_symbolic_links", 768 << 20) else {
+            return;
+        };
+        let data = tempfile::tempdir().expect("a data directory");
+        let (link, target) = (data.path().join(linked), disk.root().join("target"));
+        for dir in [link.parent().expect("a parent"), &target] {
+            fs::create_dir_all(dir).expect("make a directory");
+        }
+        std::os::unix::fs::symlink(&target, &link).expect("make the link");
+        let server = Server::start_on(&Program::daymark(), data.path(), &[]);
+        // This leaves less than the reserve of a third of the volume, but enough for the next files of the log.
+        let real = RealDisk::new();
+        let ballast_bytes = real.free_bytes(&target).expect("the free space") - (180 << 20);
+        let ballast = real.open(&disk.root().join("ballast"), OpenMode::CreateNew).expect("make the ballast");
+        ballast.allocate(ballast_bytes).expect("take the space");
+        wait_until_writes_are_refused(&server);
+    }
 }
 
 /// As small as a claim for tests may be: it takes keys. Once the disk is nearly full the member says so wherever

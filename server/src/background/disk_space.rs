@@ -28,7 +28,8 @@ pub struct Directory {
     pub reserve_bytes: u64,
     /// Below this free space, deletes are refused, too.
     hard_reserve_bytes: u64,
-    volume_bytes: u64,
+    /// The size of its volume.
+    pub volume_bytes: u64,
     /// From the last successful check.
     free_bytes: u64,
     /// Failed checks since then.
@@ -92,7 +93,7 @@ pub type FreeBytes = Box<dyn Fn(&Path) -> Result<u64> + Send>;
 pub struct DiskSpaceWatch {
     /// The member's shared state, which receives the results.
     pub published: Arc<Published>,
-    /// The directories to check. The data directory must be the first.
+    /// The directories to check. The first holds the state and the last holds the log; one may hold both.
     pub directories: Vec<Directory>,
     pub free_bytes: FreeBytes,
     /// Returns whether the write-ahead log has its next segment file or can create it. If not, space is exhausted.
@@ -105,11 +106,15 @@ impl DiskSpaceWatch {
     pub fn step(&mut self) -> Result<()> {
         let mut worst = if (self.log_has_space)() { DiskSpace::Ok } else { DiskSpace::Exhausted };
         let mut at = None;
+        let count = self.directories.len();
         for (place, directory) in self.directories.iter_mut().enumerate() {
             directory.note((self.free_bytes)(&directory.path))?;
             if place == 0 {
                 self.published.set_volume_bytes(directory.volume_bytes);
                 self.published.set_free_bytes(directory.free_bytes);
+            }
+            if place + 1 == count {
+                self.published.set_log_volume(directory.volume_bytes, directory.free_bytes);
             }
             if directory.disk_space() > worst {
                 (worst, at) = (directory.disk_space(), Some(&*directory));
@@ -154,7 +159,8 @@ pub fn trouble(published: &Published) -> Option<String> {
         DiskSpace::Low => "the disk is nearly full: writes that add data are refused",
         DiskSpace::Exhausted => "the disk is full: all writes but compactions are refused",
     };
-    Some(format!("memberID:{} {refused} ({} MiB free)", published.member_id, published.free_bytes() >> 20))
+    let free_mib = published.free_bytes().min(published.log_free_bytes()) >> 20;
+    Some(format!("memberID:{} {refused} ({free_mib} MiB free)", published.member_id))
 }
 
 #[cfg(test)]
@@ -214,9 +220,10 @@ mod tests {
             log.store(log_mib * MIB, Ordering::SeqCst);
             watch.step().expect("a check");
             assert_eq!(published.disk_space(), space, "data {data_mib} MiB, log {log_mib} MiB");
-            assert_eq!(published.free_bytes(), data_mib * MIB);
+            assert_eq!((published.free_bytes(), published.log_free_bytes()), (data_mib * MIB, log_mib * MIB));
             let text = trouble(&published);
             assert_eq!(text.is_some(), space != DiskSpace::Ok, "{text:?}");
+            assert!(text.is_none_or(|text| text.contains(&format!("({} MiB free)", data_mib.min(log_mib)))));
         }
         log_has_space.store(false, Ordering::SeqCst);
         watch.step().expect("a check");

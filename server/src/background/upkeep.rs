@@ -47,11 +47,8 @@ impl Upkeep {
         self.replay.sample(self.published.applied_index(), bytes);
         self.published.size.sample(&keyspace);
         let space = self.published.disk_space();
-        let volume_bytes = self.published.volume_bytes();
-        let above_reserve_bytes = self.published.free_bytes().saturating_sub(limits::disk_reserves(volume_bytes).0);
-        let (for_peers, for_snapshots) =
-            log_kept_bytes(space, self.published.size.bytes(&keyspace), above_reserve_bytes);
-        self.raft.set_log_retention(for_peers.min(volume_bytes / limits::LOG_KEPT_VOLUME_SHARE), for_snapshots);
+        let (for_peers, for_snapshots) = log_retention(&self.published);
+        self.raft.set_log_retention(for_peers, for_snapshots);
         let mut durable = keyspace.durable_applied()?;
         if self.replay.bytes_behind(durable, bytes) > limits::REPLAY_BYTES_MAX {
             if_flush_fits(&self.published, || keyspace.flush())?;
@@ -94,6 +91,16 @@ fn if_flush_fits(published: &Published, job: impl FnOnce() -> Result<()>) -> Res
 /// Log that is kept while disk space is low: twice what is applied between two flushes. A follower that keeps up is
 /// never further behind.
 const LOG_KEPT_BYTES_LOW: u64 = 2 * limits::REPLAY_BYTES_MAX;
+
+/// The results of [`log_kept_bytes`] for this member. They follow the volume of the log, which may be much smaller than
+/// that of the state.
+fn log_retention(published: &Published) -> (u64, u64) {
+    let volume_bytes = published.log_volume_bytes();
+    let above_reserve_bytes = published.log_free_bytes().saturating_sub(limits::disk_reserves(volume_bytes).0);
+    let state_bytes = published.size.bytes(&published.keyspace);
+    let (for_peers, for_snapshots) = log_kept_bytes(published.disk_space(), state_bytes, above_reserve_bytes);
+    (for_peers.min(volume_bytes / limits::LOG_KEPT_VOLUME_SHARE), for_snapshots)
+}
 
 /// How many bytes of the log are kept for a member that is behind, and for one that receives a snapshot. Low disk space
 /// limits both. `above_reserve_bytes` is the free space that is left until disk space is low.
@@ -175,6 +182,7 @@ mod tests {
     use daymark_storage::mvcc::Keyspace;
 
     use super::*;
+    use crate::background::disk_space::{Directory, DiskSpaceWatch};
 
     const MIB: u64 = 1 << 20;
 
@@ -207,6 +215,24 @@ mod tests {
             let (_, for_snapshots) = log_kept_bytes(DiskSpace::Ok, state_mib * MIB, above_reserve_mib * MIB);
             assert_eq!(for_snapshots, kept_mib * MIB, "{state_mib} MiB of state, {above_reserve_mib} MiB free");
         }
+    }
+
+    #[test]
+    fn the_volume_of_the_log_bounds_the_kept_log() {
+        let (keyspace, _writer) = Keyspace::open(MemBackend::new()).expect("an empty keyspace");
+        let published = Published::new(keyspace, 1, 1, Vec::new());
+        let mut watch = DiskSpaceWatch {
+            published: published.clone(),
+            directories: vec![
+                Directory::on_volume("/data".into(), 100_000 * MIB),
+                Directory::on_volume("/log".into(), 800 * MIB),
+            ],
+            free_bytes: Box::new(|path| Ok(if path.ends_with("log") { 700 * MIB } else { 90_000 * MIB })),
+            log_has_space: Box::new(|| true),
+        };
+        watch.step().expect("a check");
+        // An eighth of the volume, and the free space above the reserve of 256 MiB.
+        assert_eq!(log_retention(&published), (100 * MIB, 444 * MIB));
     }
 
     #[test]

@@ -113,7 +113,7 @@ impl Storage {
             tracing::warn!(%path, offset, bytes, "cut the torn end of the log: writes that were never acknowledged");
         }
         let log_ms = begun.elapsed().as_millis() as u64;
-        let place = snapshot::recover(&*disk, &config.data_dir.join("member"))?;
+        let place = snapshot::recover(&*disk, &member_dir(config))?;
         let backend = medium.open_backend(place.dir, memory)?;
         let (keyspace, writer) = Keyspace::open_with(backend, memory.record_cache_bytes as usize)?;
         let (revision, state_ms) = (keyspace.current_revision(), begun.elapsed().as_millis() as u64 - log_ms);
@@ -125,9 +125,14 @@ impl Storage {
     }
 }
 
+/// The directory that holds the state and Raft's snapshots: `member` in the data directory.
+fn member_dir(config: &Config) -> PathBuf {
+    config.data_dir.join("member")
+}
+
 /// The directory of the write-ahead log: `--wal-dir`, or else `member/wal` in the data directory.
 pub(crate) fn wal_dir(config: &Config) -> PathBuf {
-    config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"))
+    config.wal_dir.clone().unwrap_or_else(|| member_dir(config).join("wal"))
 }
 
 /// Creates the data directory if it is missing, and locks it against other processes. Fails without a change if the
@@ -138,19 +143,24 @@ pub(super) fn lock_data_dir(disk: &dyn Disk, dir: &Path) -> Result<DirLock, Star
     Ok(disk.lock(dir)?)
 }
 
-/// Creates the monitor of free disk space for all directories that this member writes to. Warns of small volumes.
+/// Creates the monitor of free disk space for the state and the log. Warns of small volumes.
 pub(super) fn disk_space_watch(
     config: &Config,
     published: &Arc<Published>,
     disk: Arc<dyn Disk>,
     wal: Wal,
 ) -> DiskSpaceWatch {
-    let directories: Vec<_> = config.written_directories().into_iter().map(|path| directory(&*disk, path)).collect();
-    directories.iter().for_each(Directory::warn_if_small);
+    // Either may be a symbolic link or a mount point, and so lie on another volume than the data directory.
+    let (state, log) = (directory(&*disk, member_dir(config)), directory(&*disk, wal_dir(config)));
+    state.warn_if_small();
+    // Most often both are on one volume, for which one warning is enough.
+    if log.volume_bytes != state.volume_bytes {
+        log.warn_if_small();
+    }
     let free_bytes = Box::new(move |path: &Path| disk.free_bytes(path));
     DiskSpaceWatch {
         published: published.clone(),
-        directories,
+        directories: vec![state, log],
         free_bytes,
         log_has_space: Box::new(move || wal.check_space().is_ok()),
     }
@@ -170,8 +180,8 @@ pub(super) fn state_snapshots(
     cluster_id: u64,
     keyspace: &Arc<Keyspace>,
 ) -> Arc<SnapshotStore> {
-    let reserve_bytes = directory(&**disk, config.data_dir.clone()).reserve_bytes;
-    let dir = config.data_dir.join("member");
+    let dir = member_dir(config);
+    let reserve_bytes = directory(&**disk, dir.clone()).reserve_bytes;
     SnapshotStore::new(disk.clone(), dir, cluster_id, keyspace.clone(), MEMBERSHIP, reserve_bytes)
 }
 

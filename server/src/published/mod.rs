@@ -83,6 +83,10 @@ pub struct Published {
     free_bytes: AtomicU64,
     /// Size of that volume; `u64::MAX` while it is not known.
     volume_bytes: AtomicU64,
+    /// As `free_bytes`, for the volume of the write-ahead log, which may be the same one.
+    log_free_bytes: AtomicU64,
+    /// As `volume_bytes`, for the volume of the write-ahead log.
+    log_volume_bytes: AtomicU64,
     /// The size of the data, for the quota and for metrics.
     pub size: DataSize,
     /// Whether the member is busy or idle. Periodic work slows down while it is idle.
@@ -149,6 +153,8 @@ impl Published {
             disk_space: AtomicU8::new(DiskSpace::Ok as u8),
             free_bytes: AtomicU64::new(u64::MAX),
             volume_bytes: AtomicU64::new(u64::MAX),
+            log_free_bytes: AtomicU64::new(u64::MAX),
+            log_volume_bytes: AtomicU64::new(u64::MAX),
             size: DataSize::default(),
             activity: Activity::default(),
             diagnosis: Diagnosis::default(),
@@ -273,6 +279,22 @@ impl Published {
     /// Sets the free space on the volume of the data.
     pub fn set_free_bytes(&self, bytes: u64) {
         self.free_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// As [`Published::free_bytes`], for the volume of the write-ahead log.
+    pub fn log_free_bytes(&self) -> u64 {
+        self.log_free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// As [`Published::volume_bytes`], for the volume of the write-ahead log.
+    pub fn log_volume_bytes(&self) -> u64 {
+        self.log_volume_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Sets the size and the free space of the volume of the write-ahead log.
+    pub fn set_log_volume(&self, volume_bytes: u64, free_bytes: u64) {
+        self.log_volume_bytes.store(volume_bytes, Ordering::Relaxed);
+        self.log_free_bytes.store(free_bytes, Ordering::Relaxed);
     }
 
     /// Whether there is enough disk space for a merge (a compaction of RocksDB's files), which writes new files before
