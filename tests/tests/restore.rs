@@ -11,6 +11,7 @@ mod restore {
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use daymark_api::etcdserverpb::{
     self as pb, kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
@@ -58,12 +59,25 @@ fn save(server: &Server, file: &Path) {
 /// A member that goes on from a file.
 fn restored(file: &Path, data_dir: &Path, extra: &[&str]) -> Server {
     let mut server = Server::prepare(&Program::daymark(), data_dir, &[]);
-    let peer = format!("http://{}", server.peer_endpoint());
-    let cluster = format!("default={peer}");
-    let place = ["restore", path(file), "--data-dir", path(data_dir), "--initial-cluster", &cluster];
-    succeeds(&[&place[..], &["--initial-advertise-peer-urls", &peer], extra].concat());
+    restore_for(&server, file, extra);
     server.restart();
     server
+}
+
+/// Creates the data directory of a member that does not run.
+fn restore_for(server: &Server, file: &Path, extra: &[&str]) {
+    let peer = format!("http://{}", server.peer_endpoint());
+    let cluster = format!("default={peer}");
+    let place = ["restore", path(file), "--data-dir", path(server.data_dir()), "--initial-cluster", &cluster];
+    succeeds(&[&place[..], &["--initial-advertise-peer-urls", &peer], extra].concat());
+}
+
+fn current_revision(server: &Server) -> i64 {
+    runtime().block_on(async {
+        let range = pb::RangeRequest { key: "key".into(), ..Default::default() };
+        let answer = KvClient::new(channel(server).await).range(range).await.expect("read");
+        answer.into_inner().header.expect("a header").revision
+    })
 }
 
 /// Everything that clients can ask of a store's content.
@@ -324,6 +338,47 @@ fn a_raised_revision_counts_as_compacted() {
         second.restart();
         assert_eq!(content(&second, raised).await.events, seen);
     });
+}
+
+#[test]
+fn a_restored_state_does_not_start_with_the_old_log() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [file, data, wal] = ["snapshot", "data", "wal"].map(|name| dir.path().join(name));
+    let inner = data.join("member").join("wal");
+    let mut server = Server::start_on(&Program::daymark(), &data, &["--wal-dir", path(&wal)]);
+    save(&server, &file);
+    runtime().block_on(async {
+        let put = pb::PutRequest { key: "later".into(), ..Default::default() };
+        KvClient::new(channel(&server).await).put(put).await.expect("put");
+    });
+    server.kill();
+    fs::remove_dir_all(&data).expect("removed");
+    restore_for(&server, &file, &[]);
+
+    let mut is_refused = |cause: &str| {
+        let said = server.refuse(Duration::from_secs(60)).stderr;
+        assert!(said.contains(cause) && said.contains(path(&inner)), "{said}");
+        assert!(said.contains("start without --wal-dir"), "{said}");
+    };
+    is_refused("there are two logs");
+    fs::remove_dir_all(&wal).expect("removed");
+    fs::create_dir(&wal).expect("made");
+    is_refused("the log is missing");
+
+    // Two names of one directory are one log.
+    fs::remove_dir(&wal).expect("removed");
+    std::os::unix::fs::symlink(&inner, &wal).expect("linked");
+    server.restart();
+    assert_eq!(current_revision(&server), 1, "the later put is gone");
+    server.terminate();
+    assert!(!server.log().contains("there are two logs"));
+
+    // A copy that was left behind when the log was moved does not stop the member.
+    fs::remove_file(&wal).expect("removed");
+    assert!(Command::new("cp").arg("-a").args([&inner, &wal]).status().expect("cp runs").success());
+    server.restart();
+    server.terminate();
+    assert!(server.log().contains("there are two logs"));
 }
 
 /// Nothing else keeps members apart that begin with different states.

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_raft::{Bootstrap, MemberInfo};
@@ -148,7 +148,8 @@ fn with_founders(config: &Config, discovery: &Discovery, find_founders: FindFoun
 ///
 /// If there is a log in `wal_dir`, the identity comes from there. Otherwise this checks the flags and asks the peers:
 /// with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. It fails if the
-/// flags contradict a running cluster, or if this member has run before and has lost its data. It writes nothing.
+/// flags contradict a running cluster, if this member has run before and has lost its data, or if the log belongs to
+/// another state. It writes nothing.
 pub fn bootstrap(
     config: &Config,
     disk: &dyn Disk,
@@ -159,6 +160,7 @@ pub fn bootstrap(
 ) -> Result<Bootstrapped, StartError> {
     let founders = founders(config);
     if let Some(identity) = Wal::identity_on_disk(disk, wal_dir)? {
+        refuse_second_log(config, disk, identity)?;
         return Ok(restarted(config, &founders, identity));
     }
     refuse_lost_log(config, disk, wal_dir)?;
@@ -197,9 +199,49 @@ pub fn local_member(config: &Config) -> LocalMember {
     LocalMember { name: config.name.clone(), peer_urls: texts(&config.advertise_peer), data_dir }
 }
 
-/// Fails if the data directory has a database but no log. The log is created first, so it must have been lost, together
-/// with votes and entries that this member has acknowledged.
+/// Returns the path and the identity of the log inside the data directory, if there is one although `--wal-dir` is set.
+/// Remains of a log that cannot be read do not count, because the member does not need them.
+fn inner_log(config: &Config, disk: &dyn Disk) -> Option<(PathBuf, Identity)> {
+    let dir = config.wal_dir.as_ref().map(|_| config.data_dir.join("member").join("wal"))?;
+    let identity = Wal::identity_on_disk(disk, &dir).ok()??;
+    Some((dir, identity))
+}
+
+/// Fails if the log in `--wal-dir`, which has `identity`, and a log inside the data directory belong to different
+/// clusters or members. A restore without `--wal-dir` leaves this, and the old log would be applied to the restored
+/// state.
+///
+/// A second log with the same identity causes only a warning: an operator who has moved the log may have left a copy.
+pub fn refuse_second_log(config: &Config, disk: &dyn Disk, identity: Identity) -> Result<(), StartError> {
+    let (Some(wal_dir), Some((inner, of_inner))) = (&config.wal_dir, inner_log(config, disk)) else { return Ok(()) };
+    // One of the two paths may be a link to the other.
+    if inner.canonicalize().is_ok_and(|inner| wal_dir.canonicalize().is_ok_and(|wal_dir| wal_dir == inner)) {
+        return Ok(());
+    }
+    let (wal_dir, inner) = (wal_dir.display(), inner.display());
+    let error = format!("there are two logs: one in {wal_dir} (--wal-dir), and one in {inner}");
+    let remedy = format!(
+        "after a restore, the one in {inner} is right: start without --wal-dir, or move it there in place of the old \
+         one; if it is only left over from earlier, remove it"
+    );
+    if of_inner != identity {
+        return Err(StartError::new(format!("{error}, which belongs to another cluster or member"), remedy));
+    }
+    tracing::warn!(error, remedy, "the log inside the data directory is not used");
+    Ok(())
+}
+
+/// Fails if the data directory has been used before, although `wal_dir` has no log. The log is created first, so it is
+/// elsewhere or lost, together with votes and entries that this member has acknowledged.
 fn refuse_lost_log(config: &Config, disk: &dyn Disk, wal_dir: &Path) -> Result<(), StartError> {
+    if let Some((inner, _)) = inner_log(config, disk) {
+        let (wal_dir, inner) = (wal_dir.display(), inner.display());
+        return Err(StartError::new(
+            format!("the log is missing: there is none in {wal_dir} (--wal-dir), but one in {inner}"),
+            "if --wal-dir is on a file system that is not mounted, mount it; else start without --wal-dir, or move \
+             that log there",
+        ));
+    }
     let member = config.data_dir.join("member");
     if !snapshot::exists(disk, &member)? {
         return Ok(());
