@@ -90,7 +90,9 @@ def holds(release: Release, pods: list[Pod], value: str) -> None:
 
 def wrong_values_are_refused() -> None:
     for values, word in [("replicas=3", "image.repository"), ("image.repository=r,clusterState=old", "clusterState"),
-                         ("image.repository=r,tls.enable=true", "enable"), ("image.repository=r,tls.certManager.issuerRef.name=ca", "tls.enabled")]:
+                         ("image.repository=r,tls.enable=true", "enable"), ("image.repository=r,tls.certManager.issuerRef.name=ca", "tls.enabled"),
+                         ("image.repository=r,restore.revision=5", "clusterState=existing"),
+                         ("image.repository=r,restore.time=2026-03-01T14:05Z", "clusterState=existing")]:
         refused = attempt(HELM, "template", CHART, "--set", values)
         assert refused.returncode != 0 and word in refused.stderr, (values, refused.stderr)
 
@@ -129,14 +131,15 @@ def back_up_and_restore(release: Release, pods: list[Pod]) -> None:
     saved = re.compile(r"^daymark_backup_last_success_timestamp_seconds [1-9]", re.MULTILINE)
     eventually("a backup", lambda: saved.search(backup.get("metrics", "/metrics") or ""))
     etcdctl(release, pods[0], "put", "greeting", "wrong")
-    restoring = Release("daymark", *SECURE, "storage.directory=restored", f"restore.revision={revision}")
+    values = [*SECURE, "storage.directory=restored", "clusterState=existing"]
+    restoring = Release("daymark", *values, f"restore.revision={revision}")
     assert [each["spec"]["replicas"] for each in [restoring.stateful_set, *restoring.all("Deployment")]] == [0, 0]
     backup.delete()
     for pod in pods:
         pod.kill()
     for job in restoring.pods("Job"):
         assert job.process.wait(DEADLINE_SECONDS) == 0, (WORK / f"{job.name}.log").read_text()
-    holds(release, Release("daymark", *SECURE, "storage.directory=restored", "clusterState=existing").members(), "right")
+    holds(release, Release("daymark", *values).members(), "right")
 
 
 prepare_network()

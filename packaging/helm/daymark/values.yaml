@@ -55,7 +55,7 @@ backup:
 
 restore:
   # With a time or a revision, members and backups stop, and one job for each member restores the backup into
-  # storage.directory, which has to be new.
+  # storage.directory, which has to be new. A restore needs clusterState=existing.
   time: ""
   revision: ""
 

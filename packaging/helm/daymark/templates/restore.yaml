@@ -1,5 +1,8 @@
 {{- if include "daymark.restoring" . }}
 {{- if and .Values.restore.time .Values.restore.revision }}{{ fail "set restore.time or restore.revision, not both" }}{{ end }}
+{{- if eq .Values.clusterState "new" }}
+{{- fail "set clusterState=existing for a restore: otherwise the members found an empty cluster if it fails" }}
+{{- end }}
 {{- $name := include "daymark.name" . }}
 {{- range $index := until (int .Values.replicas) }}
 {{- with $ }}
