@@ -330,6 +330,14 @@ fn a_raised_revision_counts_as_compacted() {
         let gone = kv.range(all(raised - 1)).await.expect_err("compacted");
         assert_eq!(gone.message(), "etcdserver: mvcc: required revision has been compacted");
         assert_eq!(kv.range(all(raised)).await.expect("read").into_inner().kvs, now.kvs);
+        // A snapshot has the raised revision, although no change has it.
+        let again = dir.path().join("again");
+        save(&second, &again);
+        let status = succeeds(&["status", path(&again), "-w", "json"]);
+        assert!(status.contains(&format!("\"revision\":{raised},")), "{status}");
+        let third = restored(&again, &dir.path().join("third"), &[]);
+        let copy = KvClient::new(channel(&third).await).range(all(0)).await.expect("read").into_inner();
+        assert_eq!((copy.header.expect("a header").revision, &copy.kvs), (raised, &now.kvs));
         // A watcher from the raised revision on sees what comes next, and nothing else.
         kv.put(pb::PutRequest { key: "next".into(), ..Default::default() }).await.expect("put");
         let seen = content(&second, raised).await.events;
@@ -338,6 +346,27 @@ fn a_raised_revision_counts_as_compacted() {
         second.restart();
         assert_eq!(content(&second, raised).await.events, seen);
     });
+}
+
+#[test]
+fn etcd_continues_from_a_snapshot_of_a_raised_revision() {
+    let Some(oracle) = etcd::oracle_or_skip("etcd_continues_from_a_snapshot_of_a_raised_revision") else { return };
+    let dir = tempfile::tempdir().expect("a directory");
+    let [empty, raised] = ["empty", "raised"].map(|name| dir.path().join(name));
+    save(&Server::start(&Program::daymark(), &[]), &empty);
+    save(&restored(&empty, &dir.path().join("second"), &["--bump-revision=1000", "--mark-compacted"]), &raised);
+    let cases: [(&[&str], i64); 2] = [(&[], 1001), (&["--bump-revision=5", "--mark-compacted"], 1006)];
+    for (bump, expected) in cases {
+        let mut server = Server::prepare(&oracle, &dir.path().join(expected.to_string()), &[]);
+        let peer = format!("http://{}", server.peer_endpoint());
+        let mut restore = Command::new(etcd::tool("etcdutl"));
+        restore.args(["snapshot", "restore", path(&raised), "--data-dir", path(server.data_dir())]).args(bump);
+        restore.args(["--initial-cluster", &format!("default={peer}"), "--initial-advertise-peer-urls", &peer]);
+        let output = restore.output().expect("etcdutl runs");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        server.restart();
+        assert_eq!(current_revision(&server), expected);
+    }
 }
 
 #[test]

@@ -250,15 +250,24 @@ impl Content {
             bucket.finish();
         }
         let mut bucket = writer.bucket(b"key");
-        self.sorted_keys(&mut bucket, out)?;
-        self.changes(&mut bucket, out)?;
+        let last_sorted = self.sorted_keys(&mut bucket, out)?;
+        let last = self.changes(&mut bucket, out)?.or(last_sorted);
+        // No change has the current revision if a restore has just raised it. etcd's tools take the revision of a file
+        // from its last record, so add an empty record, as they do when they raise a revision. A store without any
+        // change is at revision 1.
+        if self.revision == self.compact && last.unwrap_or(1) < self.revision {
+            bucket.put(&revision_key(sort_key(self.revision, 0, false)), &[]);
+        }
         bucket.finish();
         Ok(writer.finish())
     }
 
-    fn sorted_keys(&self, bucket: &mut BucketWriter<'_>, out: &mut PageWriter<'_>) -> Result<(), Error> {
+    /// Adds the sorted keys. Returns the revision of the last one.
+    fn sorted_keys(&self, bucket: &mut BucketWriter<'_>, out: &mut PageWriter<'_>) -> Result<Option<i64>, Error> {
+        let mut last = None;
         let (mut merge, mut batch) = (self.keys.read().map_err(file_error)?, RecordBatch::default());
         while let Some(record) = merge.next_record().map_err(file_error)? {
+            last = Some(record.key.0);
             if bucket.is_draft() {
                 bucket.count(&revision_key(record.key), record.length);
             } else if record.is_whole() && batch.records.is_empty() {
@@ -271,13 +280,14 @@ impl Content {
             }
             out.pass(bucket)?;
         }
-        self.put_batch(&mut batch, bucket, out)
+        self.put_batch(&mut batch, bucket, out)?;
+        Ok(last)
     }
 
     /// Adds the changes after the sorted keys. As in etcd, the file contains the keys at the compact revision and all
-    /// changes since then.
-    fn changes(&self, bucket: &mut BucketWriter<'_>, out: &mut PageWriter<'_>) -> Result<(), Error> {
-        let (mut next, mut buffer) = (self.next_revision, Vec::new());
+    /// changes since then. Returns the revision of the last change that it adds.
+    fn changes(&self, bucket: &mut BucketWriter<'_>, out: &mut PageWriter<'_>) -> Result<Option<i64>, Error> {
+        let (mut next, mut buffer, mut last) = (self.next_revision, Vec::new(), None);
         while next <= self.revision {
             (out.check_cancelled)()?;
             // Read far less than `PIECE_BYTES`: in memory, small changes take ten times the bytes of their keys and
@@ -287,10 +297,11 @@ impl Content {
             for (key, kv) in changes(chunk) {
                 encode(kv, &mut buffer);
                 bucket.put(&revision_key(key), &buffer);
+                last = Some(key.0);
                 out.pass(bucket)?;
             }
         }
-        Ok(())
+        Ok(last)
     }
 
     /// Reads the missing values of a batch, and adds its records to the file. It reads in the order of keys,
