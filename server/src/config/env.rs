@@ -45,6 +45,13 @@ pub fn merge(
     Ok(warnings)
 }
 
+/// Returns the names of the `variables` that would set something if there were no configuration file.
+pub(super) fn replaced_by_file(variables: &[(OsString, OsString)]) -> impl Iterator<Item = String> {
+    let is_set = move |name: &String| variables.iter().any(|(other, value)| *other == **name && !value.is_empty());
+    let names = table::all().map(|flag| environment_name(flag.name));
+    names.filter(|name| name != CONFIG_FILE && !TOLERATED.contains(&name.as_str())).filter(is_set)
+}
+
 /// Returns the name of the environment variable for a flag: `ETCD_DATA_DIR` for `data-dir`.
 pub fn environment_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
@@ -84,6 +91,21 @@ mod tests {
         let (_, warnings) =
             merged(&[], &[("ETCD_NONSENSE", "1"), ("ETCD_VERSION", "3"), ("ETCD_NAME", "")]).expect("ok");
         assert_eq!(warnings, ["unrecognized environment variable ETCD_NONSENSE"]);
+    }
+
+    #[test]
+    fn variables_beside_a_file_are_named_in_a_warning() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let warnings = |variables: &[(&str, &str)]| {
+            let variables = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
+            let variables = variables.chain([(OsString::from(CONFIG_FILE), file.path().as_os_str().to_owned())]);
+            crate::config::gather(RawSettings::default(), variables).expect("gathered").1
+        };
+        assert!(warnings(&[("ETCD_NAME", ""), ("ETCD_VERSION", "3"), ("PATH", "y")]).is_empty());
+        assert_eq!(
+            warnings(&[("ETCD_DATA_DIR", "x"), ("ETCD_DISCOVERY_PASSWORD", "secret")]),
+            ["flags and environment are ignored beside --config-file: ETCD_DATA_DIR, ETCD_DISCOVERY_PASSWORD"]
+        );
     }
 
     /// Programs read files of variables by different rules, so quotes and spaces may remain.

@@ -189,7 +189,8 @@ pub fn gather(
         return Ok((given, warnings));
     }
     let (read, mut warnings) = file::read(path)?;
-    let ignored: Vec<_> = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}")).collect();
+    let flags = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}"));
+    let ignored: Vec<_> = flags.chain(env::replaced_by_file(&variables)).collect();
     if !ignored.is_empty() {
         let ignored = ignored.join(", ");
         warnings.push(format!("flags and environment are ignored beside --config-file: {ignored}"));
