@@ -586,6 +586,8 @@ fn auto_compaction(given: &RawSettings) -> Result<AutoCompaction, String> {
     let time = match text.parse::<u32>() {
         Ok(count) if revisions => return Ok(revisions_or_off(i64::from(count))),
         Ok(hours) => Some(Duration::from_secs(u64::from(hours) * 3600)),
+        // As in etcd, an empty value means 0.
+        Err(_) if text.is_empty() => Some(Duration::ZERO),
         Err(_) => parse_duration(text),
     };
     match time {
@@ -705,6 +707,10 @@ mod tests {
         let retention = |line: &str| config(line).expect(line).0.auto_compaction;
         assert_eq!(retention("--auto-compaction-retention 2"), AutoCompaction::Periodic(Duration::from_secs(7200)));
         assert_eq!(retention("--auto-compaction-retention 5m"), AutoCompaction::Periodic(Duration::from_secs(300)));
+        for mode in ["periodic", "revision"] {
+            let line = format!("--auto-compaction-mode {mode} --auto-compaction-retention=");
+            assert_eq!(retention(&line), AutoCompaction::Off, "{mode}");
+        }
         let revisions =
             |text: &str| retention(&format!("--auto-compaction-mode revision --auto-compaction-retention {text}"));
         assert_eq!(revisions("1000"), AutoCompaction::Revision(1000));
