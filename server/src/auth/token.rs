@@ -4,6 +4,8 @@
 //! - A simple token has the form `<random letters>.<log index>`. The login is replicated through Raft, and each member
 //!   keeps the token in memory until it has been unused for its TTL.
 //! - A JSON web token ([`super::jwt`]) contains the signed user name, so it needs no replication.
+//!
+//! With an empty `--auth-token` there are no tokens, so only certificates identify users.
 
 use std::fmt;
 use std::str::FromStr;
@@ -64,6 +66,8 @@ pub enum TokenSpec {
     Simple,
     /// JSON web tokens, with the keys and options for signing them.
     Jwt(Arc<Jwt>),
+    /// No tokens: every login fails, and every token is invalid.
+    Off,
 }
 
 /// An invalid value of `--auth-token`. The text tells the operator the cause and the remedy.
@@ -85,6 +89,7 @@ impl FromStr for TokenSpec {
     fn from_str(text: &str) -> Result<Self, TokenSpecError> {
         let (kind, options) = text.split_once(',').map_or((text, None), |(kind, options)| (kind, Some(options)));
         match (kind, options) {
+            ("", None) => Ok(Self::Off),
             ("simple", None) => Ok(Self::Simple),
             ("simple", Some(_)) => Err(TokenSpecError(format!("{text:?}: simple takes no options; write just simple"))),
             ("jwt", options) => Jwt::parse(options.unwrap_or_default()).map(|jwt| Self::Jwt(Arc::new(jwt))),
@@ -134,6 +139,7 @@ enum Kind {
         /// are not added, so nobody without a key can evict others.
         verified: RwLock<HashMap<Bytes, Claims>>,
     },
+    Off,
 }
 
 impl Tokens {
@@ -151,19 +157,20 @@ impl Tokens {
                 Kind::Simple(Box::new(SimpleTokens { ttl_ms: ttl.as_millis() as u64, shards: Default::default() }))
             }
             TokenSpec::Jwt(jwt) => Kind::Jwt { jwt, verified: RwLock::default() },
+            TokenSpec::Off => Kind::Off,
         };
         Self { kind, clock }
     }
 
-    /// How long a simple token stays valid without being used. `None` if this member uses JSON web tokens.
+    /// How long a simple token stays valid without being used. `None` if this member uses no simple tokens.
     pub fn idle_life(&self) -> Option<Duration> {
         match &self.kind {
             Kind::Simple(table) => Some(Duration::from_millis(table.ttl_ms)),
-            Kind::Jwt { .. } => None,
+            Kind::Jwt { .. } | Kind::Off => None,
         }
     }
 
-    /// Returns the random letters for a new simple token, or `None` if this member uses JSON web tokens. When the login
+    /// Returns the random letters for a new simple token, or `None` if this member uses no simple tokens. When the login
     /// is applied, a dot and its log index are appended, which makes the token unique.
     pub fn new_simple_letters(&self) -> Option<String> {
         const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
@@ -193,11 +200,13 @@ impl Tokens {
     /// Signs a JSON web token for a user, valid from `now`.
     ///
     /// # Errors
-    /// [`Error::TokenVerifyOnly`] if this member has no private key.
+    /// [`Error::TokenVerifyOnly`] if this member has no private key, and [`Error::AuthenticationFailed`] if it uses no
+    /// tokens.
     pub fn issue_jwt(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         match &self.kind {
             Kind::Simple(_) => Err(Error::Internal("a signed token was asked for, but tokens are simple".into())),
             Kind::Jwt { jwt, .. } => jwt.sign(user, auth_revision, now),
+            Kind::Off => Err(Error::AuthenticationFailed),
         }
     }
 
@@ -217,6 +226,7 @@ impl Tokens {
                 let claims = self.claims(jwt, verified, token).ok_or(TokenProblem::Invalid)?;
                 Ok(Verified { user: claims.user, auth_revision: claims.auth_revision })
             }
+            Kind::Off => Err(TokenProblem::Invalid),
         }
     }
 
@@ -478,10 +488,19 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_kind_issues_and_accepts_no_token() {
+        let tokens = Tokens::new("".parse().expect("etcd starts with it"), Duration::ZERO);
+        assert_eq!(tokens.new_simple_letters(), None);
+        assert_eq!(tokens.issue_jwt("alice", 1, SystemTime::UNIX_EPOCH), Err(Error::AuthenticationFailed));
+        tokens.assign_simple("a.1", "alice");
+        assert_eq!(who(&tokens, "a.1"), Err(TokenProblem::Invalid), "another member has issued it");
+    }
+
+    #[test]
     fn a_wrong_kind_of_token_is_explained() {
         assert_eq!("simple".parse(), Ok(TokenSpec::Simple));
         for (text, words) in
-            [("", "no kind of token"), ("simple,ttl=1m", "takes no options"), ("rot13", "write simple, or jwt")]
+            [("Simple", "no kind of token"), ("simple,ttl=1m", "takes no options"), ("rot13", "write simple, or jwt")]
         {
             let error = text.parse::<TokenSpec>().expect_err(text);
             assert!(error.0.contains(words), "{text:?}: {error}");

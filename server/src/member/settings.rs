@@ -81,6 +81,7 @@ fn log_service(config: &Config) {
     let auth_token = match &config.auth_token {
         TokenSpec::Simple => "simple".to_owned(),
         TokenSpec::Jwt(jwt) => format!("jwt,{}", jwt.options()),
+        TokenSpec::Off => String::new(),
     };
     tracing::info!(
         "grpc-keepalive-min-time" = duration_text(config.transport.keepalive_min_time),
