@@ -51,7 +51,7 @@ enum Command {
     WatchResume(watch_resume::WatchResumeArgs),
     /// Put keys under watched prefixes and time their events.
     Watch(watch::WatchArgs),
-    /// Measure what the syncs, packets and events of `updates` cost this machine without a server.
+    /// Measure what the syncs, packets and events of `updates` cost this machine without a server, in CPU and latency.
     Floor(floor::FloorArgs),
     /// Has no effect. Accepted because earlier releases had it.
     #[command(hide = true)]

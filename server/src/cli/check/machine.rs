@@ -120,6 +120,9 @@ impl<'a> Inspection<'a> {
         }
         identity::refuse_unusable(&self.disk, dir)?;
         let identity = Wal::identity_on_disk(&self.disk, &wal_dir(self.config))?;
+        if let Some(identity) = identity {
+            identity::refuse_second_log(self.config, &self.disk, identity)?;
+        }
         self.is_initialized = identity.is_some();
         let lock = File::open(dir.join(LOCK_FILE));
         if !self.for_restart
@@ -142,7 +145,9 @@ impl<'a> Inspection<'a> {
     fn free_space(&mut self) -> Result<Option<String>, StartError> {
         let mut texts = Vec::new();
         for dir in self.config.written_directories() {
-            let volume = nearest_existing(&dir);
+            // The state is in `member`, which may be a link or a mount point.
+            let used = if dir == self.config.data_dir { dir.join("member") } else { dir.clone() };
+            let volume = nearest_existing(&used);
             let free = self.disk.free_bytes(volume)?;
             let (reserve, _) = limits::disk_reserves(self.disk.volume_bytes(volume)?);
             let text = format!("{} are free for {}", BinaryBytes(free), dir.display());
