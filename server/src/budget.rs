@@ -39,7 +39,8 @@ impl Budget {
 
     /// Reserves `bytes` for a complete reply that waits to be sent. `only_reads` says that the request has written
     /// nothing. If the bytes do not fit, a read gets the error of [`Share::grow`], and a write gets
-    /// [`Error::AnswerLost`]. A small reply is never refused, because its HTTP/2 stream takes as much memory anyway.
+    /// [`Error::AnswerLost`]. A reply of up to 1 KiB is never refused, because the state of its HTTP/2 stream takes
+    /// about as much memory anyway.
     pub fn waiting_share(self: &Arc<Self>, bytes: usize, only_reads: bool) -> Result<Share, Error> {
         let mut share = Share { budget: self.clone(), bytes: 0, only_reads };
         if bytes <= NEVER_REFUSED_BYTES {
@@ -75,7 +76,8 @@ impl Share {
         self.budget.used() > self.budget.bytes_max / 2
     }
 
-    /// The error that the client gets if its reply is dropped unsent. It says whether the request may have written.
+    /// The error that the client gets if its reply is dropped unsent. A read gets [`Error::AnswerUnread`], which
+    /// invites a retry. A request that may have written gets [`Error::AnswerLost`].
     pub fn error_if_lost(&self) -> Error {
         if self.only_reads { Error::AnswerUnread } else { Error::AnswerLost }
     }

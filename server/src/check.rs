@@ -36,8 +36,8 @@ pub fn request(request: &Request, txn_ops_max: usize) -> Result<(), Error> {
     }
 }
 
-/// Fails with [`Error::NoSpace`] if the disk is too full for the request. Low space refuses writes that add data, and
-/// exhausted space refuses deletes, too.
+/// Fails with [`Error::NoSpace`] if the disk is too full for the request. At [`DiskSpace::Low`], writes that add data
+/// fail. At [`DiskSpace::Exhausted`], deletes fail, too.
 pub fn disk_space(request: &Request, disk_space: DiskSpace) -> Result<(), Error> {
     let refused = match disk_space {
         DiskSpace::Ok => false,
@@ -48,7 +48,7 @@ pub fn disk_space(request: &Request, disk_space: DiskSpace) -> Result<(), Error>
 }
 
 /// Fails if one of the `active` alarms forbids a write: CORRUPT forbids all writes, and NOSPACE those that add data.
-/// Applying the write would give the same error, whoever the caller is. Call this only for writes.
+/// This refuses early what would fail with the same error when it is applied. Call this only for writes.
 pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error> {
     let is_active = |alarm: pb::AlarmType| active.iter().any(|member| member.alarm == alarm as i32);
     if is_active(pb::AlarmType::Corrupt) {

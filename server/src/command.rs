@@ -78,8 +78,8 @@ pub struct LeaseExpire {
     /// may have renewed the leases. 0 means any term.
     #[prost(uint64, tag = "3")]
     pub term: u64,
-    /// The most keys that this command deletes of one lease. A lease with more keys is marked as expired, and later
-    /// commands delete the rest. 0 means no limit.
+    /// The maximum number of keys that this command deletes per lease. A lease with more keys is marked as expired, and
+    /// later commands delete the rest. 0 means no limit.
     #[prost(uint64, tag = "4")]
     pub keys_max: u64,
 }
@@ -313,7 +313,7 @@ impl Iterator for Commands {
 }
 
 /// Removes commands from a batch. Calls `is_wanted` once for each command in order, and keeps the command if it returns
-/// true. The first command is at byte `start`.
+/// true. `start` is the offset of the first command in `batch`; the bytes before it stay unchanged.
 pub fn retain(batch: &mut Vec<u8>, start: usize, mut is_wanted: impl FnMut() -> bool) {
     let (mut from, mut to) = (start, start);
     while from < batch.len() {

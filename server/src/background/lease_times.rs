@@ -1,6 +1,7 @@
 //! The data structure inside the [`Lessor`](super::lessor::Lessor): the deadline of every lease, and the queues of
 //! leases that are due to expire or due for a checkpoint. A checkpoint records a lease's remaining time in the
-//! replicated lease table, so that a new leader does not restart the full TTL.
+//! replicated lease table, so that a new leader does not restart the full TTL. A grant number tells apart leases that
+//! have used the same id.
 //!
 //! The lessor does the locking and reads the clock. Every `now` here is in milliseconds on the lessor's monotonic
 //! clock.
@@ -24,7 +25,7 @@ struct Timed {
     ttl_secs: i64,
     grant: u64,
     deadline_ms: u64,
-    /// The time is up for good: renewals are refused.
+    /// Whether the lease has expired. Renewals are then refused.
     is_expired: bool,
     /// The time of its entry in [`LeaseTimes::ends`]. A renewal does not move the entry. It moves when it is due.
     queued_ms: u64,
@@ -134,8 +135,8 @@ impl LeaseTimes {
     }
 
     /// Removes the checkpoints that are due from the schedule, for at most `max` leases, and returns them as a command.
-    /// It begins with resets (a remaining time of 0) of checkpoints that were applied after a renewal had outdated
-    /// them.
+    /// If a checkpoint was applied only after its lease had been renewed, the command also resets it: a remaining time
+    /// of 0 stands for the full TTL.
     pub fn take_checkpoints(&mut self, now: u64, max: usize) -> LeaseCheckpoint {
         let mut due = LeaseCheckpoint::default();
         while due.ids.len() < max
@@ -244,9 +245,9 @@ impl LeaseTimes {
         }
     }
 
-    /// Replaces all leases after this member has missed changes of the lease table. A lease with a known id and TTL may
-    /// have been granted again meanwhile. So the time of each lease restarts: it may live longer, never shorter, and a
-    /// new lease is not taken for an expired one.
+    /// Replaces all leases after this member has missed changes of the lease table. The time of each lease restarts at
+    /// `now`, because its id may have been revoked and granted again meanwhile, and the new lease must not inherit the
+    /// old deadline. A lease may thus live longer, but never shorter.
     pub fn replace(&mut self, leases: Vec<LeaseRecord>, now: u64) {
         let before = std::mem::take(&mut self.leases);
         self.ends.clear();

@@ -34,7 +34,7 @@ pub struct PeerMonitor {
     /// The member's shared state, which provides the member list and receives the diagnosis for the metrics.
     pub published: Arc<Published>,
     pub raft: Handle,
-    /// The TLS settings for connecting to a peer to ask which cluster it belongs to.
+    /// The TLS settings for connecting to a peer to ask which cluster it belongs to. `None` without peer TLS.
     pub tls: Option<Arc<PeerTls>>,
     /// This member as its flags describe it, for the advice in log messages.
     pub me: LocalMember,

@@ -26,7 +26,7 @@ const FORMAT: u32 = 1;
 pub struct Changes {
     #[prost(uint32, tag = "1")]
     format: u32,
-    /// Where the backup stands after these changes. The next run continues from there.
+    /// Where the backup stands after these changes. The next `daymark backup run` continues from there.
     #[prost(message, required, tag = "2")]
     pub position: Position,
     /// The revision of the cluster at various times, normally one a second, the oldest first. A restore uses them to
@@ -51,8 +51,8 @@ pub struct Position {
     pub revision: i64,
     /// The witness: a key that serves as a sample of the history, normally the last one that was put and still exists.
     /// A cluster that was rebuilt may have the same id and revision but another history. So a later run reads this key
-    /// at `revision` and compares it with `witness_digest`. [`ANY_KEY`] with an empty digest means that there are no
-    /// keys.
+    /// at `revision` and compares it with `witness_digest`. If the cluster has no keys, this is the placeholder
+    /// [`ANY_KEY`] and the digest is empty.
     #[prost(bytes = "bytes", tag = "3")]
     pub witness_key: bytes::Bytes,
     /// The [`digest`] of `witness_key` at `revision`.
@@ -62,7 +62,7 @@ pub struct Position {
     /// do not include such changes, so a new number calls for a new full backup.
     #[prost(uint64, tag = "5")]
     pub auth_version: u64,
-    /// The size of the events since the last full backup.
+    /// The size of the events since the last full backup. A large value calls for a new full backup.
     #[prost(uint64, tag = "6")]
     pub bytes_since_full: u64,
 }

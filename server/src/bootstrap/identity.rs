@@ -4,8 +4,9 @@
 //! and its `--initial-*` flags no longer matter. A founder, one of the initial members of a new cluster, derives its
 //! identity from these flags. A member that was added to a running cluster asks its peers for it.
 //!
-//! The start calls [`discover`] and [`bootstrap`] before it opens the log. Afterwards it calls [`discover_again`] and
-//! [`join_again`], which complete an interrupted first start. The caller passes in all network access as functions.
+//! A starting member calls [`discover`] and [`bootstrap`] before it opens the log. Afterwards it calls
+//! [`discover_again`] and [`join_again`], which complete an interrupted first start. The caller passes in all network
+//! access as functions.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -148,8 +149,8 @@ fn with_founders(config: &Config, discovery: &Discovery, find_founders: FindFoun
 ///
 /// If there is a log in `wal_dir`, the identity comes from there. Otherwise this checks the flags and asks the peers:
 /// with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. It fails if the
-/// flags contradict a running cluster, if this member has run before and has lost its data, or if the log belongs to
-/// another state. It writes nothing.
+/// flags contradict a running cluster, if this member has run before and has lost its data, or if it finds a second log
+/// with another identity (see [`refuse_second_log`]). It writes nothing.
 pub fn bootstrap(
     config: &Config,
     disk: &dyn Disk,
@@ -208,8 +209,8 @@ fn inner_log(config: &Config, disk: &dyn Disk) -> Option<(PathBuf, Identity)> {
 }
 
 /// Fails if the log in `--wal-dir`, which has `identity`, and a log inside the data directory belong to different
-/// clusters or members. A restore without `--wal-dir` leaves this, and the old log would be applied to the restored
-/// state.
+/// clusters or members. This happens after a restore without `--wal-dir`, which writes its new log into the data
+/// directory. The member would otherwise apply the old log in `--wal-dir` to the restored state.
 ///
 /// A second log with the same identity causes only a warning: an operator who has moved the log may have left a copy.
 pub fn refuse_second_log(config: &Config, disk: &dyn Disk, identity: Identity) -> Result<(), StartError> {

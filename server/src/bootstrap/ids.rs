@@ -1,6 +1,6 @@
 //! Derives member ids and cluster ids, for the first start of a cluster, for `MemberAdd` and for restores. The hashes
-//! are those of etcd, so the same flags give the same ids in both. Only a restored cluster has an id that etcd would
-//! not give it.
+//! are those of etcd, so the same flags give the same ids in both. The exception is the id of a restored cluster: see
+//! [`restored_identity`].
 
 use daymark_raft::MemberInfo;
 use daymark_storage::wal::Identity;
@@ -33,8 +33,8 @@ pub fn first_u64(hash: &[u8]) -> u64 {
 /// Returns the identity of a member that is restored from a snapshot. `founder` is the identity that its flags alone
 /// would give it. `digest`, a hash of the restored state, replaces the lower 32 bits of the cluster id.
 ///
-/// The logs of all new clusters begin alike, so Raft cannot notice different initial states. Only the cluster id keeps
-/// the member from connecting to one that was restored from another file, or not restored at all.
+/// Raft compares only logs, so it cannot notice that members were restored from different snapshots, or that one was
+/// not restored at all. With the digest, such members have different cluster ids and refuse each other's connections.
 pub fn restored_identity(founder: Identity, digest: u32) -> Identity {
     let cluster_id = (founder.cluster_id & !u64::from(u32::MAX)) | u64::from(digest);
     Identity { cluster_id, ..founder }

@@ -13,7 +13,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Sends a GET request for `path` over `stream`, an open connection to the address of `dialer`, and returns the status
-/// and the body. `agent` is the `User-Agent`, which is sent only without TLS. The caller has to apply a timeout.
+/// and the body. The caller has to apply a timeout. `agent` is the `User-Agent`, by which a starting member recognises
+/// `daymark status`. It is sent only without TLS, because with TLS the handshake serves that purpose.
 pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> anyhow::Result<(StatusCode, String)> {
     let stream = TokioIo::new(stream);
     // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.

@@ -47,8 +47,8 @@ pub enum Numbering {
     Keep,
     /// Add this number to the revision of the last restored change. All earlier revisions count as compacted.
     RaiseBy(i64),
-    /// Continue at this revision, or at least one above the last restored change. All earlier revisions count as
-    /// compacted.
+    /// Continue at this revision, or at the revision after the last restored change if that is higher. All earlier
+    /// revisions count as compacted.
     RaiseTo(i64),
 }
 

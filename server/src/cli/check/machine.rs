@@ -65,7 +65,8 @@ pub struct Inspection<'a> {
 }
 
 impl<'a> Inspection<'a> {
-    /// Runs all checks. With `for_restart`, ports and a data directory that are in use are no failure.
+    /// Runs all checks. `for_restart` says that the member is still running, so its ports and its data directory may be
+    /// in use.
     pub fn run(config: &'a Config, for_restart: bool) -> Self {
         let mut this = Self { config, for_restart, disk: RealDisk::new(), checks: Vec::new(), is_initialized: false };
         this.step("certificates", Self::client_certificate);

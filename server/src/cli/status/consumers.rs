@@ -1,8 +1,9 @@
 //! The check of `daymark status` for clients that fall behind with their events.
 //!
 //! There are two kinds. A bookmark is a named position in the events of a key range, which its consumer advances as it
-//! handles them; a bookmark that lags is reported by name. Ordinary watchers have no names, so only the number of slow
-//! watchers on each member is reported.
+//! handles them; a bookmark that lags is reported by name. Each bookmark has a maximum lag, beyond which it is lost:
+//! its consumer cannot resume from it. Ordinary watchers have no names, so only the number of slow watchers on each
+//! member is reported.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use crate::cli::connection::Connection;
 /// The maximum number of bookmarks that get a finding of their own. One further finding counts the rest.
 const NAMED_MAX: usize = 10;
 
-/// Fetches the bookmarks of the cluster. Lost bookmarks, which have exceeded their maximum lag, come first, then those
-/// whose events have waited longest. If the list call is not possible (no login, no quorum), the names and lags come
-/// from the metrics, which do not name lost bookmarks.
+/// Fetches the bookmarks of the cluster. Lost bookmarks come first, then those whose events have waited longest. If the
+/// list call is not possible (no login, no quorum), the names and lags come from the metrics, which do not name lost
+/// bookmarks.
 pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark> {
     let Some((_, report)) = survey.leader().or(survey.answers().next()) else { return Vec::new() };
     let list = async { connection.client(&report.endpoint)?.bookmarks().list().await };
@@ -48,11 +49,11 @@ pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark
     bookmarks
 }
 
-/// Returns findings for lagging or lost bookmarks and for slow watchers. A bookmark lags if an event has waited for
-/// `lag_max`, or if it has reached half of its own maximum lag.
+/// Returns findings for lagging or lost bookmarks and for slow watchers. A bookmark is reported if an event has waited
+/// for the operator's threshold `lag_max`, or if the bookmark has reached half of the lag at which it is lost.
 ///
-/// `earlier` is a survey taken a moment before `survey`. Slow watchers are reported only if both surveys show some,
-/// because every new watcher is slow while it catches up.
+/// `earlier` is a survey taken a moment before `survey`. Slow watchers are reported only if it is given and both
+/// surveys show some, because every new watcher is slow while it catches up.
 pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark], lag_max: Duration) -> Vec<Finding> {
     let mut findings: Vec<_> = bookmarks.iter().filter_map(|bookmark| of_bookmark(bookmark, lag_max)).collect();
     let states = survey.answers().flat_map(|(_, report)| report.metrics.series("daymark_bookmarks"));

@@ -1,8 +1,8 @@
 //! Opens the connections over which `daymark status` reads metrics and inspects certificates.
 //!
 //! It does its own TLS handshake instead of using the client library, for two reasons. It needs the expiry time of the
-//! server's certificate. And it offers [`STATUS_MARK`] as an ALPN protocol: a member that still waits for its cluster
-//! answers only connections with that mark.
+//! server's certificate. It also has to identify itself by offering [`STATUS_MARK`] as an ALPN protocol, because a
+//! member that still waits for its cluster answers no other client.
 
 use std::io;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Opt
     Ok((Box::new(stream), end))
 }
 
-/// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. Never
-/// send a password over such a connection.
+/// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. `None`
+/// stands for the default settings. Never send a password over such a connection.
 pub fn unverified(tls: Option<&Tls>) -> Tls {
     Tls { insecure_skip_verify: true, ..tls.cloned().unwrap_or_default() }
 }
