@@ -15,7 +15,7 @@ pub struct Settings {
     pub response_bytes_max: usize,
     /// The maximum number of operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
-    /// The maximum memory for applying one delete, which holds the deleted key-value pairs in memory.
+    /// The maximum memory for the key-value pairs that deletes remove, for one delete and for all in progress together.
     pub delete_memory_bytes_max: u64,
     /// The election timeout.
     pub election: Duration,
