@@ -70,9 +70,9 @@ pub(crate) fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, String>
 /// member may serve clients if no other member differs, or if a majority agrees with it. Otherwise the error explains
 /// the mismatch to the operator. `timeout` limits each round of questions.
 ///
-/// If a member differs, others that would agree may be starting, too, and cannot answer until their own `hash_at_start`
-/// has ended. So this member keeps asking for longer than that takes, and answers the others meanwhile. Members that
-/// agree thus find each other, even if some of them give up and are restarted.
+/// If a member differs, this member keeps asking those that have not answered, for up to
+/// [`limits::HASH_MAJORITY_WAIT`]. They may be starting, too, and cannot answer until their own `hash_at_start` has
+/// ended. This member answers their questions meanwhile, so members that start together can find a majority.
 pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: Duration) -> Result<(), String> {
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
     let status = raft.status();

@@ -281,8 +281,8 @@ impl Leases {
         raft.read_barrier_now().is_some() || raft.status().is_leader
     }
 
-    /// Runs the loop that revokes expired leases and writes checkpoints while this member leads. It returns only if the
-    /// storage fails. One net thread of each member runs it.
+    /// Runs the loop that revokes expired leases and replicates remaining TTLs (etcd's lease checkpoints) while this
+    /// member leads. It returns only if the storage fails. One net thread of each member runs it.
     pub async fn run_lessor(&self) -> daymark_storage::StorageError {
         let propose = async |proposal: Proposal| match proposal {
             Proposal::Expire(expire) => self.expire(expire).await,

@@ -24,7 +24,9 @@ use crate::published::members::MemberList;
 /// slow disk, and shorter than the five seconds after which etcdctl gives up.
 const REMOVAL_WAIT: Duration = Duration::from_secs(2);
 
-/// etcd's rules for membership changes, with the facts about the cluster on which they depend.
+/// etcd's rules for membership changes, with the facts about the cluster on which they depend. A member has *started*
+/// once it has published its name. It is *healthy* if it is the member that checks the rules, or has answered that
+/// member for [`limits::STEADY_MEMBER_TIME`] without interruption.
 pub struct Rules<'a> {
     /// The current members.
     pub list: &'a MemberList,
@@ -43,8 +45,8 @@ pub struct Rules<'a> {
 }
 
 impl Rules<'_> {
-    /// Checks whether a member may be added. A new voter enlarges the quorum once it has caught up.
-    /// Until then, it counts as unavailable.
+    /// Checks whether a member may be added. With `strict`, the healthy voters must form a quorum even of a cluster
+    /// with one more voter. A cluster with a single voter is exempt.
     pub fn add(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Result<(), Error> {
         let voters = self.voters();
         if self.strict {
@@ -71,8 +73,8 @@ impl Rules<'_> {
         if is_learner && learners >= self.learners_max { Err(Error::TooManyLearners) } else { Ok(()) }
     }
 
-    /// Checks whether a member may be removed. An unavailable member may always be removed if
-    /// enough of the others have started.
+    /// Checks whether a member may be removed. With `strict`, a voter may be removed only if a quorum of the remaining
+    /// voters has started. Enough voters must also be healthy, unless the removed one does not answer.
     pub fn remove(&self, id: u64) -> Result<(), Error> {
         let is_learner = self.list.get(id).is_some_and(|member| member.is_learner);
         if self.strict && !is_learner {
@@ -238,8 +240,8 @@ impl Cluster {
         wait_until(REMOVAL_WAIT, || rest.clone().filter(is_current).count() >= quorum(status.voters.len() - 1)).await
     }
 
-    /// Checks a change while there is no leader. Fails only if too few members are healthy or have started. The leader
-    /// checks all other rules.
+    /// Checks a change while there is no leader. Fails only if too few members are healthy or have started, as
+    /// [`Rules`] defines these words. The leader checks all other rules.
     pub fn refuse_without_leader(&self, change: &Change) -> Result<(), Error> {
         // Only a leader knows how much of the log a learner has.
         if matches!(change, Change::Promote { .. }) {

@@ -34,18 +34,17 @@ mod bounds {
     /// One turn serves at most this many watchers from the ring and this many from history. It also adds at most this
     /// many to the next scan.
     pub const WATCHERS_MAX: usize = 512;
-    /// Most parked watchers that one turn resumes. This is less than a turn serves. Otherwise a stream that repeatedly
-    /// has credit for a few of its many watchers would starve the watchers further on.
+    /// One turn resumes at most this many parked watchers, which is fewer than it serves. Otherwise the resumed
+    /// watchers of one slow stream could fill every turn, and starve the watchers that wait at later revisions.
     pub const UNPARKED_MAX: usize = WATCHERS_MAX / 2;
     /// A scan starts once it has about this many watchers, so that they do not wait for more to come.
     pub const SCAN_WATCHERS_MAX: usize = 1 << 17;
-    /// Most bytes of applied batches that a turn looks at (one batch may exceed it), and of events
-    /// that one scan returns.
+    /// One turn examines about this many bytes of events in the ring, and one scan returns about as many.
     pub const EVENT_BYTES_MAX: usize = 1 << 20;
-    /// Watchers share a scan if their next revisions are at most this far apart, or as far apart as
-    /// the last scans reached.
+    /// Watchers share a scan if their next revisions are at most this far apart. The distance grows beyond this value
+    /// if recent scans have covered more revisions.
     pub const SCAN_REVISIONS: i64 = 1000;
-    /// Most distinct revisions in one response, as in etcd.
+    /// The maximum number of revisions in one response, as in etcd.
     pub const RESPONSE_REVISIONS_MAX: usize = 1000;
     /// A response of this size takes no further revisions.
     pub const RESPONSE_BYTES: usize = 256 << 10;

@@ -74,8 +74,8 @@ impl Engine {
 
     /// Called at the end of each progress interval of a stream. Sends a progress response to each of its watchers that
     /// has set `progress_notify`, is up to date, and has received no event during the interval. Sends none while the
-    /// stream's send queue is full, because the client still has responses to read. The queue is checked only once, so
-    /// these responses may overfill it. Stopping at a full queue would skip the same watchers each time.
+    /// stream's send queue is full, because the client still has responses to read. The queue is checked only once, and
+    /// these responses may overfill it, because stopping halfway would skip the same watchers each time.
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
         let Some(state) = self.streams.get(stream.0) else { return };
         let wants = |(_, key): &(&i64, &SlotKey)| self.watchers[**key].flags.has(Flags::PROGRESS);

@@ -111,8 +111,8 @@ pub struct Watcher {
 
 impl Watcher {
     /// Whether the watcher is live and has received every event up to `cursor`, so that it may get a progress response
-    /// with that revision. False if `cursor` is below a future start revision of the watcher, or below the revision of
-    /// its created response.
+    /// with that revision. False if `cursor` is below a future start revision of the watcher, or below the revision in
+    /// the response that confirmed its creation.
     pub fn has_seen(&self, cursor: i64) -> bool {
         let is_future = self.flags.has(Flags::FUTURE);
         let least = if is_future { self.next_revision } else { self.next_revision - 1 };

@@ -4,7 +4,7 @@
 //!
 //! A backend does not sync its writes; after a crash the server replays the lost ones from the Raft log. Keys and
 //! values are opaque to it, with one exception: it may discard history and tombstones (the records of deleted keys) up
-//! to the history floor, a revision that `mvcc` raises after a compaction.
+//! to the history floor, a revision that `mvcc` raises after a Compact request.
 
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
@@ -23,14 +23,15 @@ pub use mem::MemBackend;
 pub use rocks::{RocksBackend, RocksOptions};
 pub use write_batch::{ChangeRef, Mark, ValueRef, WriteBatch};
 
-/// Free space that a flush should have in addition to the size of the memtables, because merges continue to write.
+/// Free space that a flush should have in addition to the size of the memtables, because RocksDB's compactions also
+/// write files meanwhile.
 pub(crate) const FLUSH_SPARE_BYTES: u64 = 32 << 20;
 /// With less spare space than this, a flush is not even tried. The bound is low, because only a flush lets a nearly
 /// full member delete its history and its log.
 const FLUSH_SPARE_BYTES_MIN: u64 = 4 << 20;
 
-/// A column family: an ordered map from bytes to bytes. The numbers are indexes into arrays and are
-/// not stored; the names are stored and frozen.
+/// A column family: an ordered map from bytes to bytes. The numbers are indexes into arrays and are not stored; the
+/// names are stored.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Family {

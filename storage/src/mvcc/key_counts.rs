@@ -1,6 +1,6 @@
-//! The key count index, which makes it cheap to count the keys of a large range, as Range responses must. It divides
-//! the keyspace into up to tens of thousands of intervals and stores the number of keys in each. A count adds up the
-//! intervals inside its range, and reads keys only at the two ends.
+//! The key count index, which makes it cheap to compute the `count` of a Range response for a large range. It divides
+//! the keyspace into intervals, at most some tens of thousands, and stores the number of keys in each. A count adds up
+//! the intervals inside its range, and reads keys only at the two ends.
 //!
 //! The writer of the keyspace only reports the keys that it creates and deletes, through a queue (the feed). A
 //! background thread calls [`KeyCounts::maintain`] to apply these changes to the intervals, and every flush of the

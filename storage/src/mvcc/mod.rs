@@ -310,9 +310,9 @@ impl Keyspace {
         self.shared().backend.size()
     }
 
-    /// Returns an upper bound for the bytes on disk that are in use, given the result of [`Keyspace::size`]. It counts
-    /// at most one current record for each key, because RocksDB's compactions soon free the space of overwritten
-    /// records.
+    /// Returns an upper bound for the bytes on disk that are in use, given the result of [`Keyspace::size`]. For the
+    /// column family `cur`, it counts no more than the number of keys times the size of the largest record, because
+    /// RocksDB soon frees the space of overwritten records.
     pub fn in_use_bytes(&self, size: &BackendSize) -> u64 {
         let live_bytes = match self.keys_at_most(&KeyRange::all()) {
             Some(keys) => keys.unsigned_abs().saturating_mul(self.largest_record_bytes()),

@@ -114,7 +114,8 @@ impl<'a> Source<'a> {
         self.step(changes / CHANGES_PER_STEP)
     }
 
-    /// Counts a record that the caller has taken from a cursor. Records that the source looks up count by themselves.
+    /// Adds one to [`Source::records_read`], for a record that the caller has read through its own cursor. This charges
+    /// no step. The source counts its own lookups itself.
     pub fn count_record(&self) {
         self.records_read.set(self.records_read.get() + 1);
     }

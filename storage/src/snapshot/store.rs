@@ -72,8 +72,8 @@ pub struct OutgoingSnapshot {
 }
 
 impl SnapshotStore {
-    /// Creates the store. `member` is the directory that contains the state's directory, and snapshots are put there,
-    /// too. `keyspace` is that state, and `membership_row` is the key of raft's membership in its column family `meta`.
+    /// Creates the store. `member` is the member's directory, which holds the backend's directory and the snapshots.
+    /// Snapshots are made of `keyspace`. `membership_row` is the key of raft's membership in the column family `meta`.
     /// A snapshot is refused if receiving or copying its files would leave less than `free_bytes_min` of free disk
     /// space. An outgoing snapshot normally consists of hard links, and may use that reserve.
     pub fn new(

@@ -42,8 +42,8 @@ pub const SEGMENT_BYTES_MIN: u64 = 4096;
 /// Maximum number of entries that are looked up at once before they are read from files.
 const COLD_READ_ENTRIES: usize = 256;
 
-/// Number of histogram buckets for write and sync durations: 250 us, doubled up to 8 s. One more
-/// bucket has no upper bound.
+/// The number of bounded buckets in the histograms of write and sync durations. The first ends at 250 us, and each
+/// further bound is twice the previous one, up to about 8 s. One more bucket has no upper bound.
 pub const DURATION_BUCKETS: usize = 16;
 
 /// A member's vote. Raft forbids a second vote in the same term, so a vote is durable before any

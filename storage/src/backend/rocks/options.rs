@@ -106,10 +106,10 @@ impl RocksOptions {
         }
     }
 
-    /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, within
-    /// the bounds above. Large memtables are cheaper, because every ten flushed files are compacted with the whole
-    /// first level, however small they are. But a small file system gets smaller memtables, because it lacks the space
-    /// for larger compactions.
+    /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, between
+    /// `MEMTABLE_BYTES_MIN` and `MEMTABLE_BYTES_MAX`. Large memtables mean fewer flushes and thus fewer compactions,
+    /// each of which may rewrite the whole first level. But a small file system gets smaller memtables, because it
+    /// lacks the space for larger compactions.
     pub(super) fn memtable_bytes(&self, volume_bytes: u64) -> usize {
         let of_volume = usize::try_from(volume_bytes / Self::MEMTABLE_VOLUME_DIVISOR).unwrap_or(usize::MAX);
         let bytes_max = Self::MEMTABLE_BYTES_MAX.min(of_volume).max(Self::MEMTABLE_BYTES_MIN);

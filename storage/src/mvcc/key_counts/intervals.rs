@@ -31,7 +31,8 @@ impl Interval {
 
 /// The list of all intervals, in key order.
 ///
-/// Invariants: the first one starts with the empty key; `total` and each `before` are the sums of the counts.
+/// Invariants: the first one starts with the empty key; `total` is the sum of all counts; the `before` of an interval
+/// is the sum of the counts of all earlier intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Intervals {
     list: Vec<Interval>,
