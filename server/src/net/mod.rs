@@ -1,6 +1,7 @@
-//! The network layer of a member: it serves gRPC, plain HTTP and the JSON gateway to clients. It decodes each
-//! [`Request`](crate::request::Request), passes it to a [`Handler`], and encodes the [`Reply`](crate::request::Reply)
-//! that comes back. Raft, storage and the services are reached only through the handler.
+//! The network layer of a member: it serves gRPC, the JSON gateway and the other HTTP endpoints to clients. It decodes
+//! each [`Request`](crate::request::Request), passes it to a [`Handler`], and encodes the
+//! [`Reply`](crate::request::Reply) that comes back. Raft, storage and the services are reached only through the
+//! handler.
 //!
 //! The work is done by the net threads, one for each core, which the member starts with [`NetThreads::start`]. Each has
 //! its own single-threaded Tokio runtime, and a connection stays on one thread until it closes. So nothing here may

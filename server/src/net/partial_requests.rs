@@ -165,8 +165,8 @@ impl PartialRequest {
         Poll::Pending
     }
 
-    /// Tells that the message has arrived, so the request can no longer be refused here. Returns the reservation of a
-    /// large request, which the caller keeps with the message.
+    /// Records that the message has arrived completely, which ends the risk of a refusal for lack of memory. Returns
+    /// the reservation of a large request, which the caller keeps with the message.
     pub fn end(&mut self) -> Option<MemoryPermit> {
         self.waiter.leave();
         (self.asks, self.progress) = (None, None);

@@ -46,8 +46,8 @@ pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) ->
 /// them. The initial members of a cluster are called its founders. Returns the URL and the answer of each peer that
 /// answers. Blocks the calling thread.
 ///
-/// If a peer names another cluster id and no answer shows a running cluster, the function asks again for a few seconds:
-/// founders start at the same time, and one of them may have been given different flags.
+/// Founders with different flags compute different cluster ids. If a peer names another id, the function asks again for
+/// a few seconds, until an answer shows a running cluster: only that tells whose flags are wrong.
 pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(String, ClusterInfo)> {
     let Some((runtime, tls)) = runtime_and_tls(config) else { return Vec::new() };
     let begun = Instant::now();

@@ -148,8 +148,8 @@ impl Batcher {
         Self { revokes_first, ..self }
     }
 
-    /// The maximum number of single keys that the commands of one batch may write together. It bounds the memory that
-    /// applying the batch takes. A command that exceeds it gets a batch of its own.
+    /// The maximum number of puts and single-key deletes in all commands of one batch. It bounds the memory that
+    /// applying the batch takes. A command that exceeds the maximum gets a batch of its own.
     pub fn keys_max(&self) -> usize {
         self.keys_max.get()
     }
@@ -160,8 +160,8 @@ impl Batcher {
     }
 
     /// Sets whether the cluster has no leader. Called whenever that may have changed. Without a leader, commands wait
-    /// in the batcher and not in raft, because only the batcher knows whether their callers still wait. A command whose
-    /// caller has given up must not be proposed: other clients may have written since.
+    /// in the batcher and not in Raft, because only the batcher knows whether their callers still wait. A command whose
+    /// caller has given up must not be proposed, because it could overwrite what other clients have written since.
     pub fn set_leaderless(&self, is_leaderless: bool) {
         let mut state = self.state.borrow_mut();
         state.is_leaderless = is_leaderless;
@@ -177,8 +177,9 @@ impl Batcher {
     /// `TooManyRequests` if too many bytes are queued. If the caller drops the future, the command still takes effect,
     /// unless it is waiting for a leader.
     ///
-    /// `keys` is the maximum number of single keys that the command writes. `reserved` is a guard for resources that
-    /// the command needs, and is dropped when the command is answered or removed.
+    /// `kind` says which type of request `message` is, and `identity` is the authenticated user, if there is one.
+    /// `keys` is the number of puts and single-key deletes in the command. `reserved` is a guard for resources that the
+    /// command needs, and is dropped when the command is answered or removed.
     pub fn submit(
         &self,
         kind: Kind,

@@ -1,9 +1,9 @@
 //! Admission control for writes that delete or replace many keys. The KV and lease services get a [`Reservation`] from
 //! [`Deletes`] before they propose such a write. If the reservation fails, they refuse the write.
 //!
-//! Such a write needs disk space, because the history keeps the old values, and memory, because a command becomes one
-//! write batch of the database. Both must be checked before the proposal: every member has to apply a committed
-//! command, and a member that crashes on it would find it in its log again after each start.
+//! Such a write needs disk space, because the history keeps the old values, and memory, because a command (the proposed
+//! request) becomes one write batch of the database. Both must be checked before the proposal: every member has to
+//! apply a committed command, and a member that crashes on it would find it in its log again after each start.
 //!
 //! Bookmarks add to the cost. A bookmark is a named position of a watch on a key range, which the cluster stores so
 //! that a consumer can resume there even after a compaction (see `docs/bookmarks.md`). For this, the events in its
@@ -159,8 +159,8 @@ pub struct ExpiryStep {
 pub struct Deletes {
     /// Gives access to the keyspace, the settings and the threads for long reads.
     pub reader: Rc<Reader>,
-    /// Its batcher enforces how many keys one batch of commands may write. [`Deletes::keys_per_batch`] computes that
-    /// number, and the front end passes it to the batcher at each tick.
+    /// Gives access to the limit on the keys that one batch of commands may write. The thread's event loop regularly
+    /// sets that limit to [`Deletes::keys_per_batch`].
     pub proposer: Rc<Proposer>,
     /// The reservations of all threads.
     pub reserved: Arc<Reserved>,
@@ -169,12 +169,12 @@ pub struct Deletes {
 }
 
 impl Deletes {
-    /// Reserves disk space and memory for a put, a delete or a transaction. `keys` is the number of single keys that
-    /// the request may write. Returns `None` if no reservation is needed: the request deletes no range, and `keys` is
+    /// Reserves disk space and memory for a put, a delete or a transaction. `keys` is the number of puts and single-key
+    /// deletes in the request. Returns `None` if no reservation is needed: the request deletes no range, and `keys` is
     /// within [`Deletes::keys_per_batch`]. Fails if there is not enough disk space or memory.
     ///
     /// An estimate from the number of keys is usually enough. The keys are read and measured if the estimate does not
-    /// fit. A large delete is always read, so that the apply thread finds its keys in the cache.
+    /// fit. A large delete is always read, so that its keys are in the database's cache when the command is applied.
     pub async fn reserve_for(&self, request: &Request, keys: usize) -> Result<Option<Reservation>, Error> {
         let has_many = keys > self.proposer.batcher.keys_max();
         let mut ranges = query::replaced_ranges(request, false);

@@ -60,7 +60,7 @@ impl Proposer {
     /// The first half of [`Self::propose`]: checks the size of the request and queues it. Pass the result to
     /// [`Self::answer`].
     ///
-    /// `keys` is the maximum number of single keys that the command writes; it counts towards [`Batcher::keys_max`].
+    /// `keys` is the number of puts and single-key deletes in the command; it counts towards [`Batcher::keys_max`].
     /// `reserved` is a guard for resources that the command needs, and is dropped when the command is done.
     pub fn submit(
         &self,

@@ -43,8 +43,8 @@ impl DataSize {
         with_written(&self.in_use_bytes, keyspace)
     }
 
-    /// An upper bound for the uncompressed size of all keys and values. It is larger than any real size before the
-    /// first measurement, and only grows between measurements. A caller that finds it too large calls
+    /// An upper bound for the uncompressed size of all keys and values. Until the first measurement, the bound is a
+    /// huge placeholder. Between measurements it only grows. A caller that finds it too large calls
     /// [`DataSize::want_uncompressed`].
     pub fn uncompressed_bytes(&self, keyspace: &Keyspace) -> u64 {
         with_written(&self.uncompressed_bytes, keyspace)
@@ -58,8 +58,8 @@ impl DataSize {
         }
     }
 
-    /// Records how much was written until now. Must be called before a flush. Otherwise the flushed
-    /// bytes count twice, as files and as not durable, until the next measurement.
+    /// Records how many bytes were written up to the applied log index. Must be called before a flush. Otherwise the
+    /// flushed bytes may count twice, as files and as unflushed data.
     pub fn sample(&self, keyspace: &Keyspace) {
         sample(&mut self.unflushed.lock(), keyspace);
     }

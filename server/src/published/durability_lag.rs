@@ -1,6 +1,7 @@
 //! Estimates how many bytes were written to the database but are not flushed to its files yet. The database reports
-//! only the last log entry that is durable, so [`DurabilityLag`] keeps samples that translate log indexes to bytes. The
-//! estimate goes into the size of the data, and tells the background thread when a flush is due.
+//! only the last Raft log entry that is durable (flushed), so [`DurabilityLag`] keeps samples that translate log
+//! indexes to bytes. The estimate counts towards the size of the data, and tells `background/upkeep.rs` when a flush is
+//! due.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use daymark_storage::LogId;
 /// between two samples, all bytes after the earlier sample count as not durable. So the estimate is never too low, and
 /// more samples make it more exact.
 ///
-/// Invariant: both numbers grow from front to back.
+/// Invariant: both numbers grow from each sample to the next.
 #[derive(Default)]
 pub struct DurabilityLag {
     samples: VecDeque<(u64, u64)>,
@@ -25,8 +26,8 @@ impl DurabilityLag {
         }
     }
 
-    /// Returns how many of `bytes`, the total written so far, came after `durable`, the last durable entry. Drops the
-    /// samples that are no longer needed.
+    /// Returns how many of `bytes`, the total written so far, came after `durable`, the last durable entry (`None` if
+    /// there is none yet). Drops the samples that later calls cannot need.
     pub fn bytes_behind(&mut self, durable: Option<LogId>, bytes: u64) -> u64 {
         let durable = durable.map_or(0, |id| id.index);
         // The newest sample that is durable stays as the base.

@@ -1,8 +1,8 @@
 //! [`JournalRanges`], which finds the journals whose key range contains a given key.
 //!
 //! A journal is a stored copy of the events in one key range. It serves the bookmarks of that range: named positions
-//! from which clients resume a watch. The apply thread publishes the ranges, so that the memory and the disk space for
-//! the copies can be reserved before a large delete is proposed.
+//! from which clients resume a watch. The thread that applies Raft entries shares the ranges with the other threads, so
+//! that the memory and the disk space for the copies can be reserved before a large delete is proposed.
 
 use bytes::Bytes;
 use daymark_storage::mvcc::{KeyRange, RangeEnd};

@@ -1,6 +1,6 @@
-//! The queue that carries changes of leases from the apply thread to the lessor. The apply thread maintains the
-//! replicated table of leases, which has no deadlines. The lessor (`background/lessor.rs`) follows the changes, keeps
-//! the deadlines, and finds the leases that have expired.
+//! The queue that carries changes of leases from the apply thread to the lessor. The apply thread executes committed
+//! Raft entries and maintains the replicated table of leases, which has no deadlines. The lessor
+//! (`background/lessor.rs`) follows the changes, keeps the deadlines, and finds the leases that have expired.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

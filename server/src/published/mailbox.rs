@@ -109,14 +109,15 @@ impl Mailbox {
         })
     }
 
-    /// Called by apply and raft: adds the replies to one command batch. The caller wakes the thread afterwards.
+    /// Called by the apply thread and by Raft: adds the replies to one command batch. The caller wakes the net thread
+    /// afterwards.
     pub fn push_replies(&self, replies: BatchReplies) {
         self.replies.push(replies);
     }
 
-    /// Called by apply, once readers can see the new revisions: queues the events if the net thread has watchers.
-    /// Returns whether to wake the thread. If the queue is full, the batch is skipped, and the thread reads its events
-    /// from the history on disk.
+    /// Called by the apply thread, once readers can see the new revisions: queues the events if the net thread has
+    /// watchers. Returns whether to wake the net thread. If the queue is full, the batch is skipped, and the net thread
+    /// reads its events from the history on disk.
     pub fn push_applied(&self, batch: &Arc<AppliedBatch>) -> bool {
         // If apply does not see the flag of `set_wants_events` yet, the thread sees the published revision afterwards.
         if !self.wants_events.load(Ordering::SeqCst) {
@@ -130,8 +131,9 @@ impl Mailbox {
         true
     }
 
-    /// Called by apply, once readers can see the new revisions: records that the events up to `last_revision` were not
-    /// queued, so the thread must read them from history. Returns true if the thread has watchers and must be woken.
+    /// Called by the apply thread, once readers can see the new revisions: records that the events up to
+    /// `last_revision` were not queued, so the net thread must read them from the history on disk. Returns true if it
+    /// has watchers and must be woken.
     pub fn leave_out(&self, last_revision: i64) -> bool {
         if !self.wants_events.load(Ordering::SeqCst) {
             return false;
@@ -140,13 +142,13 @@ impl Mailbox {
         true
     }
 
-    /// Called by apply: whether the thread has watchers.
+    /// Called by the apply thread: whether the net thread has watchers.
     pub fn wants_events(&self) -> bool {
         self.wants_events.load(Ordering::SeqCst)
     }
 
-    /// Called by apply: whether reads on the net thread are waiting for the applied index to advance. If so, the thread
-    /// must be woken after each write batch.
+    /// Called by the apply thread: whether reads on the net thread are waiting for the applied index to advance. If so,
+    /// the net thread must be woken after each write batch.
     pub fn wants_applied(&self) -> bool {
         self.wants_applied.load(Ordering::SeqCst)
     }

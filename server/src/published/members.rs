@@ -1,5 +1,6 @@
-//! The list of the cluster's members. The apply thread builds it from Raft's membership and from the names and URLs
-//! that members have announced. Other threads read it as an immutable value from `Published::members`.
+//! The list of the cluster's members. The thread that applies Raft entries builds it from Raft's membership and from
+//! the names and URLs that members have announced. Other threads read it as an immutable value from
+//! `Published::members`.
 
 use std::collections::BTreeSet;
 

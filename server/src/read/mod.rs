@@ -141,8 +141,8 @@ impl Reader {
     }
 
     /// Waits until this member has caught up after its start. As leader, it must have applied what was in its log when
-    /// it began to lead. As follower, it must have applied what the leader had committed. If it served clients earlier,
-    /// a read could see an older state than a read before the restart.
+    /// it began to lead. As follower, it must have applied what the leader had committed. A member that served clients
+    /// without this wait could return older data than it did before its restart.
     pub async fn wait_joined(&self) -> Result<(), Error> {
         let index = self.raft.wait_ready().await?;
         self.wait_applied(index).await;

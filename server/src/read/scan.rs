@@ -40,7 +40,8 @@ pub struct Short {
 }
 
 impl Short {
-    /// Allows `pieces` reads of the keyspace. A short request needs one for each range and each compare.
+    /// Creates bounds that allow `pieces` reads of the keyspace. A request needs at least one for each range and each
+    /// compare.
     pub fn new(pieces: usize) -> Self {
         Self { pieces_left: pieces, bytes_left: limits::RANGE_INLINE_BYTES_MAX }
     }

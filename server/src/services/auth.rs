@@ -1,8 +1,9 @@
-//! etcd's Auth service: logins, and the management of users and roles. The front end authorizes a request and passes it
-//! to [`Auth::answer`]. Queries are answered from this member's table of users, and changes are proposed to Raft.
+//! etcd's Auth service: logins, and the management of users and roles. The front end, through which every request
+//! passes, authorizes a request and hands it to [`Auth::answer`]. Queries are answered from this member's table of
+//! users, and changes are proposed to Raft.
 //!
-//! Passwords are hashed and tokens are chosen here, before a command is proposed. So the log contains no passwords, and
-//! applying a command needs no clock, no random numbers and little time.
+//! Passwords are hashed and tokens are chosen here, before the change is proposed. So the log contains no passwords,
+//! and applying the change needs no clock, no random numbers and little time.
 
 use std::rc::Rc;
 use std::time::SystemTime;

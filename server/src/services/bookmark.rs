@@ -1,8 +1,9 @@
 //! The unary methods of the Bookmarks service, which is Daymark's extension of etcd's API. A bookmark is a named,
 //! replicated position in the events of a key range. The cluster keeps the events after it in spite of compactions, so
-//! a client can always resume its watch there, unless it exceeds the bookmark's maximum lag.
+//! a client can always resume its watch there, unless the bookmark is *lost*: it has fallen further behind than its
+//! maximum lag allows.
 //!
-//! The front end calls [`Bookmarks`] after it has authorized a request. `Watch` is in
+//! The front end, which authorizes every request, calls [`Bookmarks`]. `Watch` is in
 //! [`bookmark_watch`](super::bookmark_watch).
 
 use std::rc::Rc;
@@ -29,8 +30,9 @@ const LAG_BYTES_DEFAULT: i64 = 256 << 20;
 /// Creates, advances, deletes and lists bookmarks. Each net thread (a thread that serves client connections) has its
 /// own instance.
 ///
-/// A member of a version without bookmarks stops at any bookmark command, even at one that would fail. So a command is
-/// proposed only if the cluster has had a bookmark, or if all members have just answered that they support bookmarks.
+/// A member of a version without bookmarks stops when it has to apply any bookmark command (a change in the Raft log),
+/// even one that would fail. So a command is proposed only if the cluster has had a bookmark, or if all members have
+/// just answered that they support bookmarks.
 ///
 /// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
 /// authentication is disabled.
@@ -53,7 +55,7 @@ impl Bookmarks {
         self.proposer.propose(Kind::BookmarkCreate, identity, &request).await
     }
 
-    /// Acknowledges the events of a bookmark up to a revision.
+    /// Advances a bookmark past the events up to a revision, which the client has handled.
     pub async fn advance(&self, identity: Option<Identity>, request: &pb::AdvanceRequest) -> Result<Reply, Error> {
         if !self.was_any_created().await? {
             return Err(Error::BookmarkNotFound);
@@ -69,8 +71,7 @@ impl Bookmarks {
         self.proposer.propose(Kind::BookmarkDelete, identity, request).await
     }
 
-    /// Whether a bookmark with this name exists and is not lost, which means that it has not exceeded its maximum lag.
-    /// Waits for a read barrier first.
+    /// Whether a bookmark with this name exists and is not lost. The read is linearizable.
     pub async fn is_live(&self, name: &str) -> Result<bool, Error> {
         self.reader.read_barrier().await?;
         Ok(live(rows::record(self.reader.keyspace(), name)?.as_ref(), 0).is_ok())
@@ -98,8 +99,8 @@ impl Bookmarks {
         if answers.into_iter().all(knows) { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
     }
 
-    /// Returns the bookmark that the request names or, without a name, all bookmarks that the caller may use. The front
-    /// end has already waited for a read barrier, so the result is linearizable.
+    /// Returns the bookmark that the request names or, without a name, all bookmarks that the caller may use. The
+    /// result is linearizable, because the front end has already waited for the read index.
     pub async fn list(&self, caller: Option<&Identity>, request: &pb::ListRequest) -> Result<pb::ListResponse, Error> {
         let mut bookmarks = Vec::new();
         if request.name.is_empty() {

@@ -38,8 +38,8 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may take to read the end of its last response.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lets the code that answers an HTTP/1 request tell the connection how to go on. Each connection has one, which it
-/// passes along with every request.
+/// Lets the code that answers an HTTP/1 request report a WebSocket upgrade or an indefinite call to the connection.
+/// Each connection has one exchange, which it passes along with every request.
 #[derive(Default)]
 pub(crate) struct Http1Exchange {
     /// Set if the connection becomes a WebSocket after the current response.

@@ -13,8 +13,8 @@ const ENTRY_OVERHEAD: usize = 32;
 /// A block whose decoded fields are larger ends the connection, not only its request. Otherwise a small block could
 /// cost much CPU time: a field of two bytes can refer to a name of four kilobytes, which the decoder copies.
 const DECODED_BYTES_MAX: usize = 4 * HEADER_LIST_BYTES_MAX;
-/// A size update that sets the dynamic table to zero bytes. The first header block to a client begins with it, because
-/// the client may allow no table.
+/// A size update that sets the dynamic table to zero bytes. The first header block to a client begins with it, which
+/// satisfies any limit that the client has set for the table's size.
 pub(super) const TABLE_SIZE_ZERO: u8 = 0x20;
 
 /// The error for a malformed header block, with a description of the fault. The connection must be closed, because the

@@ -26,12 +26,13 @@ pub(super) const SEND_ORDER_SLACK: usize = 64;
 /// Header fields, encoded by [`hpack::put_field`].
 pub(crate) type Fields = Cow<'static, [u8]>;
 
-/// The part of a response that waits to be sent. It always contains data, because headers need no window.
+/// The part of a response that waits to be sent. It always contains data: headers and trailers are not subject to flow
+/// control, and wait only behind data.
 #[derive(Default)]
 pub(super) struct Queue {
     pieces: VecDeque<Bytes>,
     end: Option<End>,
-    /// The reservation for `pieces` in the member's memory budget for replies.
+    /// The reservation for `pieces` in the member's memory budget for responses.
     share: Option<Share>,
     /// The queue already existed at the last call of [`Streams::unread_answers`].
     is_old: bool,
@@ -98,7 +99,7 @@ impl FrameWriter {
 
 impl<T: Owner> Streams<T> {
     /// Sends a whole response: the encoded headers `head`, the body `data`, and `trailers`. `share` is the reservation
-    /// for `data` in the member's memory budget for replies, and is kept for as long as `data` is queued.
+    /// for `data` in the member's memory budget for responses, and is kept for as long as `data` is queued.
     pub fn send_response(&mut self, stream: u32, head: &[u8], data: Bytes, trailers: Fields, share: Option<Share>) {
         if !self.is_open(stream) {
             return;
@@ -178,10 +179,10 @@ impl<T: Owner> Streams<T> {
         Some(window.min(self.send_window).max(1) as usize)
     }
 
-    /// Finds the responses that must be aborted because the client does not read them. Returns their stream ids, each
-    /// with the error for the client. The connection calls this periodically.
+    /// Finds the responses ("answers") that must be aborted because the client does not read them. Returns their stream
+    /// ids, each with the error for the client. The connection calls this periodically.
     ///
-    /// A response is chosen if it was already queued at the previous call, the memory budget for replies is running
+    /// A response is chosen if it was already queued at the previous call, the memory budget for responses is running
     /// low, and the whole connection has sent hardly any queued data since that call. Progress is measured for the
     /// connection, because on a slow network many responses share a small rate.
     pub fn unread_answers(&mut self) -> Vec<(u32, Error)> {
@@ -199,8 +200,8 @@ impl<T: Owner> Streams<T> {
         unread
     }
 
-    /// Whether any queued response has reserved memory in the budget for replies, so that [`Self::unread_answers`] has
-    /// something to check.
+    /// Whether any queued response has reserved memory in the budget for responses, so that [`Self::unread_answers`]
+    /// has something to check.
     pub fn has_waiting_answers(&self) -> bool {
         self.open.values().any(|stream| stream.queue.as_ref().is_some_and(|queue| queue.share.is_some()))
     }

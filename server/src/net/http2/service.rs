@@ -27,7 +27,7 @@ pub(crate) trait Service {
     ) -> Option<impl Future<Output = Answer> + 'static>;
 
     /// Returns the encoded headers of a response that reports `error` and has no body. The connection sends them in
-    /// place of an answer for which there is no memory.
+    /// place of an [`Answer`] that has to wait for the client, if there is no memory to keep it.
     fn error_head(error: Error) -> Vec<u8>;
 
     /// Returns encoded trailers that report `error`. The connection ends a response with them if the client does not
@@ -44,7 +44,7 @@ pub(crate) enum Answer {
         head: &'static [u8],
         data: Bytes,
         trailers: &'static [u8],
-        /// The call has changed no data, so it may be refused when there is no memory for its answer.
+        /// Whether the call has changed no data. If so, an error may replace this response when memory is short.
         only_reads: bool,
     },
 }
@@ -66,8 +66,8 @@ impl Body<'_> {
         self.is_complete.then_some(&*self.received)
     }
 
-    /// Takes the body, which then no longer counts against the flow-control windows. Call this only if [`Self::whole`]
-    /// is `Some`.
+    /// Takes the body, which then stops counting against the flow-control windows. Call this only if [`Self::whole`] is
+    /// `Some`.
     pub fn take(self) -> Bytes {
         self.connection.streams.borrow_mut().release(self.stream, self.received.len());
         self.received
@@ -84,7 +84,7 @@ impl Body<'_> {
     }
 
     /// Returns the body and the response as streams, for a task that serves the request. With
-    /// `receives_after_response`, the client may go on sending after the response has ended, and the stream is not
+    /// `receives_after_response`, the client may keep sending after the response has ended, and the stream is not
     /// reset. This is for clients that read no response before they have sent their whole request.
     pub fn open(self, receives_after_response: bool) -> (RecvStream, SendStream) {
         let pipe = self.pipe();

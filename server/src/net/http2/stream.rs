@@ -198,8 +198,8 @@ impl RecvStream {
         Self(pipe)
     }
 
-    /// Returns the next piece of the body, or `None` at its end. Releases the previous piece, so that it no longer
-    /// counts against the flow-control windows. Fails only if the stream was reset or the connection lost.
+    /// Returns the next piece of the body, or `None` at its end. Releases the previous piece, so that the client may
+    /// send as much again. Fails only if the stream was reset or the connection lost.
     pub fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Error>>> {
         self.0.release();
         let mut state = self.0.state.borrow_mut();

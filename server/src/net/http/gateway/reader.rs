@@ -40,8 +40,8 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Creates a reader for messages of the type `message`, each at most `message_bytes_max` bytes long as protobuf.
-    /// `all` is the memory limit that the requests of this thread share. With `waits_for_end`, [`Self::only`] returns
-    /// only after the end of the body.
+    /// `all` is the memory limit that the requests of this thread share. With `waits_for_end`, [`Self::only`] reads the
+    /// body to its end, so that the connection can be reused. It is false for a WebSocket, whose body stays open.
     pub fn new(
         body: RequestBody,
         message: MessageDescriptor,
