@@ -1,9 +1,10 @@
 //! Bounds that an operator may have to know: memory, disk space, connections, and how the memory budget is split. Also
 //! bounds that several modules share. Each owner of a queue or cache enforces its bound.
 //!
-//! A net thread serves many client connections. A turn is one uninterrupted run of a task on that thread, and the pool
-//! is a set of other threads for its long reads. Apply is the thread that executes committed commands, and the backend
-//! is RocksDB.
+//! A net thread serves many client connections. Its pool is a set of other threads for its long reads. A command is a
+//! write request, and a command batch is several of them in one Raft entry. Apply is the thread that executes committed
+//! commands, and an applied batch holds the resulting watch events. The backend is RocksDB. The answer of a call is its
+//! response, and a pair is a key with its value.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ pub const QUOTA_BYTES: u64 = 2 << 30;
 
 // Connections.
 
-/// Net threads of one member. One thread applies all writes, so more would not serve more.
+/// The most net threads of one member. More would not raise the throughput, because one thread applies all writes.
 pub const NET_THREADS_MAX: usize = 64;
 /// The memory of an idle client connection with TLS and a watch. All connections together may take a quarter of the
 /// machine's memory.
@@ -35,40 +36,41 @@ pub const CONNECTION_BYTES: u64 = 32 << 10;
 /// Open files that client connections may not use: some for RocksDB, 256 for other members, the pending connections of
 /// the peer listener, and the rest for the log, listeners and threads.
 pub const FILES_RESERVED: u64 = BACKEND_FILES_MIN + 256 + PENDING_PEERS_MAX as u64 + 128;
-/// Open files of RocksDB: the number that is always reserved, and the most if the limit of open files is high. 2048
-/// tables of 64 MiB are a store of 128 GiB.
+/// Open files of RocksDB: the number that is always reserved, and the most if the limit of open files is high. The
+/// maximum keeps all tables of a 128 GiB store open, at 64 MiB each.
 pub const BACKEND_FILES_MIN: u64 = 512;
 pub const BACKEND_FILES_MAX: u64 = 2048;
 /// The most streams of one connection, even if `--max-concurrent-streams` is higher. A proxy for 5,000 nodes with two
 /// dozen watches each needs this many.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 131_072;
-/// Streaming calls of one net thread, some 5 kB each; more are refused. It is enough for the largest connection.
+/// Streaming calls of one net thread, some 5 kB each; more are refused. It is enough for one connection with
+/// [`STREAMS_PER_CONNECTION_MAX`] streams.
 pub const STREAMS_OF_THREAD_MAX: usize = 131_072;
-/// Received bytes on the connections of one net thread that no call takes, because its client does not read the
-/// answers. Above this bound, connections close the streams that hold most of these bytes. A million renewals of leases
-/// take a quarter of it.
+/// Received bytes on the connections of one net thread that their calls have not read, because the clients do not read
+/// the responses. Above this bound, connections close the streams that hold most of these bytes. It is enough for four
+/// million lease renewals.
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
 /// How long a net thread may work on one connection, or on passing applied batches to watchers, without a break. After
 /// this time, it runs its other tasks before it continues.
 pub const TURN_TIME_MAX: Duration = Duration::from_millis(5);
 /// Before a net thread answers a progress request or cancels a watcher, it delivers the events that are applied but not
-/// delivered yet. It stops after this many revisions, because new ones may arrive all the time. The rest is delivered
-/// in later turns.
+/// delivered yet. It stops after this many revisions, because new ones may arrive all the time. It delivers the rest
+/// after its other tasks have run.
 pub const REVISIONS_AT_ONCE_MAX: i64 = 4096;
-/// Memory for large requests of one net thread, until they are answered: 40 of 1.5 MB at a time. Further ones wait, and
-/// their HTTP/2 flow-control windows stay closed.
+/// Memory for large requests of one net thread, until they are answered. It is enough for 40 requests of 1.5 MB.
+/// Further ones wait, and their HTTP/2 flow-control windows stay closed.
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 64 << 20;
 /// Memory for small requests of one net thread that have not arrived completely. Above this bound, the requests that
 /// have waited longest for their clients are evicted. It is enough for 10,000 clients that are each halfway through a
 /// request of 4 KiB.
 pub const PARTIAL_REQUESTS_BYTES_MAX: usize = 64 << 20;
-/// Memory for large decompressed messages of one net thread: 40 of 1.5 MB at a time. Others wait.
+/// Memory for large decompressed messages of one net thread, enough for 40 of 1.5 MB. Further ones wait.
 pub const INFLATED_BYTES_MAX: usize = 64 << 20;
 
-/// The number of client connections for a limit of open files and the memory of the machine. With 8 GiB it is 65,536,
-/// enough for 5,000 nodes with a dozen agents each. The rest of the files is reserved, because the member stops if the
-/// log cannot open its next segment. If the limit is low, clients still get a quarter of the files, because RocksDB
-/// rarely opens all that it may.
+/// The most client connections, given the process's limit of open files and the machine's memory. 8 GiB allow 65,536,
+/// enough for 5,000 nodes with a dozen agents each. Some files are reserved ([`FILES_RESERVED`]), because the member
+/// stops if the log cannot open its next segment. If `files_max` is low, clients still get a quarter of the files,
+/// because RocksDB rarely opens all that it may.
 pub fn connections_max(files_max: u64, machine_bytes: u64) -> u64 {
     // While a snapshot replaces the state, both are open.
     let reserved = FILES_RESERVED + 2 * (backend_files_max(files_max) - BACKEND_FILES_MIN);
@@ -85,18 +87,18 @@ pub fn backend_files_max(files_max: u64) -> u64 {
 /// Bytes of encoded messages that wait for the client of one stream. Above this bound, the stream produces no more
 /// messages until the client has read some.
 pub const STREAM_QUEUE_BYTES_MAX: usize = 256 * 1024;
-/// Encoded events that wait in all watch streams of a net thread together. Above it, a stream gets its next message
-/// only when its queue is empty. So 256 clients may stop reading before the others get smaller responses.
+/// Bytes of encoded events that wait in all watch streams of a net thread together. Above this bound, a stream gets its
+/// next message only when its queue is empty. It takes 256 full queues ([`STREAM_QUEUE_BYTES_MAX`]) to reach the bound.
 pub const WATCH_BACKLOG_BYTES_MAX: usize = 64 << 20;
-/// Encoded events that wait for a lock, campaign or observer. One message may exceed it.
+/// Bytes of encoded events queued in the internal watch of a Lock, Campaign or Observe call. One message may exceed it.
 pub const INNER_WATCH_BYTES_MAX: usize = 64 * 1024;
-/// Memory on a net thread for disconnected callers of locks and elections whose keys are not deleted yet, which needs a
-/// leader. It is enough for some 16,000 of them. For further ones, the deletion is tried once.
+/// When the caller of a lock or election disconnects, the member retries deleting its key until there is a leader. This
+/// is a net thread's memory for such callers, enough for some 16,000. For further ones, the deletion is tried once.
 pub const WITHDRAWALS_BYTES_MAX: usize = 32 << 20;
 /// The memory of one such disconnected caller, without its key and token.
 pub const WITHDRAWAL_BYTES: usize = 2048;
 /// The pause between two attempts to delete the key of a disconnected caller, or to read the queue of a lock. The pause
-/// doubles up to `QUEUE_PAUSE_MAX`, which is shorter than a request waits for a leader.
+/// doubles up to `QUEUE_PAUSE_MAX`, which is shorter than the time that a request waits for a leader.
 pub const QUEUE_PAUSE_MIN: Duration = Duration::from_millis(100);
 pub const QUEUE_PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -116,8 +118,8 @@ pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
 /// commands begin a new batch. All commands of a batch time out together, so a command that joined an old batch would
 /// have little time left.
 pub const COMMAND_BATCH_AGE_SHARE: u32 = 3;
-/// Commands of one net thread that wait to be proposed; more are refused. Half of this is for large requests, which
-/// have a bound of their own. The rest is enough for 64,000 small ones.
+/// Bytes of the commands of one net thread that wait to be proposed; more are refused. Large requests can take only
+/// half of this ([`LARGE_REQUESTS_BYTES_MAX`]). The rest is enough for 64,000 small ones.
 pub const COMMANDS_WAITING_BYTES_MAX: usize = 2 * LARGE_REQUESTS_BYTES_MAX;
 /// With the feature gate `PriorityRequest`, this bound replaces `COMMANDS_WAITING_BYTES_MAX` for revocations of leases.
 /// It is higher, because leases that cannot end keep the data of disconnected clients.
@@ -167,9 +169,8 @@ pub const PAIR_OVERHEAD_BYTES: usize = 256;
 /// Responses whose pairs need more memory are encoded on the pool: 2 MiB of large values, or 16,384 small pairs. On the
 /// net thread, this would delay other requests by more than a millisecond.
 pub const ANSWER_MEMORY_INLINE: usize = 4 << 20;
-/// The interval at which a connection checks the responses that wait for their client. If the client has read less than
-/// `ANSWER_PROGRESS_BYTES` since the last check, responses whose memory others need are dropped. Every client reads at
-/// least that much at once.
+/// The interval at which a connection checks the responses that wait for their client. They are dropped if the client
+/// has read less than `ANSWER_PROGRESS_BYTES` since the last check and the memory for responses is running low.
 pub const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub const ANSWER_PROGRESS_BYTES: usize = 16 << 10;
 /// The least and the most memory for all responses to reads.
@@ -177,8 +178,7 @@ pub const ANSWERS_BYTES_MIN: usize = 256 << 20;
 pub const ANSWERS_BYTES_MAX: usize = 16 << 30;
 
 /// Returns the memory for all responses to reads, and the memory for one response, which is half of that. All responses
-/// get half of the machine's memory, between `ANSWERS_BYTES_MIN` and `ANSWERS_BYTES_MAX`. So a list of some hundred
-/// megabytes is served on every machine that has the memory.
+/// get half of the machine's memory, between `ANSWERS_BYTES_MIN` and `ANSWERS_BYTES_MAX`.
 pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
     let all = usize::try_from(machine_bytes / 2).unwrap_or(usize::MAX).clamp(ANSWERS_BYTES_MIN, ANSWERS_BYTES_MAX);
     (all, all / 2)
@@ -194,8 +194,8 @@ pub const DELETED_KEY_MEMORY_BYTES: u64 = 800;
 /// its value.
 pub const DELETED_KEY_DISK_BYTES: u64 = 128;
 
-/// Larger deletes read their keys before they are proposed. Then apply finds these in memory, and other writes do not
-/// wait for the disk.
+/// A delete of at least this many bytes reads its keys before it is proposed. Then apply finds them in memory, and
+/// other writes do not wait for the disk.
 pub const DELETE_READ_FIRST_BYTES: u64 = 16 << 20;
 
 /// Memory for one delete.
@@ -207,7 +207,8 @@ pub fn delete_memory(machine_bytes: u64) -> u64 {
 
 /// The size of the pieces in which long ranges are read. After each one, the read ends if its client has disconnected.
 pub const RANGE_PIECE_BYTES: usize = 256 << 10;
-/// Pairs in the first piece of a RangeStream, as in etcd. The net thread reads it, so it is sent early.
+/// Pairs in the first piece of a RangeStream, as in etcd. The piece is small enough to be read on the net thread,
+/// without waiting for the pool.
 pub const STREAM_FIRST_PAIRS: usize = 10;
 /// Threads of the blocking pool of one net thread.
 pub const POOL_THREADS: usize = 4;
@@ -220,8 +221,8 @@ pub const READ_TRIES_MAX: usize = 8;
 
 // The log.
 
-/// The size of a log file, which must fit the largest entry. Larger files would make starts slower and take more disk
-/// space: a start reads the newest file, and two or three exist, in a cluster some more.
+/// The size of a segment (one file) of the log, which must hold the largest entry. Larger segments would slow down a
+/// start, which reads the newest one, and take more disk space, because at least two or three exist at a time.
 pub const WAL_SEGMENT_BYTES: u64 = daymark_raft::limits::BATCH_BYTES_MAX as u64 + (1 << 20);
 /// Bytes of entries that wait for the log. Raft admits fewer, so an append is never refused.
 pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
@@ -245,23 +246,28 @@ pub const LOG_KEPT_VOLUME_SHARE: u64 = 8;
 /// enough even if clients write four times as fast as the snapshot is transferred. Beyond it, the member needs a newer
 /// snapshot.
 pub const SNAPSHOT_LOG_STATES: u64 = 4;
-/// That log may be this large however small the state is, if the disk has the space: 90 seconds of writes at 45 MiB/s.
+/// However small the state is, the log for a member that receives a snapshot may be this large, if the disk has the
+/// space. It is enough for 90 seconds of writes at 45 MiB/s.
 pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 4 << 30;
 
 // Disk space.
 
-/// The interval at which the free disk space is checked. The reserve must be enough for all writes between two checks.
+/// The interval at which the free disk space is checked. The reserve ([`DISK_RESERVE_SHARE`]) must be enough for all
+/// writes between two checks.
 pub const DISK_SPACE_INTERVAL: Duration = Duration::from_millis(100);
-/// Writes that add data are refused if less than this part of the volume is free, 5 %, within the bounds below.
+/// The reserve is the free space below which writes that add data are refused. It is the size of the volume divided by
+/// this number (5 %), within the bounds below.
 pub const DISK_RESERVE_SHARE: u64 = 20;
 /// The least reserve of free disk space. It is enough for a segment of the log, a flush of the memtables, some merging,
 /// and the writes until the next check.
 pub const DISK_RESERVE_BYTES_MIN: u64 = 256 << 20;
 /// The largest reserve of free disk space, however large the volume is.
 pub const DISK_RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// The reserve of a small volume is at most this part of it, because its memtables and its kept log are smaller, too.
+/// The reserve of a small volume is at most its size divided by this number, because its memtables and its kept log are
+/// smaller, too.
 pub const DISK_RESERVE_SMALL_SHARE: u64 = 3;
-/// Deletes are refused below this free space, because they add to history. Compaction needs it to free space.
+/// Deletes are refused below this free space, because they add to history. The remaining space is for compaction, which
+/// has to write before it frees space.
 pub const DISK_HARD_RESERVE_BYTES: u64 = 128 << 20;
 /// On a smaller volume, the member logs a warning, but starts. The log takes nearly all of such a volume, so writes
 /// will soon be refused.
@@ -284,7 +290,7 @@ pub const MERGE_BYTES_MAX: u64 = 768 << 20;
 /// Renewals of one LeaseKeepAlive stream that are in progress at the same time. Further requests of the stream wait.
 /// Each renewal that is forwarded to the leader counts against the leader's [`PEER_QUESTIONS_MAX`].
 pub const RENEWALS_AT_ONCE_MAX: usize = 16;
-/// The interval at which the lessor looks for expired leases.
+/// The interval at which the leader looks for expired leases.
 pub const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Expired leases are revoked several in one command. No further lease is added to a command once its leases have this
 /// many keys together; the others go into later commands. Other writes wait while apply deletes the keys, some 40 ms
@@ -334,8 +340,8 @@ pub const EXPORT_SPACE_PARTS: u64 = 4;
 
 // Peer connections and membership changes.
 
-/// Connections on the peer listeners that have not identified themselves. One more closes the oldest. The other
-/// six members of the largest usual cluster open at most 30 at a time.
+/// Connections on the peer listeners that have not identified themselves. One more closes the oldest. The bound is
+/// ample: in a cluster of seven, the other members open at most 30 at a time.
 pub const PENDING_PEERS_MAX: usize = 256;
 /// How long the leader must have heard from a member for it to count in a membership change. etcd asks for five seconds
 /// since the member has connected, and scripts wait that long. The leader notices a new member only by a heartbeat, a
@@ -343,8 +349,9 @@ pub const PENDING_PEERS_MAX: usize = 256;
 pub const STEADY_MEMBER_TIME: Duration = Duration::from_millis(4500);
 /// The pause before a membership change is repeated because another one came first.
 pub const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a promotion waits until the learner has the last entries. Clients wait longer (kubeadm: two seconds). One
-/// that has given up would repeat the request, and fail because the member is no learner any more.
+/// How long a promotion waits until the learner has the last entries. It must be shorter than the timeouts of clients
+/// (kubeadm: two seconds). A client that has timed out would repeat the request, and fail because the learner is
+/// already promoted.
 pub const LEARNER_WAIT: Duration = Duration::from_millis(300);
 /// How long a member watches the member list for a requested change after the leader's answer was lost.
 pub const CHANGE_SEEN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -369,7 +376,7 @@ pub const HASH_RECORDS_WAIT: Duration = Duration::from_secs(3600);
 /// The interval at which a waiting caller checks whether there is a leader.
 pub const LEADER_POLL: Duration = Duration::from_millis(20);
 /// Requests of other members that are being answered. Further ones are dropped, and asked again. Most are forwarded
-/// renewals, which take a millisecond: 100,000 a second need a hundred.
+/// lease renewals of a millisecond each, so even at 100,000 a second only a hundred are in progress.
 pub const PEER_QUESTIONS_MAX: usize = 4096;
 /// The pause before a member repeats the publication of its name and client URLs.
 pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -404,17 +411,18 @@ pub const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Memory for the watchers of one stream. Each needs [`WATCHER_BYTES`] and its key range, so there is enough for some
 /// 240,000 with usual keys. Further ones are refused.
 pub const WATCHERS_OF_STREAM_BYTES_MAX: usize = 256 << 20;
-/// Memory for the watchers of all streams of one net thread: some million, or 200 for each of 5,000 nodes.
+/// Memory for the watchers of all streams of one net thread. It is enough for about a million, or 200 for each of 5,000
+/// nodes.
 pub const WATCHERS_OF_THREAD_BYTES_MAX: usize = 1 << 30;
-/// The most memory of a watcher without its key range, including its entries in tables that have just grown. It is some
-/// 200 bytes before they grow, and some 100 if many watchers have the same range.
+/// The memory that is charged for a watcher, without its key range. This is the worst case, right after the tables of
+/// watchers have grown. Before they grow, a watcher takes some 200 bytes, or 100 if many have the same range.
 pub const WATCHER_BYTES: usize = 1024;
 
 // The memory budget.
 
-/// The parts of the memory budget. Their sum is [`CACHED_FIFTHS`] of it. The rest is for the program, its connections,
-/// usual requests, merging, and free memory of the allocator. Large requests need additional memory, which has bounds
-/// of its own.
+/// The caches' parts of the memory budget (`--daymark-memory-budget-bytes`). Their sum is [`CACHED_FIFTHS`] fifths of
+/// it. The rest is for the program, its connections, usual requests, merging, and free memory of the allocator. Large
+/// requests need additional memory, which has bounds of its own.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct MemorySplit {
     /// RocksDB's block cache and memtables.
@@ -431,8 +439,8 @@ pub struct MemorySplit {
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 96 << 20;
 /// The largest default budget.
 pub const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 400 << 20;
-/// Fifths of the budget that are caches and buffers. Under full load with a large store, the process needs up to 145
-/// MiB in addition.
+/// Fifths of the budget that are caches and buffers. The other fifths cover the rest of the process, which needs up to
+/// 145 MiB under full load with a large store.
 pub const CACHED_FIFTHS: u64 = 3;
 /// The most memory for the newest log entries, some 50,000 small puts. Other members mostly need these; older ones are
 /// read from the disk. A lone member keeps none.

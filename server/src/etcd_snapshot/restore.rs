@@ -135,9 +135,9 @@ impl NewDirectory {
         Ok(file)
     }
 
-    /// Performs the restore: writes the member's database from `file` and the `later` changes, and creates its empty
-    /// Raft log. `numbering` chooses the revision at which the cluster continues. If writing fails, this removes what
-    /// it has written.
+    /// Performs the restore: writes the member's database from `file`, and creates its empty Raft log. `later` has the
+    /// changes that a continuous backup has recorded after the snapshot; it is `None` for a snapshot alone. `numbering`
+    /// chooses the revision at which the cluster continues. If writing fails, this removes what it has written.
     pub fn fill(&self, file: &EtcdFile, later: Option<&dyn LaterChanges>, numbering: Numbering) -> anyhow::Result<()> {
         let Self { config, founder, members, wal_dir } = self;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());

@@ -125,7 +125,7 @@ pub async fn receive(client: &Client, endpoint: &str, write: &mut PieceWriter<'_
 /// Fails early if the disk has too little space.
 fn check_disk_space(output: &Output, bytes: u64) -> std::io::Result<()> {
     let Some(dir) = output.dir() else { return Ok(()) };
-    // If the free space is unknown, go on. A full disk then makes a later write fail.
+    // If the free space is unknown, continue. A full disk then makes a later write fail.
     let free = RealDisk::new().free_bytes(dir).unwrap_or(u64::MAX);
     if free >= bytes {
         return Ok(());

@@ -89,7 +89,7 @@ pub struct SharedWork {
 /// Answers the requests that one net thread receives.
 pub struct Frontend {
     pub shared: Arc<Shared>,
-    /// Reads the keyspace, and provides the read barrier that linearizable reads wait for.
+    /// Reads the keyspace. Also provides the read barrier: the wait until this member has applied Raft's read index.
     pub reader: Rc<Reader>,
     /// Proposes writes to Raft.
     pub proposer: Rc<Proposer>,
@@ -114,8 +114,9 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// Creates the front end of the net thread with the index `thread`. Watchers that are behind read the history on
-    /// the threads of `pool`. The caller must spawn [`Frontend::run`] on the same net thread.
+    /// Creates the front end of the net thread with the index `thread`. `watch` configures its watch engine, and
+    /// watchers that are behind read the history on the threads of `pool`. The caller must spawn [`Frontend::run`] on
+    /// the same net thread.
     pub fn new(
         shared: Arc<Shared>,
         thread: usize,
@@ -403,8 +404,9 @@ impl Frontend {
         (self.shared.on_fatal)(&error.to_string());
     }
 
-    /// Periodically proposes the time for bookmarks while this member leads. (A bookmark is a named, replicated
-    /// position from which a client resumes a watch.) One net thread runs this.
+    /// While this member leads, periodically proposes its clock's time, by which bookmarks measure how far their
+    /// clients lag. (A bookmark is a named, replicated position from which a client resumes a watch.) One net thread
+    /// runs this.
     pub async fn run_bookmark_ticks(&self) {
         let error = bookmark_ticks::run(&self.reader, &self.proposer).await;
         (self.shared.on_fatal)(&error.to_string());

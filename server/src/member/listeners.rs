@@ -1,6 +1,6 @@
-//! The ports on which a member listens for clients, metrics and the web console. The start of a member binds them
-//! first, so that a port in use is noticed early. It hands them to the net threads, which serve the connections, once
-//! the member can answer. The ports for other members are served by `peers/accept.rs`.
+//! The ports on which a member listens for clients, metrics and the web console. A starting member binds them first, so
+//! that a port in use is noticed early. Once it can answer, it hands them to the net threads, which serve the
+//! connections. The ports for other members are served by `peers/accept.rs`.
 
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
@@ -21,8 +21,8 @@ impl Listeners {
         Ok(Self(bound))
     }
 
-    /// Binds the ports of `--listen-metrics-urls` and `--listen-console-urls`. They are opened before the ports for
-    /// clients, so that they answer while the member still waits for other members.
+    /// Binds the ports of `--listen-metrics-urls` and `--listen-console-urls`. The member serves them before the ports
+    /// for clients, so that they answer while the member still waits for other members.
     pub(super) fn of_operators(config: &Config) -> Result<Self, StartError> {
         let mut bound = bind(&config.listen_metrics, Role::Metrics, config.socket)?;
         bound.extend(bind(&config.listen_console, Role::Console, config.socket)?);

@@ -88,9 +88,10 @@ pub struct Member {
 }
 
 impl Member {
-    /// Starts a member and returns after it has begun to serve clients. It binds its ports and checks its flags before
-    /// it changes the data directory, and before `find_founders` registers it with a discovery service. `on_fatal` is
-    /// called if the running member fails, and `on_removed` if it is removed from its cluster, which is no failure.
+    /// Starts a member and returns after it has begun to serve clients. `find_founders` asks a discovery service or DNS
+    /// for the initial members, if the flags say so. The member binds its ports and checks its flags before it calls
+    /// that function or changes the data directory. `on_fatal` is called if the running member fails, and `on_removed`
+    /// if it is removed from its cluster, which is no failure.
     #[cfg(feature = "rocksdb")]
     pub fn start(
         config: &Config,

@@ -60,11 +60,11 @@ pub(super) struct Parts<'a> {
     /// Whether a shutdown gives running calls time to finish.
     pub(super) drains: bool,
     pub(super) certificates: OwnCertificates,
-    /// Requests of other members that are not raft messages. The first net thread takes the receiver.
+    /// Requests of other members that are not raft messages. The first net thread takes the receiver and leaves `None`.
     pub(super) asked: Mutex<Option<mpsc::Receiver<Question>>>,
-    /// The other members of the initial cluster, if this member starts a new cluster.
+    /// The other members of the initial cluster if this member starts a new cluster; otherwise empty.
     pub(super) founders: Vec<FounderName>,
-    /// The task that monitors the other members. The first net thread takes it and runs it.
+    /// The task that monitors the other members. The first net thread takes it, leaving `None`, and runs it.
     pub(super) peer_monitor: Mutex<Option<PeerMonitor>>,
     /// Called after a fatal error.
     pub(super) on_fatal: StopProcess,

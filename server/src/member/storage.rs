@@ -1,6 +1,6 @@
 //! Opens a member's storage during its start: locks the data directory, and opens Raft's write-ahead log and the
-//! database with the applied state. Also sets up the other parts that use the disk: the monitor of free space, and the
-//! two kinds of snapshots.
+//! database with the applied state. Also sets up the other parts that use the disk: the monitor of free space, Raft's
+//! snapshots for other members, and the snapshots that clients download.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -84,7 +84,7 @@ pub(super) struct Storage {
     pub(super) worker: wal::WalWorker,
     /// What was found in the log when it was opened.
     pub(super) recovered: Recovered,
-    /// The last log entry that the installed snapshot covers. `None` if the state did not begin with a snapshot.
+    /// If the database began as a snapshot, the last log entry that this snapshot covers; otherwise `None`.
     pub(super) installed: Option<LogId>,
 }
 
@@ -186,7 +186,7 @@ pub(super) fn state_snapshots(
 }
 
 /// Creates the service that exports snapshots to clients (`etcdctl snapshot save`). It keeps its temporary files in the
-/// data directory, and leaves the reserve of free space on that volume untouched.
+/// data directory, and leaves enough free space on that volume that the member still accepts writes.
 pub(super) fn snapshots(config: &Config, disk: Arc<dyn Disk>) -> Snapshots {
     let dir = config.data_dir.clone();
     let reserve_bytes = directory(&*disk, dir.clone()).reserve_bytes;

@@ -1,8 +1,8 @@
 //! Manages the leases of the new cluster while `daymark migrate` copies the old cluster into it.
 //!
 //! Clients still renew their leases in the old cluster only. But no lease may expire in the new cluster: deleting its
-//! keys would create a revision that the old cluster does not have. So [`Leases`] renews all leases there. When a lease
-//! ends in the old cluster, the deletes of its keys are copied like any other change.
+//! keys would create a revision that the old cluster does not have. So [`Leases`] renews all leases of the new cluster.
+//! When a lease ends in the old cluster, the deletes of its keys are copied like any other change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 //! For throughput, the migration has many transactions in flight, but they must be applied in order. One that overtakes
 //! its predecessor fails its comparison and is sent again. No server promises to keep the order: on one connection,
 //! Daymark mostly keeps it for dozens of calls, while etcd often reorders calls that arrive together. So [`Pace`]
-//! adapts the size of a batch, and the pause between its transactions, to how many stay in order.
+//! adapts the size of a batch (the transactions that are in flight together), and the pause between its transactions,
+//! to how many stay in order.
 
 use std::time::Duration;
 

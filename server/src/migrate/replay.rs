@@ -22,7 +22,7 @@ use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::Revision;
 use crate::source;
 
-/// The remedy if the new cluster is no copy of the old one.
+/// The advice in the error message when the new cluster is not a copy of the old one.
 pub const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";
 
 /// The memory for buffered revisions: a quarter of an hour at 1,000 writes of 1 KiB a second. When it is full, the

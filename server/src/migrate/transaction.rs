@@ -7,7 +7,8 @@
 //!
 //! Servers refuse a transaction that puts and deletes the same key. Yet a revision may contain both changes, because
 //! that check overlooks two forms: a delete of all keys from some key on, and a delete in a nested transaction that
-//! follows the nested transaction with the put. The replay uses the same two forms.
+//! follows the nested transaction with the put. The transactions built here use the same two forms to replay such a
+//! revision.
 
 use std::collections::BTreeSet;
 
@@ -78,8 +79,9 @@ impl Revision {
         lasting.min_by_key(|change| change.is_delete).expect("the last change is not superseded")
     }
 
-    /// Builds the transaction for this revision. Its comparisons fail if it has already been applied, or if `previous`,
-    /// the revision before it in the same batch, has not been applied yet.
+    /// Builds the transaction for this revision. Its comparisons fail if it has already been applied, or if `previous`
+    /// has not been applied yet. `previous` is the revision before it in the same batch (the transactions that are in
+    /// flight together), or `None` for the first of a batch.
     ///
     /// If the witness of `previous` is a delete, its key must exist in the new cluster when the batch is sent.
     /// Otherwise the missing key would not prove that `previous` has been applied.

@@ -67,7 +67,8 @@ impl<D: Handler> Drop for Call<D> {
 
 impl<D: Handler> Call<D> {
     /// Creates a call of the method `rpc` and counts it as started. `context` describes the client. `timeout` is the
-    /// client's timeout, which counts from `started`.
+    /// client's timeout, if it has set one, and counts from `started`. `thread` is the state of the thread that serves
+    /// the connection.
     pub fn open(
         thread: &Rc<NetThread<D>>,
         rpc: Rpc,
@@ -90,7 +91,7 @@ impl<D: Handler> Call<D> {
         }
     }
 
-    /// The member's limit on the memory of replies that are being built or wait to be sent.
+    /// The member's limit on the memory of responses that are being built or wait to be sent.
     pub fn reply_budget(&self) -> &Arc<Budget> {
         &self.thread.options.answers
     }

@@ -65,7 +65,7 @@ impl Inflating {
 
 impl MessageReader {
     /// Creates a reader that refuses messages larger than `message_bytes_max`. Without an `inflater`, it also refuses
-    /// compressed messages. `all` limits the memory of all incompletely received requests of the thread.
+    /// compressed messages. `all` limits the memory of all incompletely received requests on the calling thread.
     pub fn new(
         body: RecvStream,
         message_bytes_max: usize,

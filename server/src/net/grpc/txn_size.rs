@@ -1,6 +1,7 @@
-//! Refuses an oversized `Txn` request before it is decoded. Two bytes on the wire can take a hundred times as much
-//! memory once decoded, so each `Txn` call first runs [`check_size`], which counts the compares and operations in the
-//! encoded message. All other faults of the request are left to the decoder and to the later checks.
+//! Refuses an oversized `Txn` request before it is decoded. A compare or operation of two bytes on the wire can take a
+//! hundred times as much memory once decoded, so each `Txn` call first runs [`check_size`], which counts the compares
+//! and operations in the encoded message. All other faults of the request are left to the decoder and to the later
+//! checks.
 
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};

@@ -33,10 +33,10 @@ const PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// The body of a response.
 pub(crate) enum ResponseBody {
-    /// A short body, such as an error message. Its memory is not counted.
+    /// A short body, such as an error message. Its memory counts against no budget.
     Whole(Bytes),
-    /// The JSON response to a unary call, which may be large. `share` counts the memory of `text` against the budget
-    /// for all replies until the body is dropped. If the client stops reading, the response is aborted.
+    /// The JSON response to a unary call, which may be large. `share` reserves the memory of `text` in the member's
+    /// memory budget for responses until the body is dropped. If the client stops reading, the response is aborted.
     Answer { text: Bytes, share: Share },
     /// The response to a streaming call, one message a line. `lines` produces the next line only when the client reads,
     /// and `line` is the unsent rest of the current one.

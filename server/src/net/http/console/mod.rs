@@ -10,7 +10,7 @@
 //! POST /api/cluster, /api/samples, /api/space, /v3/...     for a user who has logged in
 //! ```
 //!
-//! Reading order: this file, `guard` (other sites), `files`, `page/app.js`.
+//! Reading order: this file, `guard` (protection from other web sites), `files`, `page/app.js`.
 
 mod files;
 mod guard;
@@ -84,8 +84,8 @@ impl fmt::Debug for ConsoleOptions {
     }
 }
 
-/// Answers one request to a port of the console. `http1` serves to tell an HTTP/1 connection that the call may run
-/// indefinitely; it is `None` if the request came over HTTP/2.
+/// Answers one request to a port of the console. `http1` is the state of the HTTP/1 connection, or `None` for HTTP/2.
+/// This function records in it whether the call may run indefinitely, as a watch does.
 pub(super) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,

@@ -62,8 +62,8 @@ pub(crate) struct GatewayRequest<'a> {
     pub headers: &'a HeaderMap,
     /// What the connection tells about the caller. [`serve`] adds the token and the other metadata from `headers`.
     pub context: Context,
-    /// Whether the body stays open until the response has ended, as on a WebSocket. If so, a call with one request
-    /// message begins without waiting for the end of the body.
+    /// Whether the request body stays open until the response has ended, as on a WebSocket. If so, a call with one
+    /// request message begins without waiting for the end of the body.
     pub is_duplex: bool,
 }
 
