@@ -88,8 +88,8 @@ impl CommandBatch {
 /// Identifies a batch across the cluster and across restarts.
 ///
 /// `sequence` starts at a random number with every start of a member and then counts up. This keeps an entry that is
-/// replayed after a restart from matching a waiter of the new run, which would acknowledge the wrong write. Two runs of
-/// 2^40 batches each overlap with a probability below 2^-22.
+/// replayed after a restart from matching a waiter of the new run, which would acknowledge the wrong write. A match is
+/// very unlikely: even if two runs have 2^40 batches each, their sequences overlap with a probability below 2^-22.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BatchId {
     /// The member that received the commands and answers them.
@@ -154,8 +154,8 @@ impl fmt::Display for SealedBatch {
     }
 }
 
-/// Is told when a batch is refused before it enters the leader's log. The handler is the table of pending batches if
-/// the batch comes from this member, and otherwise the connection of the follower that forwarded it.
+/// Handles a batch that was refused before it entered the leader's log. The handler is the table `Pending` if the batch
+/// comes from this member, and otherwise the connection of the follower that forwarded it.
 pub(crate) trait RefusalHandler: Send + Sync {
     /// Reports that the batch whose [`BatchId`] has this `sequence` was certainly not proposed.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError);

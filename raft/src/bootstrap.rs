@@ -61,13 +61,15 @@ pub enum StartError {
     /// The log or the state cannot be used.
     #[error("{0}")]
     Open(String),
-    /// The state has not applied some entries that were already released, that is, dropped from the log.
+    /// The state has not applied some entries that were already released, that is, dropped from the log. `applied` is
+    /// `None` if the state is empty.
     #[error(
         "the state ends at log id {} but the log begins behind {released}",
         applied.map_or("none".to_string(), |id| id.to_string())
     )]
     StateBehindLog { applied: Option<LogId>, released: LogId },
-    /// The log lacks entries that were applied, and perhaps later ones that were acknowledged.
+    /// The log lacks entries that were applied, and perhaps later ones that were acknowledged. `last` is `None` if the
+    /// log is empty.
     #[error("the log ends at log id {} but the state has applied {applied}", last.map_or("none".to_string(), |id| id.to_string()))]
     LogBehindState { applied: LogId, last: Option<LogId> },
     /// The log has entries of a later term than the vote. A vote is durable before the first entry of its term, so the
@@ -100,8 +102,8 @@ pub(crate) fn check_vote(wal: &Wal) -> Result<(), StartError> {
 /// After a crash the log may end before the state, for two reasons. Entries are applied once a quorum has them, even if
 /// this member's disk does not. And a snapshot becomes the state before the log is reset to it. [`Applied::log_end`]
 /// says how far the log must reach nevertheless. If the log reaches that far, this function resets it to the last
-/// applied entry, because the whole state is committed. openraft would reset it only if the log's last term is not
-/// later than the state's.
+/// applied entry, because the whole state is committed. This cannot be left to openraft, which resets the log only if
+/// its last term is not later than the state's.
 pub(crate) fn align_log(wal: &Wal, state: &Applied) -> Result<(), StartError> {
     let (released, last) = (wal.released(), wal.last());
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);

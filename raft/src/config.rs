@@ -23,8 +23,8 @@ pub(crate) fn propose_timeout(election: Duration) -> Duration {
 }
 
 /// The leader lease: how long after the last answer of a quorum a leader may assume that no other member leads.
-/// `election` is the election timeout. openraft adds a random time to the lease before a follower campaigns, so the
-/// lease is only 0.65 election timeouts.
+/// `election` is the election timeout. In openraft a follower campaigns after the lease plus a random time, and that
+/// sum should be about one election timeout. So the lease is only 0.65 election timeouts.
 pub(crate) fn leader_lease(election: Duration) -> Duration {
     election * 13 / 20
 }

@@ -12,7 +12,8 @@ use crate::state_machine::Applied;
 use crate::types::{MemberNode, RaftMembership};
 
 /// Appends, in a new term, a membership that contains only `member_id`. Does nothing if the member is already alone.
-/// The other members count as removed, and are refused if they come back. `applied` is the position of the state.
+/// The other members count as removed, and are refused if they come back. `applied` holds the last applied entry and
+/// membership.
 pub(crate) async fn make(wal: &Wal, applied: &Applied, member_id: u64) -> Result<(), String> {
     let newest = newest_membership(wal, applied)?;
     if membership::is_alone(&newest, member_id) {

@@ -166,8 +166,8 @@ impl Handle {
     }
 
     /// On a leader: for how long `member_id` has been answering heartbeats without interruption. Returns `None` if it
-    /// does not answer. If a member answers a new leader at once, the time counts from the start of that leader's
-    /// process.
+    /// does not answer. A member that answers a new leader at once was presumably running before the election, so its
+    /// time counts from the start of that leader's process.
     pub fn answering_for(&self, member_id: u64) -> Option<Duration> {
         let answering = self.inner.shared.leadership.answering.load();
         answering.get(&member_id).map(|since| runtime::now().saturating_duration_since(*since))

@@ -140,7 +140,8 @@ impl Leadership {
         self.contact.lock().filter(|(of, _)| *of == leader).map(|(_, at)| at)
     }
 
-    /// Whether an append or a heartbeat of `leader` has arrived within the last one and a half election timeouts.
+    /// Whether an append or a heartbeat of `leader` has arrived within the last one and a half election timeouts, which
+    /// is longer than a follower waits before it starts an election.
     pub(crate) fn has_contact(&self, leader: u64) -> bool {
         self.last_contact(leader).is_some_and(|at| runtime::now().duration_since(at) <= self.contact_timeout())
     }

@@ -53,7 +53,8 @@ impl AppliedProgress {
 
 /// The state of one member's Raft node that is kept outside openraft.
 ///
-/// Invariant: `applied <= committed`, because an index is recorded as committed before its entry is handed to apply.
+/// Invariant: `applied <= committed`, because an index is recorded as committed before its entry is queued for the
+/// apply thread.
 pub struct Shared {
     pub(crate) member_id: u64,
     /// The election timeout.
@@ -81,7 +82,7 @@ pub struct Shared {
     pub(crate) retention: LogRetention,
 
     pub(crate) applied: AppliedProgress,
-    /// Index of the last entry handed to apply, or found applied at the start, + 1.
+    /// One more than [`Self::committed_index`]; 0 if that is `None`.
     committed_next: AtomicU64,
     /// Whether a snapshot is replacing the state right now.
     pub(crate) is_installing: AtomicBool,
@@ -127,12 +128,13 @@ impl Shared {
         }
     }
 
-    /// Records that the log is committed up to `last`. Must be called before that entry is handed to apply.
+    /// Records that the log is committed up to `last`. Must be called before that entry is queued for the apply thread.
     pub(crate) fn note_committed(&self, last: LogId) {
         self.committed_next.store(last.index + 1, Ordering::Release);
     }
 
-    /// The index of the last entry that was passed to the state machine or was already applied at the start.
+    /// The index of the last entry that was queued for the apply thread or was already applied at the start; `None` if
+    /// there is no such entry.
     pub(crate) fn committed_index(&self) -> Option<u64> {
         self.committed_next.load(Ordering::Acquire).checked_sub(1)
     }

@@ -71,8 +71,8 @@ pub struct Applied {
     pub id: Option<LogId>,
     /// The last [`EntryBody::Membership`] up to `id`.
     pub membership: Option<Bytes>,
-    /// Tells a log that is merely behind the state from a log that has lost entries. A member may apply an entry that
-    /// other members have committed before its own log has synced it, so after a crash the log may end before `id`.
+    /// How far the log must reach at a start; a shorter log has lost entries. A member may apply an entry that other
+    /// members have committed before its own log has synced it, so after a crash the log may end before `id`.
     ///
     /// `Some(end)` means that the log must contain every entry below the index `end`, which was its durable end when
     /// the state was written. `end` is 0 if the state comes from a snapshot, because the log may not have been reset to

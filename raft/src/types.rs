@@ -67,8 +67,9 @@ pub struct MemberNode {
     pub joins_as_voter: bool,
 }
 
-/// Receives openraft's result for one proposed command batch, and reports a refusal to the batch's origin. Success is
-/// ignored here, because the server answers its clients when it applies the entry.
+/// Receives openraft's result for one proposed command batch, and reports a refusal to the batch's origin: this
+/// member's table of pending batches, or the connection of the follower that forwarded it. Success is ignored here,
+/// because the server answers its clients when it applies the entry.
 pub struct BatchResponder<T> {
     origin: Arc<dyn RefusalHandler>,
     sequence: u64,

@@ -28,7 +28,7 @@ use crate::request::{Context, Request};
 /// The caller, as far as it is known without waiting.
 enum Identified {
     Caller(Option<Identity>),
-    /// The token may be assigned, or rights granted, by a log entry that is not applied yet.
+    /// The token may be assigned, or permissions granted, by a log entry that is not applied yet.
     NotYet,
 }
 
@@ -90,13 +90,13 @@ impl Access {
     }
 
     async fn admit_late(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
-        // This member may not have applied rights that were granted through another one.
+        // This member may not have applied permissions that were granted through another one.
         self.reader.read_barrier().await?;
         let caller = self.identify(context).await?;
         let refused = authorize::request(&self.reader.published.auth.load(), caller.as_ref(), request);
         if refused.is_err() && check::is_write_to_keys(request) {
             check::request_size(request, self.reader.settings.max_request_bytes)?;
-            // Alarms are reported before missing rights.
+            // Alarms are reported before missing permissions.
             check::alarms(request, &self.reader.published.alarms.load())?;
         }
         refused.map(|()| caller)
@@ -239,8 +239,8 @@ impl Access {
         }
     }
 
-    /// Identifies the caller by token or else by certificate. There is no identity while
-    /// authentication is disabled, and then no rights are needed.
+    /// Identifies the caller by token or else by certificate. There is no identity while authentication is disabled,
+    /// and then no permissions are needed.
     async fn identify(&self, context: &Context) -> Result<Option<Identity>, Error> {
         if let Identified::Caller(caller) = self.identify_now(context)? {
             return Ok(caller);
@@ -300,8 +300,8 @@ impl Access {
 }
 
 /// Returns a context for the later steps of a call whose `caller` was identified at its start. The context names the
-/// user as a client certificate does, and has no token that could expire. Each step is still authorized with the rights
-/// that the user has at that time. Use it only for steps that return no data to the client.
+/// user as a client certificate does, and has no token that could expire. Each step is still authorized with the
+/// permissions that the user has at that time. Use it only for steps that return no data to the client.
 pub fn context_of_user(context: &Context, caller: Option<&Identity>) -> Context {
     match caller.and_then(|caller| std::str::from_utf8(&caller.user).ok()) {
         Some(user) => Context { token: None, certificate_name: Some(user.into()), ..context.clone() },

@@ -3,8 +3,8 @@
 //! durable or save a vote. The module `status` calls [`DiskWatch::check`] several times per election timeout.
 //!
 //! The new leader must have a disk that is several times as fast, measured by the time to make one entry durable. If
-//! all disks are slow, a change of leader only costs more syncs. Two equal disks never differ that much: an entry waits
-//! for the sync in progress, so one disk takes at most twice as long as the other.
+//! all disks are slow, a change of leader only costs more syncs. Two equal disks never differ that much: at worst an
+//! entry waits for the sync in progress and then for its own, which takes twice as long as at best.
 //!
 //! Upstream: openraft leaves this decision to the application and only offers `Trigger::transfer_leader`, so this file
 //! is permanent.

@@ -16,9 +16,9 @@ use crate::transport::peers::Peers;
 /// next. The pause is twice as long as the other members need to elect a new leader.
 const PHASE_ELECTIONS: u32 = 3;
 
-/// Whether this leader must skip its heartbeats now. The phases count from the last answer of a quorum, or from
-/// `elected`, the time of this leader's election, if no quorum has answered yet. A sole voter is its own quorum, and
-/// never pauses.
+/// Whether this leader must skip its heartbeats now. Without a quorum, it alternates between sending them and pausing,
+/// for `PHASE_ELECTIONS` election timeouts each. It counts from the last answer of a quorum, or from `elected`, the
+/// time of this leader's election, if no quorum has answered yet. A sole voter is its own quorum, and never pauses.
 pub(crate) fn is_quiet(peers: &Peers, elected: Instant) -> bool {
     let context = &peers.context;
     let Some(raft) = peers.raft() else { return false };

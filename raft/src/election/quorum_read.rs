@@ -37,8 +37,8 @@ pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError
     }
 }
 
-/// Sends a request with `tag` and `body` to all `members`, and returns whether a majority of `voters`, the number of
-/// voters in the cluster, agrees within an election timeout.
+/// Sends `body` as a request of the message type `tag` to all `members`, and returns whether a quorum agrees within an
+/// election timeout. `voters` is the number of voters in the cluster.
 ///
 /// This member counts as agreeing if it is one of `members`. `agrees` decodes each answer and says whether it is an
 /// agreement. If `agrees` fails, this function returns its error at once.

@@ -15,7 +15,8 @@ use crate::batch::BATCH_BYTES_MAX;
 use crate::entry::READ_CHUNK_BYTES;
 use crate::runtime;
 
-/// Largest payload of a frame: an append with a full chunk of entries, followed by one entry of the maximum size.
+/// Largest payload of a frame: an append request with `READ_CHUNK_BYTES` of entries, one more entry of the maximum
+/// size, and 1 MiB to spare for their headers.
 pub(crate) const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + READ_CHUNK_BYTES as usize + (1 << 20);
 
 /// Size of the length, the checksum and the tag in front of a payload. It is part of the wire format.

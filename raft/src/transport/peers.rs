@@ -140,8 +140,8 @@ impl Peers {
     }
 
     /// Returns the `forward` connection to `leader`, or `Some(Err(reason))` if connecting fails. Returns `None` as soon
-    /// as that member is no longer the known leader of `term`: an attempt to connect may take two election timeouts,
-    /// and the caller should turn to the new leader instead.
+    /// as the known leader or the term differs from `leader` and `term`: an attempt to connect may take two election
+    /// timeouts, and the caller should turn to the new leader instead.
     pub(crate) async fn connect_to_leader(&self, leader: u64, term: u64) -> Option<Result<Arc<Connection>, String>> {
         let peer = self.peer(leader);
         let leadership = &self.context.shared.leadership;

@@ -37,8 +37,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The rate limiter of one transfer. Five times a second it adjusts the rate. It halves the rate if the syncs of the
 /// leader's write-ahead log have become slow or the thread "raft" wakes up late, because client requests wait for both.
-/// Otherwise it raises the rate by an eighth. `BYTES_PER_SEC_MIN <= rate <= BYTES_PER_SEC_MAX`, unless the snapshot is
-/// large.
+/// Otherwise it raises the rate by an eighth. The rate stays between `BYTES_PER_SEC_MIN` and `BYTES_PER_SEC_MAX`. Both
+/// bounds are raised for a large snapshot, which would otherwise take too long.
 pub(super) struct Pace<'a> {
     log: Option<&'a Wal>,
     peer: &'a str,

@@ -39,7 +39,8 @@ pub(super) fn operation(command: &Command) -> Operation {
 }
 
 /// Adds the operations of an applied command to `counters`. They are read from the command's reply, which shows the
-/// branch that a transaction took. A transaction is counted as such only if it executed more than one operation.
+/// branch that a transaction took. As in etcd, the counter of transactions grows only for one that executed more than
+/// one operation.
 pub(super) fn count(counters: &AppliedCounters, reply: &Reply) {
     match reply {
         Reply::Put(_) => counters.puts.add(1),

@@ -105,8 +105,8 @@ impl FromStr for TokenSpec {
 pub struct Verified {
     /// The user who logged in. It may have been deleted since.
     pub user: Bytes,
-    /// The revision of the users and roles at which the caller counts as authenticated. It is the current revision for
-    /// a simple token, and the revision at the login for a JSON web token.
+    /// The auth revision (etcd's counter of changes to users and roles) at which the caller counts as authenticated. It
+    /// is the current revision for a simple token, and the revision at the login for a JSON web token.
     pub auth_revision: u64,
 }
 
@@ -197,7 +197,7 @@ impl Tokens {
         }
     }
 
-    /// Signs a JSON web token for a user, valid from `now`.
+    /// Signs a JSON web token for a user, valid from `now`. `auth_revision` is the auth revision at the login.
     ///
     /// # Errors
     /// [`Error::TokenVerifyOnly`] if this member has no private key, and [`Error::AuthenticationFailed`] if it uses no
@@ -211,7 +211,7 @@ impl Tokens {
     }
 
     /// Verifies a token and returns its user. Using a simple token restarts its TTL. `auth_revision` is the current
-    /// revision of the auth table, and `applied_index` the last log index that this member has applied.
+    /// auth revision, and `applied_index` the last log index that this member has applied.
     pub fn identify(&self, token: &[u8], auth_revision: u64, applied_index: u64) -> Result<Verified, TokenProblem> {
         match &self.kind {
             Kind::Simple(table) => {
@@ -237,7 +237,7 @@ impl Tokens {
         }
     }
 
-    /// Revokes all simple tokens. Called when authentication is disabled.
+    /// Revokes all simple tokens. Called when authentication is disabled, or a snapshot brings another auth revision.
     pub fn drop_all(&self) {
         if let Kind::Simple(table) = &self.kind {
             table.retain(|_| false);

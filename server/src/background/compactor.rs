@@ -55,7 +55,8 @@ pub enum Plan {
     /// Keep the newest `keep` revisions.
     Revision { keep: i64 },
     /// Keep the revisions of the last `period`. `samples` records which revision was current at which time, oldest
-    /// first. It covers one period and one earlier sample. The next compaction is due at `next`.
+    /// first. It covers one period and one earlier sample. The next compaction is due at `next`, which is `None` before
+    /// the first sample.
     Periodic { period: Duration, samples: VecDeque<(Instant, i64)>, next: Option<Instant> },
 }
 

@@ -6,9 +6,9 @@
 //!
 //! | enabled by | when | compares |
 //! |---|---|---|
-//! | `--corrupt-check-time` | periodically | hashes of all records; the leader's also with its kept hash |
-//! | feature gate `CompactHashCheck` | periodically | kept hashes |
-//! | feature gate `InitialCorruptCheck` | before a member serves, see [`may_serve`] | own records with kept hashes |
+//! | `--corrupt-check-time` | periodically | all members' hashes of all records; also the leader's two hashes |
+//! | feature gate `CompactHashCheck` | periodically | all members' kept hashes |
+//! | feature gate `InitialCorruptCheck` | at a start ([`may_serve`]) | own hash of all records with all kept hashes |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,8 +56,8 @@ pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) 
 /// Compares the hashes of all members once, and raises the CORRUPT alarm for those that differ. Returns the last
 /// revision at which all members answered and agreed: the one just compared, or else `checked`.
 ///
-/// `checked` is the result of the previous call. If the revision has not changed since, kept hashes are not compared
-/// again.
+/// `checked` is the result of the previous call, or 0 at the first call. If the revision has not changed since, kept
+/// hashes are not compared again.
 pub async fn check(cluster: &impl Cluster, source: HashSource, checked: i64) -> Result<i64, Error> {
     // This is cheap, and gives the revision at which to read the records.
     let kept = cluster.own(0, HashSource::Kept).await?;

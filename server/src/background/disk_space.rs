@@ -37,8 +37,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Describes the directory `path` on a volume of `volume_bytes`, from which the reserves are derived. Pass
-    /// `u64::MAX` if the size is unknown.
+    /// Describes the directory `path` on a volume of `volume_bytes`. That size determines how much space must stay
+    /// free. Pass `u64::MAX` if the size is unknown.
     pub fn on_volume(path: PathBuf, volume_bytes: u64) -> Self {
         let (reserve_bytes, hard_reserve_bytes) = limits::disk_reserves(volume_bytes);
         Self { path, reserve_bytes, hard_reserve_bytes, volume_bytes, free_bytes: u64::MAX, failed_checks: 0 }
@@ -93,7 +93,7 @@ pub type FreeBytes = Box<dyn Fn(&Path) -> Result<u64> + Send>;
 pub struct DiskSpaceWatch {
     /// The member's shared state, which receives the results.
     pub published: Arc<Published>,
-    /// The directories to check. The first holds the state and the last holds the log; one may hold both.
+    /// The directories to check. The first holds the database and the last holds the Raft log; one may hold both.
     pub directories: Vec<Directory>,
     pub free_bytes: FreeBytes,
     /// Returns whether the write-ahead log has its next segment file or can create it. If not, space is exhausted.

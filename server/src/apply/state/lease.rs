@@ -1,6 +1,6 @@
 //! The replicated lease table: the leases with their TTLs, and the keys that are attached to them. The state machine
-//! changes it through [`LeaseTable`]. The free functions serve other threads, which read the committed rows, and the
-//! import of an etcd snapshot file.
+//! changes it through [`LeaseTable`]. The free functions serve other threads, which read the rows that are committed to
+//! the backend, and the import of an etcd snapshot file.
 //!
 //! The table has no deadlines. The lessor, a task on the leader, keeps them and proposes a command when a lease has
 //! expired. Each grant gets a serial number, the grant number, so that such a command cannot hit a later lease with the
@@ -8,11 +8,11 @@
 //!
 //! ```text
 //! family lease:  0 | id u64 BE              -> format u8 = 2 | granted TTL in seconds i64 BE |
-//!                                              number of the grant u64 BE |
+//!                                              grant number u64 BE |
 //!                                              remaining seconds at the last checkpoint i64 BE
 //!                                              (0: the whole TTL; -1: expired, its keys are being deleted)
 //!                1 | id u64 BE | user key   -> ()
-//!                2                          -> number of the last grant u64 BE
+//!                2                          -> last grant number u64 BE
 //! ```
 //! The format is frozen, see `docs/formats/tables.md`. An id is any number but 0.
 
@@ -54,8 +54,8 @@ pub struct LeaseMove {
     pub to: i64,
 }
 
-/// The lease table as the apply thread sees it, including changes that are not committed to the backend yet. Only the
-/// ids are in memory, so that many leases take little of it. TTLs and attachments are rows in the backend.
+/// The lease table as the apply thread sees it, including changes that are not committed to the backend yet. To save
+/// memory, it holds only the ids. TTLs and attachments are rows in the backend.
 ///
 /// Invariants: a key is attached to at most one lease; every attachment belongs to a lease in the table; no two grants
 /// have the same number.
@@ -239,7 +239,8 @@ pub fn attached_keys_from(
     Ok((keys, next))
 }
 
-/// Calls `visit` for each committed key of the lease `id`, in key order, until `visit` breaks.
+/// Calls `visit` for each key of the lease `id`, in key order, until `visit` breaks. Sees only what is committed to the
+/// backend.
 pub fn visit_keys_of(keyspace: &Keyspace, id: i64, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<()> {
     visit_keys_from(keyspace, id, &[], visit)
 }
@@ -255,7 +256,8 @@ fn visit_keys_from(
     keyspace.table_scan(Family::Lease, &start, &end, &mut |row, _| visit(&row[ATTACHMENT_BYTES..]))
 }
 
-/// Calls `visit` for each committed key that is attached to any lease, until `visit` breaks.
+/// Calls `visit` for each key that is attached to any lease, until `visit` breaks. Sees only what is committed to the
+/// backend.
 pub fn visit_attached_keys(keyspace: &Keyspace, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> Result<()> {
     keyspace.table_scan(Family::Lease, &[ATTACHMENT], &[ATTACHMENT + 1], &mut |row, _| visit(&row[ATTACHMENT_BYTES..]))
 }

@@ -9,7 +9,7 @@ use daymark_storage::backend::{Family, VisitRow};
 use daymark_storage::mvcc::{Keyspace, PinnedTables};
 use daymark_storage::{Result, StorageError};
 
-/// Read access to the committed rows of the replicated tables.
+/// Read access to the rows of the replicated tables, as far as they are committed to the backend.
 pub trait Tables {
     /// Returns the value of the row `key` in the column family `meta`; `None` if there is no such row.
     fn meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
