@@ -170,8 +170,8 @@ impl Tokens {
         }
     }
 
-    /// Returns the random letters for a new simple token, or `None` if this member uses no simple tokens. When the login
-    /// is applied, a dot and its log index are appended, which makes the token unique.
+    /// Returns the random letters for a new simple token, or `None` if this member uses no simple tokens. When the
+    /// login is applied, a dot and its log index are appended, which makes the token unique.
     pub fn new_simple_letters(&self) -> Option<String> {
         const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
         let Kind::Simple(_) = &self.kind else { return None };
