@@ -385,8 +385,8 @@ pub const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 /// As [`ASK_TIMEOUT`], for a founder: an initial member of a new cluster. It is shorter, because a founder can start
 /// without the answer.
 pub const ASK_TIMEOUT_OF_FOUNDERS: Duration = Duration::from_secs(1);
-/// How long a joining member repeats its request for the member list, until the list has as many members as its flags
-/// name.
+/// How long a new member repeats a request to its peers while their answers are incomplete, such as a member list
+/// that is shorter than its flags say.
 pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(5);
 /// The pause between two requests for the member list.
 pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
