@@ -1,8 +1,9 @@
-//! Command batches: the commands that the server proposes together, and that become one log entry.
+//! Defines command batches. A command is an operation on the replicated state, such as a put. A batch holds the
+//! commands that the server proposes together, and becomes one log entry.
 //!
-//! The server encodes the commands and passes a [`CommandBatch`] to `Handle::propose`. The batch travels to the thread
-//! "raft" as a `Proposal`. There it gets its [`BatchId`] and becomes a `SealedBatch`, the payload of the log entry. The
-//! batch's [`Waiter`] receives the outcome.
+//! The server encodes the commands and passes a [`CommandBatch`] to `Handle::propose`. The batch travels as a
+//! `Proposal` to the thread "raft", which runs openraft. There the batch gets its [`BatchId`] and becomes a
+//! `SealedBatch`, the payload of the log entry. The batch's [`Waiter`] receives the outcome.
 
 use std::any::Any;
 use std::fmt;
@@ -11,8 +12,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Maximum size of a command batch. The server bounds requests far below this, so a larger batch is a bug there. It is
-/// refused, because an entry that does not fit into a segment of the log would stop the member.
+/// Maximum size of a command batch. The server bounds requests far below this, so a larger batch is a bug there. Such a
+/// batch is refused, because an entry that does not fit into a segment of the log would stop the member.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
 
 /// Size of the [`BatchId`] in front of the commands. It is part of the log format and must not change.
@@ -28,8 +29,8 @@ pub enum ProposeError {
     /// There is no leader, or the member that was asked does not lead.
     #[error("no leader")]
     NoLeader,
-    /// The leader changed while it confirmed a read index. Only reads may fail with this error, because clients retry
-    /// it.
+    /// The leader changed while it confirmed a read index. Only reads may fail with this error, because clients retry a
+    /// request that fails with it.
     #[error("leader changed")]
     LeaderChanged,
     /// The batch was sent to a leader that has been replaced. The new leader has committed its first entry, and the
@@ -42,9 +43,9 @@ pub enum ProposeError {
     /// The connection to the leader was lost after the batch had been sent, and the batch was not applied soon after.
     #[error("the connection to the leader was lost")]
     ConnectionLost,
-    /// The leader is overloaded: too many entries wait to be written to its log, or too many reads are in progress.
-    /// Raft sends a batch that was refused for this reason again by itself. A waiter gets this error if its batch
-    /// exceeds the maximum size.
+    /// The leader is overloaded: too many entries wait to be written to its log, or too many reads are in progress. If
+    /// the leader refuses a batch for this reason, this crate sends the batch again and does not fail its waiter. A
+    /// waiter gets this error only if its batch exceeds `BATCH_BYTES_MAX`.
     #[error("too many requests")]
     TooManyRequests,
     /// The leader's disk has no space for the batch.
@@ -57,13 +58,13 @@ pub enum ProposeError {
 
 /// Stands for the callers that wait for the results of a batch. The server implements this trait.
 ///
-/// Exactly one of two things happens to a waiter: the server's apply thread receives it together with the committed
-/// entry, or [`fail`](Self::fail) is called. The trait requires `Any` so that the apply thread can downcast the waiter
-/// to its own type.
+/// Exactly one of two things happens to a waiter: the server's apply thread, which executes committed entries, receives
+/// the waiter together with the batch's entry, or [`fail`](Self::fail) is called. The trait requires `Any` so that the
+/// apply thread can downcast the waiter to the server's concrete type.
 pub trait Waiter: Any + Send {
     /// Reports that this member will not deliver results for the batch. May be called on any thread and must not block.
     fn fail(self: Box<Self>, why: ProposeError);
-    /// Whether all callers have disconnected or timed out. If the batch has not been proposed yet, it is then dropped.
+    /// Whether all callers have disconnected or timed out. If so, a batch that has not been proposed yet is dropped.
     fn is_given_up(&self) -> bool {
         false
     }
@@ -87,9 +88,10 @@ impl CommandBatch {
 
 /// Identifies a batch across the cluster and across restarts.
 ///
-/// `sequence` starts at a random number with every start of a member and then counts up. This keeps an entry that is
-/// replayed after a restart from matching a waiter of the new run, which would acknowledge the wrong write. A match is
-/// very unlikely: even if two runs have 2^40 batches each, their sequences overlap with a probability below 2^-22.
+/// `sequence` starts at a random number with every start of a member and then counts up. A committed entry finds its
+/// waiter by this id. Without the random start, an entry that is replayed after a restart could match a waiter of the
+/// new run, and the wrong batch would be acknowledged. A match is very unlikely: even if two runs have 2^40 batches
+/// each, their sequences overlap with a probability below 2^-22.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BatchId {
     /// The member that received the commands and answers them.
@@ -154,8 +156,9 @@ impl fmt::Display for SealedBatch {
     }
 }
 
-/// Handles a batch that was refused before it entered the leader's log. The handler is the table `Pending` if the batch
-/// comes from this member, and otherwise the connection of the follower that forwarded it.
+/// Handles a batch that was refused before it entered the leader's log. If the batch comes from this member, the
+/// handler is `Pending`, the table of uncommitted batches. If a follower forwarded the batch, the handler is that
+/// follower's connection.
 pub(crate) trait RefusalHandler: Send + Sync {
     /// Reports that the batch whose [`BatchId`] has this `sequence` was certainly not proposed.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError);
@@ -170,7 +173,7 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Wraps a batch. If it exceeds [`BATCH_BYTES_MAX`], fails its waiter and returns `None`.
+    /// Wraps a batch. Fails the waiter and returns `None` if the batch exceeds [`BATCH_BYTES_MAX`].
     pub(crate) fn new(batch: CommandBatch) -> Option<Self> {
         let CommandBatch { mut payload, waiter } = batch;
         assert!(payload.len() >= BATCH_HEADER_BYTES, "a command batch without space for its id");

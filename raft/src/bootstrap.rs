@@ -1,9 +1,9 @@
-//! The ways in which a member's raft can start: as a founder (an initial member of a new cluster), as a member that was
-//! added to a running cluster, or from existing data.
+//! Defines the ways in which a member's Raft node can start: as a founder (an initial member of a new cluster), as a
+//! member that was added to a running cluster, or from existing data.
 //!
-//! The server chooses a [`Bootstrap`]. Before openraft runs, `driver` uses the functions here to check that the
-//! write-ahead log and the applied state fit together. It then calls `begin`, which writes the first membership of a
-//! new cluster and may start an election.
+//! The server chooses a [`Bootstrap`]. Before openraft runs, the module `driver` uses the functions here to check that
+//! the write-ahead log fits the state. The state is the database to which committed entries are applied. `driver` then
+//! calls `begin`, which writes the first membership of a new cluster and may start an election.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ pub enum Bootstrap {
     /// The log is empty, and this member founds a new cluster. Every founder gets the same `members`, all of them
     /// voters.
     New { members: Vec<MemberInfo> },
-    /// The log is empty, and a running cluster has added this member. The leader sends it the log.
+    /// The log is empty, and a running cluster has added this member. The leader sends the log to this member.
     Joining,
     /// The member has run before, and its log or state contains the membership.
     Restarted,
@@ -33,11 +33,11 @@ pub enum Bootstrap {
 
 impl Bootstrap {
     /// Chooses how to start, given what was found in the write-ahead log. Returns `anew`, the choice for a first start,
-    /// if the log has neither entries nor a vote. An earlier start may have been interrupted at that point, but it
-    /// cannot have promised anything to other members.
+    /// if the log has neither entries nor a vote. An interrupted earlier start may have left such a log, but the member
+    /// cannot have promised anything to others then.
     ///
-    /// A member with a vote but an empty log starts as `Joining`. It has voted for another founder, which has the first
-    /// membership and sends it.
+    /// A member with a vote but an empty log starts as `Joining`. The member has voted for another founder, and will
+    /// receive the first membership from the leader.
     pub fn from_recovered(recovered: &Recovered, anew: Self) -> Self {
         let is_empty = recovered.last.is_none() && recovered.released.is_none();
         let has_voted = recovered.vote.as_ref().is_some_and(|vote| vote.term > 0);
@@ -68,12 +68,12 @@ pub enum StartError {
         applied.map_or("none".to_string(), |id| id.to_string())
     )]
     StateBehindLog { applied: Option<LogId>, released: LogId },
-    /// The log lacks entries that were applied, and perhaps later ones that were acknowledged. `last` is `None` if the
-    /// log is empty.
+    /// The log lacks entries that were applied. It may also lack later entries that this member had acknowledged.
+    /// `last` is `None` if the log is empty.
     #[error("the log ends at log id {} but the state has applied {applied}", last.map_or("none".to_string(), |id| id.to_string()))]
     LogBehindState { applied: LogId, last: Option<LogId> },
-    /// The log has entries of a later term than the vote. A vote is durable before the first entry of its term, so the
-    /// stored vote is an old copy and later votes are lost.
+    /// The log has entries of a later term than the vote, which is stored in the log's superblock. A vote becomes
+    /// durable before the first entry of its term. So the superblock is outdated, and later votes are lost.
     #[error("the vote is of term {voted} but the log holds entries of term {}: the superblock is older than the log", last.term)]
     VoteBehindLog { voted: u64, last: LogId },
     /// A new cluster was requested, but the log already belongs to a cluster.
@@ -82,7 +82,7 @@ pub enum StartError {
     /// A restart was requested, but the log is empty.
     #[error("the log is empty: nothing to go on with")]
     NotInitialized,
-    /// This member is not among the initial members of the new cluster, or one of them is not a voter.
+    /// This member is not among the initial members of the new cluster, or an initial member is not a voter.
     #[error("member {member_id:x} is not among the founders of the cluster, or one of them has no vote")]
     Members { member_id: u64 },
 }
@@ -99,11 +99,13 @@ pub(crate) fn check_vote(wal: &Wal) -> Result<(), StartError> {
 /// Checks that the applied state lies within the log: `released <= applied <= last`, where `released` is the last entry
 /// that was dropped from the log. Otherwise acknowledged entries are missing.
 ///
-/// After a crash the log may end before the state, for two reasons. Entries are applied once a quorum has them, even if
-/// this member's disk does not. And a snapshot becomes the state before the log is reset to it. [`Applied::log_end`]
-/// says how far the log must reach nevertheless. If the log reaches that far, this function resets it to the last
-/// applied entry, because the whole state is committed. This cannot be left to openraft, which resets the log only if
-/// its last term is not later than the state's.
+/// After a crash the log may end before the state, for two reasons. First, entries are applied once a quorum has them,
+/// even if this member's disk does not. Second, a received snapshot replaces the state before the log is reset. A reset
+/// drops all entries, and the log then continues after the state's last entry.
+///
+/// [`Applied::log_end`] says how far the log must reach even after a crash. If the log reaches that far but ends before
+/// the state, this function resets the log. That is safe, because the whole state is committed. openraft would reset
+/// the log only if the log's last term is not later than the state's.
 pub(crate) fn align_log(wal: &Wal, state: &Applied) -> Result<(), StartError> {
     let (released, last) = (wal.released(), wal.last());
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
@@ -141,7 +143,7 @@ pub(crate) async fn check(raft: &DaymarkRaft, bootstrap: &Bootstrap, member_id: 
 }
 
 /// Writes the first membership if the cluster is new. Then starts an election at once if this member is the only voter,
-/// or the founder with the lowest id. A lone voter thus leads within milliseconds.
+/// or if it is the founder with the lowest id in a new cluster. A lone voter thus leads within milliseconds.
 pub(crate) async fn begin(raft: &DaymarkRaft, bootstrap: Bootstrap, member_id: u64) -> Result<(), String> {
     let is_new = matches!(bootstrap, Bootstrap::New { .. });
     if let Bootstrap::New { members } = bootstrap {

@@ -1,6 +1,6 @@
 //! Derives openraft's configuration and Daymark's own Raft timeouts from two settings: the heartbeat interval and the
-//! election timeout. The server has validated both. `driver` calls [`openraft_config`] once at the start. The comments
-//! there give the reason for each value that differs from openraft's default.
+//! election timeout. The server has validated both. The module `driver` calls [`openraft_config`] once at the start.
+//! The comments in that function give the reason for each value that differs from openraft's default.
 
 use std::time::Duration;
 
@@ -9,20 +9,22 @@ use openraft::{Config, ConfigError, SnapshotPolicy};
 /// How long a removed member keeps running, so that the caller who asked for its removal gets an answer; as in etcd.
 pub const REMOVED_GRACE: Duration = Duration::from_secs(1);
 
-/// Commits that may wait while apply is far behind: enough for minutes. If there are more, all of raft waits, including
-/// heartbeats and votes. Memory is allocated as they arrive, some 200 bytes each; the entries stay in the log.
+/// How many commits may wait for the thread that applies them: enough for minutes. If there are more, all of raft
+/// waits, including heartbeats and votes. Memory is allocated as they arrive, some 200 bytes each; the entries stay in
+/// the log.
 const APPLY_COMMANDS_MAX: u64 = 1 << 18;
 
-/// etcd's base of the timeout of a proposal. Twice the election timeout is added, so that one change of leader fits.
+/// The fixed part of a proposal's timeout, as in etcd. Twice the election timeout is added, so that one change of
+/// leader fits.
 const PROPOSE_TIMEOUT_BASE: Duration = Duration::from_secs(5);
 
-/// How long a proposed batch may wait for its commit before it fails with [`TimedOut`](crate::ProposeError::TimedOut).
-/// `election` is the election timeout.
+/// How long a proposed batch of commands may wait for its commit before it fails with
+/// [`TimedOut`](crate::ProposeError::TimedOut). `election` is the election timeout.
 pub(crate) fn propose_timeout(election: Duration) -> Duration {
     PROPOSE_TIMEOUT_BASE + 2 * election
 }
 
-/// The leader lease: how long after the last answer of a quorum a leader may assume that no other member leads.
+/// The leader lease. For this long after the last answer of a quorum, a leader may assume that no other member leads.
 /// `election` is the election timeout. In openraft a follower campaigns after the lease plus a random time, and that
 /// sum should be about one election timeout. So the lease is only 0.65 election timeouts.
 pub(crate) fn leader_lease(election: Duration) -> Duration {
@@ -40,8 +42,8 @@ pub(crate) fn openraft_config(heartbeat: Duration, election: Duration) -> Result
     let hand_over_ms = heartbeat_ms.min(millis(REMOVED_GRACE) / 4);
     let config = Config {
         // openraft campaigns after `max + rand(min, max)`, not after `rand(min, max)`. With these values that is 0.9 to
-        // 1.3 election timeouts. etcd takes 1 to 2, and the faster of its two followers 1.3 in the median, so writes
-        // usually pause no longer than in etcd. `max` is also the leader lease.
+        // 1.3 election timeouts. An etcd follower takes 1 to 2, and the faster of two takes 1.3 in the median. So
+        // writes usually resume at least as soon as in etcd. `max` is also the leader lease.
         election_timeout_min: (election_ms / 4).max(heartbeat_ms + 1),
         election_timeout_max: lease_ms,
         // openraft also uses this interval as the timeout of a heartbeat. `Runtime::timeout` lengthens that timeout.
@@ -62,9 +64,9 @@ pub(crate) fn openraft_config(heartbeat: Duration, election: Duration) -> Result
         // block it forever.
         notification_channel_size: Some(APPLY_COMMANDS_MAX + 65_536),
         state_machine_channel_size: Some(APPLY_COMMANDS_MAX),
-        // A removed leader soon transfers leadership and steps down, because the others no longer connect to it and
-        // their clients wait. The next leader has the entry that removes it, and if necessary commits it with its own
-        // first entry.
+        // A removed leader soon transfers leadership and steps down, because the others have stopped connecting to it
+        // and their clients wait. The next leader has the entry with the removal. If necessary, its own first entry
+        // commits the removal.
         removed_leader_step_down: openraft::StepDownPolicy::After(hand_over_ms),
         // A leader without a quorum refuses reads and writes anyway. openraft would also stop its heartbeats at once;
         // `election/quiet_leader.rs` waits longer.

@@ -1,9 +1,10 @@
-//! Starts and runs the Raft node of one member. The server calls [`start`] with the write-ahead log and its state
-//! machine, and gets a [`Handle`] through which it proposes writes and asks for read barriers.
+//! Starts and runs the Raft node of one member. The server calls [`start`] with the write-ahead log and the state
+//! machine, and gets a [`Handle`]. Through the handle, the server proposes batches of commands and gets read indexes
+//! for linearizable reads.
 //!
 //! The node runs on its own thread, named "raft", in a single-threaded tokio runtime. That thread runs openraft, the
-//! connections to other members, and tasks that forward proposals, purge the log and track the leader. It never syncs a
-//! file or calls the database, so a slow disk does not delay heartbeats.
+//! connections to other members, and tasks that forward proposals, purge the log and track the leader. The thread never
+//! syncs a file or calls the database, so a slow disk does not delay heartbeats.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
@@ -49,7 +50,8 @@ const SNAPSHOT_TIDY_INTERVAL: Duration = Duration::from_secs(5);
 pub struct RaftOptions {
     /// The cluster id and member id. They must be those that the log was opened with.
     pub identity: Identity,
-    /// The write-ahead log. Its worker thread must already run, because the start may wait for a write to the log.
+    /// The write-ahead log. Its worker thread must already be running, because the start may wait for a write to the
+    /// log.
     pub wal: Wal,
     /// Interval of a leader's heartbeats.
     pub heartbeat: Duration,
@@ -57,11 +59,13 @@ pub struct RaftOptions {
     pub election: Duration,
     /// How the member becomes part of a cluster at this start.
     pub bootstrap: Bootstrap,
-    /// The applied index. The server's apply thread, which executes committed entries, must keep it up to date.
+    /// The index of the last applied entry. The server's apply thread, which executes committed entries, must keep this
+    /// index up to date.
     pub applied: AppliedProgress,
-    /// How this member connects to other members, and the server's callbacks that answer their requests.
+    /// How this member connects to other members, and the server's callbacks that answer those members' requests.
     pub peers: PeerOptions,
-    /// Creates and receives snapshots of the state. If it is `None`, a member that needs a snapshot cannot catch up.
+    /// Creates and receives snapshots of the state machine. If this field is `None`, a member that needs a snapshot
+    /// cannot catch up.
     pub snapshots: Option<Arc<SnapshotStore>>,
 }
 
@@ -81,15 +85,15 @@ pub enum End {
 
 type OnEnd = Box<dyn FnOnce(End) + Send>;
 
-/// Receives the member's handle once log and state are open, or the error that prevents the start.
+/// Receives the member's handle once the log and the state machine are open. If the start fails, receives the error.
 pub type Opened = mpsc::Receiver<Result<Handle, StartError>>;
 
-/// Starts the thread "raft", waits until it has opened the log and the state, and returns the node's handle. `apply`
-/// receives the committed entries. `on_end` is called at most once, on that thread, if raft ends without a request to
-/// stop; the server then stops the member. `on_end` must not block, because [`Handle::stop`] and the log's worker wait
-/// for it.
+/// Starts the thread "raft", waits until it has opened the log and the state machine, and returns the node's handle.
+/// `apply` receives the committed entries. `on_end` is called at most once, on that thread, if the node ends without a
+/// request to stop; the server then stops the member. `on_end` must not block, because [`Handle::stop`] and the log's
+/// worker thread wait until it returns.
 ///
-/// If this returns an error, raft is not running, and the caller must stop the log.
+/// If this returns an error, the node is not running, and the caller must stop the log.
 pub fn start(options: RaftOptions, apply: Box<dyn Apply>, on_end: OnEnd) -> Result<Handle, StartError> {
     let (member, opened) = Member::new(options, on_end, Offload::Threads)?;
     thread::Builder::new().name("raft".into()).spawn(move || member.run_on_thread(apply))?;
@@ -98,8 +102,8 @@ pub fn start(options: RaftOptions, apply: Box<dyn Apply>, on_end: OnEnd) -> Resu
 }
 
 /// Like [`start`], but for a simulation that runs several members on one thread: the returned future does the work of
-/// the thread "raft". It must run in its own `LocalSet`, which holds all tasks of the member. Dropping the `LocalSet`
-/// is like killing the process.
+/// the thread "raft". The future must run in its own `LocalSet`, which holds all tasks of the member. Dropping the
+/// `LocalSet` is like killing the process.
 pub fn simulate(
     options: RaftOptions,
     apply: Box<dyn Apply>,

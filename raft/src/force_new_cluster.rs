@@ -1,6 +1,7 @@
 //! Implements `--force-new-cluster`, with which one member continues alone after the cluster has lost its quorum for
-//! good. No quorum can commit a change of membership any more, so `driver` calls [`make`] to write one directly to the
-//! log before openraft starts. All entries in the log are kept, even those that were never committed.
+//! good. No quorum can commit a change of membership any more, so the module `driver` calls [`make`] before openraft
+//! starts. `make` writes a new membership directly to the log. All entries in the log are kept, even those that were
+//! never committed.
 
 use daymark_storage::wal::{EntryKind, LogEntry, Vote, Wal};
 use daymark_storage::{LogId, StorageError};
@@ -11,9 +12,9 @@ use crate::membership;
 use crate::state_machine::Applied;
 use crate::types::{MemberNode, RaftMembership};
 
-/// Appends, in a new term, a membership that contains only `member_id`. Does nothing if the member is already alone.
-/// The other members count as removed, and are refused if they come back. `applied` holds the last applied entry and
-/// membership.
+/// Appends, in a new term, a membership that contains only `member_id`. The other members then count as removed, and
+/// this member refuses their connections. Does nothing if the newest membership already contains only `member_id`.
+/// `applied` holds the last applied entry and membership.
 pub(crate) async fn make(wal: &Wal, applied: &Applied, member_id: u64) -> Result<(), String> {
     let newest = newest_membership(wal, applied)?;
     if membership::is_alone(&newest, member_id) {

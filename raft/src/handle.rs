@@ -1,8 +1,9 @@
-//! [`Handle`], through which the server uses raft: it proposes writes, gets read indexes, changes the membership and
-//! reads the status. Most methods read shared state or queue work for the thread "raft", which runs openraft.
+//! Defines [`Handle`], the server's interface to this member's Raft node ("raft" below). Through the handle, the server
+//! proposes batches of commands, gets read indexes, changes the membership and reads the status. Most methods either
+//! read shared state or send work to the thread "raft", which runs openraft.
 //!
-//! Two terms recur. An entry is "handed to apply" when it is committed and queued for the server's apply thread. The
-//! "published state" is the applied state that the server's readers can see.
+//! Two terms recur. An entry is "handed to apply" when it is committed and queued for the server's apply thread, which
+//! executes entries. The "published state" is the applied state that the server's readers can see.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,9 +74,9 @@ impl Handle {
         Self { inner: Arc::new(Inner { shared, queues, metrics, peers }) }
     }
 
-    /// Proposes a batch, which becomes one log entry. Does not block. The outcome goes to the batch's waiter: either
-    /// the apply thread receives the waiter with the committed entry, or [`Waiter::fail`](crate::Waiter::fail) is
-    /// called, possibly before this method returns.
+    /// Proposes a batch, which becomes one log entry. Does not block. Each batch carries a waiter, which stands for the
+    /// callers that wait for the outcome. Either the apply thread receives the waiter with the committed entry, or
+    /// [`Waiter::fail`](crate::Waiter::fail) is called, possibly before this method returns.
     pub fn propose(&self, batch: CommandBatch) {
         if let Some(proposal) = Proposal::new(batch) {
             // Once raft has ended the proposal is dropped, which notifies its waiter.
@@ -83,15 +84,15 @@ impl Handle {
         }
     }
 
-    /// The fast path of [`Self::read_barrier`], which costs one atomic load. Returns the read index if this member
+    /// The fast path of [`Self::read_barrier`]. This path costs one atomic load. Returns the read index if this member
     /// leads and the cluster has no other member, and `None` otherwise.
     pub fn read_barrier_now(&self) -> Option<u64> {
         self.inner.shared.read_gate.index()
     }
 
-    /// Returns a read index: the log index that the published state must have reached before a linearizable read that
-    /// began before this call may be served. The caller has to wait for that index itself. Concurrent callers share one
-    /// request to the leader.
+    /// Returns a read index for a linearizable read that began before this call. The caller must then wait until the
+    /// published state has reached that log index, and only then serve the read. Concurrent callers share one request
+    /// to the leader.
     pub async fn read_barrier(&self) -> Result<u64, ProposeError> {
         match self.read_barrier_now() {
             Some(index) => Ok(index),
@@ -100,8 +101,9 @@ impl Handle {
     }
 
     /// Returns the log index that the published state must have reached before the server begins to serve clients.
-    /// Otherwise a read could return an older state than a read before the restart. Waits until this member leads and
-    /// has handed all earlier entries to apply, or until it has received a read index from another leader.
+    /// Otherwise a read could return an older state than a read before the restart. On a leader, this method waits
+    /// until all entries of earlier terms are handed to apply. On any other member, it waits for a read index from the
+    /// leader.
     pub async fn wait_ready(&self) -> Result<u64, ProposeError> {
         let shared = &self.inner.shared;
         let mut ready = shared.ready.subscribe();
@@ -141,8 +143,8 @@ impl Handle {
     }
 
     /// Changes the membership. Works only on the leader. `based_on` is the log id of the membership that the caller has
-    /// seen; the change is refused if there is a newer one. Returns the log id of the new membership once it is
-    /// committed and handed to apply.
+    /// seen; the change is refused if there is a newer membership. Returns the log id of the new membership once that
+    /// entry is committed and handed to apply.
     pub async fn change_members(&self, change: MemberChange, based_on: LogId) -> Result<LogId, ChangeError> {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(ChangeError::Stopped)?;
@@ -152,7 +154,7 @@ impl Handle {
     }
 
     /// The members according to the newest membership in the log, committed or not. After a start, the applied state
-    /// may still have an older one.
+    /// may still have an older membership.
     pub fn members(&self) -> Vec<MemberInfo> {
         membership::members_in(self.inner.metrics.borrow_watched().membership_config.membership())
     }
@@ -165,9 +167,9 @@ impl Handle {
         Some(replication.get(&member_id)?.as_ref().map_or(0, |matched| matched.index))
     }
 
-    /// On a leader: for how long `member_id` has been answering heartbeats without interruption. Returns `None` if it
-    /// does not answer. A member that answers a new leader at once was presumably running before the election, so its
-    /// time counts from the start of that leader's process.
+    /// On a leader: for how long `member_id` has been answering heartbeats without interruption. Returns `None` if that
+    /// member does not answer. A member that answers a new leader at once was presumably running before the election.
+    /// For such a member, the duration is measured from the start of the leader's process.
     pub fn answering_for(&self, member_id: u64) -> Option<Duration> {
         let answering = self.inner.shared.leadership.answering.load();
         answering.get(&member_id).map(|since| runtime::now().saturating_duration_since(*since))
@@ -184,8 +186,9 @@ impl Handle {
         view.is_leader && (had_time || others.all(|id| answering.contains_key(id)))
     }
 
-    /// The term in which this member leads, if a quorum has confirmed its leadership within the leader lease; otherwise
-    /// `None`. This sends no message, so another leader may have been elected since that confirmation.
+    /// The term in which this member leads, if a quorum has confirmed its leadership within the last 0.65 election
+    /// timeouts (the leader lease); otherwise `None`. This method sends no message, so another leader may have been
+    /// elected since that confirmation.
     pub fn leading_term(&self) -> Option<u64> {
         let Inner { shared, metrics, .. } = &*self.inner;
         if shared.read_gate.is_open() {
@@ -214,19 +217,20 @@ impl Handle {
         self.inner.shared.leadership.version()
     }
 
-    /// Reports that the applied state is durable up to the entry `durable`, so that this member no longer needs the log
-    /// up to there. `durable` must have been handed to apply.
+    /// Reports that the applied state is durable up to the entry `durable`, so this member does not need the log up to
+    /// that entry. `durable` must have been handed to apply.
     ///
-    /// Raft then releases (drops) the entries that no other member needs either. It does not try again by itself, so
-    /// the caller repeats the call until [`Self::released_log`] has advanced.
+    /// Raft then releases (drops) the entries that no other member needs either. Raft makes only one attempt per call,
+    /// so the caller repeats the call until [`Self::released_log`] has advanced.
     pub fn release_log(&self, durable: LogId) {
         let shared = &self.inner.shared;
         shared.retention.note_durable(durable, shared.committed_index());
     }
 
     /// Sets how many bytes of the log are kept for a member that lags behind (`for_peers_bytes`), and for one that is
-    /// receiving a snapshot (`for_snapshots_bytes`). A member that needs older entries gets a new snapshot. The
-    /// defaults are [`LOG_KEPT_FOR_PEERS_BYTES`](crate::limits::LOG_KEPT_FOR_PEERS_BYTES) and no limit.
+    /// receiving a snapshot (`for_snapshots_bytes`). A member that needs older entries gets a new snapshot. By default
+    /// the first limit is [`LOG_KEPT_FOR_PEERS_BYTES`](crate::limits::LOG_KEPT_FOR_PEERS_BYTES), and there is no second
+    /// limit.
     pub fn set_log_retention(&self, for_peers_bytes: u64, for_snapshots_bytes: u64) {
         self.inner.shared.retention.set_limits(for_peers_bytes, for_snapshots_bytes);
     }
@@ -241,8 +245,9 @@ impl Handle {
         self.inner.shared.log.as_ref().and_then(Wal::released)
     }
 
-    /// Serves a connection that another member has opened, in the background, and logs its errors. A stream that
-    /// depends on a tokio runtime must have been created on the thread "raft"; see [`Self::spawn_io`].
+    /// Starts a background task that serves an incoming connection from another member and logs the connection's
+    /// errors. A stream that depends on a tokio runtime must have been created on the thread "raft"; see
+    /// [`Self::spawn_io`].
     pub fn accept_peer(&self, stream: PeerStream) {
         self.spawn_io(Box::pin(accept::serve_connection(self.inner.peers.clone(), stream)));
     }
@@ -253,8 +258,8 @@ impl Handle {
         self.inner.queues.tasks.spawn(work);
     }
 
-    /// Sends a request that is not a Raft message to the member `member_id`, and returns the answer of that member's
-    /// [`Calls`](crate::Calls). The target may be this member itself.
+    /// Sends a request that is not a Raft message to the member `member_id`, and returns the answer. The server on that
+    /// member answers through its implementation of [`Calls`](crate::Calls). The target may be this member itself.
     pub async fn call(&self, member_id: u64, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
         let peers = self.inner.peers.clone();
         let calling = async move { call::call(&peers, member_id, request, timeout).await };
@@ -262,10 +267,10 @@ impl Handle {
     }
 
     /// Transfers leadership to the voter `to`, or to the voter with the most entries if `to` is `None`. Waits for the
-    /// next leader and returns its id. Writes wait meanwhile.
+    /// next leader and returns its id. Proposed batches wait during the transfer.
     ///
-    /// If `to` is given, the transfer fails when that member does not answer and catch up with the log within two
-    /// election timeouts, or when a different member is elected.
+    /// If `to` is given, the transfer fails if a different member is elected. It also fails unless `to` both answers
+    /// and catches up with the log within two election timeouts.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, TransferError> {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(TransferError::Stopped)?;
@@ -294,9 +299,9 @@ impl Handle {
         self.inner.peers.traffic()
     }
 
-    /// Stops raft: waiting and later requests fail with [`ProposeError::Stopped`], openraft ends,
-    /// [`Apply`](crate::Apply) is dropped, and the log stops after everything that was queued is durable. May be called
-    /// more than once.
+    /// Stops raft. Requests in progress and all later requests fail with [`ProposeError::Stopped`]. openraft ends, and
+    /// the server's state machine ([`Apply`](crate::Apply)) is dropped. The write-ahead log stops once all its queued
+    /// writes are durable. May be called more than once.
     pub async fn stop(&self) {
         self.inner.shared.stopping.send_replace(true);
         let mut finished = self.inner.shared.finished.subscribe();

@@ -1,6 +1,7 @@
-//! Transfers leadership to another voter, when the server asks for it or the disk of the leader's log hangs. This
-//! module chooses the target, waits until it has caught up, lets openraft do the transfer, and waits for the next
-//! leader.
+//! Transfers leadership to another voter, called the target. A transfer begins when the server asks for one, or when
+//! the disk of the leader's log hangs. If the server names a target, this module first waits until the target has
+//! caught up with the log. Otherwise the target is the voter with the most entries. The module then lets openraft do
+//! the transfer, and waits for the next leader.
 
 use std::sync::Arc;
 
@@ -61,9 +62,9 @@ pub(crate) async fn transfer(raft: DaymarkRaft, shared: Arc<Shared>, to: Option<
     if leader == to { Ok(leader) } else { Err(TransferError::NotLeader) }
 }
 
-/// Transfers leadership to `to` without checking that member first, and returns the id of the next leader. This
-/// member's writes wait meanwhile. openraft stops its heartbeats, so that another member is elected if `to` does not
-/// take over.
+/// Transfers leadership to `to` without checking whether `to` has caught up, and returns the id of the next leader.
+/// This member proposes nothing during the transfer. openraft stops this member's heartbeats, so that another member is
+/// elected if `to` does not take over.
 pub(crate) async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -> Result<u64, TransferError> {
     shared.leadership.set_transferring(true);
     raft.trigger().transfer_leader(to).await.map_err(|_| TransferError::Stopped)?;
@@ -101,8 +102,8 @@ async fn can_take_over(raft: &DaymarkRaft, shared: &Shared, member: u64) -> bool
     runtime::timeout(2 * shared.election, catching_up).await.unwrap_or(false)
 }
 
-/// On a leader: the other voter that has acknowledged the most log entries; among equals the one that answered last.
-/// `None` if there is no other voter.
+/// On a leader: the other voter that has acknowledged the most log entries; a tie goes to the voter that answered most
+/// recently. `None` if there is no other voter.
 pub(crate) fn most_advanced(raft: &DaymarkRaft, shared: &Shared) -> Option<u64> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();

@@ -1,6 +1,6 @@
 //! Holds what this member currently knows about term, leader and membership, as an immutable [`ClusterView`]. The
-//! module `status` computes each view from openraft's metrics on the thread "raft" and stores it in [`Leadership`]. Any
-//! thread may read the view or wait for it to change.
+//! module `status` runs on the thread "raft", together with openraft. That module computes each view from openraft's
+//! metrics and stores the view in [`Leadership`]. Any thread may read the view or wait for it to change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use daymark_storage::LogId;
 
 use crate::runtime::{self, Instant};
 
-/// How many times per election timeout a member checks for missing heartbeats, or a leader for missing answers.
+/// How many times per election timeout a follower checks for missing heartbeats, and a leader checks for missing
+/// answers to its heartbeats.
 pub(crate) const CHECKS_PER_ELECTION: u32 = 8;
 
 /// Term, leader and membership. Replaced as a whole when any of them changes; a commit changes nothing here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterView {
-    /// The leader, as long as this member has contact with it. A leader names itself here only while a quorum confirms
-    /// it.
+    /// The leader, as long as this member has contact with it, that is, receives its appends or heartbeats. A leader
+    /// names itself here only while a quorum answers its heartbeats.
     pub(crate) leader: Option<u64>,
     /// The last known leader, also after contact was lost.
     pub(crate) last_leader: Option<u64>,
@@ -30,7 +31,8 @@ pub(crate) struct ClusterView {
     pub(crate) leader_since: Option<Instant>,
     /// Whether `leader` is the same member that led before contact was lost.
     pub(crate) leader_came_back: bool,
-    /// Whether `leader` is this member: it is elected, a quorum confirms it, and it is not transferring leadership.
+    /// Whether `leader` is this member: it is elected, a quorum answers its heartbeats, and it is not transferring
+    /// leadership.
     pub(crate) is_leader: bool,
     /// Whether openraft regards this member as the leader. This stays true after the quorum is lost, until the member
     /// learns of another leader.
@@ -46,7 +48,8 @@ pub(crate) struct ClusterView {
     pub(crate) voters: Arc<[u64]>,
     /// The ids of the members without a vote, sorted. This includes new voters that have not caught up yet.
     pub(crate) learners: Arc<[u64]>,
-    /// How often this member has found a leader since it started: another one, or the same after contact was lost.
+    /// How often this member has found a leader since the process started. Finding the same leader again after a loss
+    /// of contact counts, too.
     pub(crate) leader_changes_seen: u64,
 }
 
@@ -66,7 +69,7 @@ pub(crate) struct Leadership {
     contact: Mutex<Option<(u64, Instant)>>,
     /// Leadership is being transferred to another member. Nothing is proposed here meanwhile.
     is_transferring: AtomicBool,
-    /// The last blank entry that was handed to apply.
+    /// The last blank entry that was committed and queued for the apply thread.
     blank: Mutex<Option<LogId>>,
     /// Notified when the view may have changed although openraft's metrics have not.
     pub(crate) may_have_changed: Notify,
@@ -93,12 +96,12 @@ impl Leadership {
         self.view.load_full()
     }
 
-    /// The current term, without an allocation or a lock: every request asks for it.
+    /// The current term. Every request needs the term, so this method takes no lock and does not allocate.
     pub(crate) fn term(&self) -> u64 {
         self.view.load().term
     }
 
-    /// Returns a receiver that is notified of each new view. Its value counts the views.
+    /// Returns a receiver that is notified of each new view. The receiver's value counts the views.
     pub(crate) fn version(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
@@ -109,7 +112,7 @@ impl Leadership {
         self.version.send_modify(|version| *version += 1);
     }
 
-    /// Records that raft has stopped on this member, by storing a view without a leader.
+    /// Stores a view without a leader. Called when this member's Raft node has stopped.
     pub(crate) fn close(&self) {
         let before = self.view();
         self.publish(ClusterView { leader: None, is_leader: false, is_elected: false, ..(*before).clone() });
@@ -126,7 +129,8 @@ impl Leadership {
         *self.blank.lock()
     }
 
-    /// Records that `leader`, which openraft follows, has sent an append or a heartbeat.
+    /// Records that `leader` has sent an append or a heartbeat. openraft must already have accepted that member as
+    /// leader.
     pub(crate) fn note_contact(&self, leader: u64) {
         let now = runtime::now();
         let before = self.contact.lock().replace((leader, now));
@@ -140,8 +144,8 @@ impl Leadership {
         self.contact.lock().filter(|(of, _)| *of == leader).map(|(_, at)| at)
     }
 
-    /// Whether an append or a heartbeat of `leader` has arrived within the last one and a half election timeouts, which
-    /// is longer than a follower waits before it starts an election.
+    /// Whether an append or a heartbeat of `leader` has arrived within the last one and a half election timeouts. That
+    /// period is longer than a follower waits before it starts an election.
     pub(crate) fn has_contact(&self, leader: u64) -> bool {
         self.last_contact(leader).is_some_and(|at| runtime::now().duration_since(at) <= self.contact_timeout())
     }
@@ -175,8 +179,8 @@ impl Leadership {
         }
     }
 
-    /// Returns as soon as this member is not the leader of a one-member cluster. Tasks that deal with other members
-    /// wait here, so that they cost a lone member nothing.
+    /// Waits while this member is the leader of a one-member cluster. Tasks that deal with other members wait here, so
+    /// that they cost a lone member nothing.
     pub(crate) async fn wait_for_others(&self) {
         self.wait_until(|view| (!view.leads_alone()).then_some(())).await;
     }

@@ -1,14 +1,15 @@
 //! Tracks the elections in progress, so that a slow election is not interrupted by the next one. A vote takes one or
 //! two syncs of the voter's disk, which may last seconds. The network code and the log store record votes in
-//! [`Campaign`]. `failover` consults it, and refuses pre-votes while this member's own election is undecided.
+//! [`Campaign`]. The module `failover`, which answers vote requests, consults `Campaign` and refuses pre-votes while
+//! this member is a candidate that may still win.
 //!
-//! In openraft, a candidate grants every pre-vote. A member with a fast disk could vote, time out, and ask for a
-//! pre-vote before the vote from a slow disk has arrived. The candidate would be elected and replaced at once, and the
-//! slow disk would have to save another vote, again and again. Refusing pre-votes does not delay the election of a
-//! leader, because the candidate stops refusing as soon as another member denies it a vote.
+//! In openraft, a candidate grants every pre-vote. Suppose that a candidate still waits for the vote of a member with a
+//! slow disk. A member with a fast disk has already voted. It times out, gets the candidate's pre-vote, and starts the
+//! next election. The slow disk then has to save another vote, and this can repeat forever. Refusing pre-votes does not
+//! delay the election of a leader, because the candidate stops refusing as soon as another member denies it a vote.
 //!
 //! Upstream: not reported. This file can be removed when `Engine::handle_pre_vote_req` refuses pre-votes while the
-//! member's own election is undecided.
+//! member is a candidate that may still win.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -77,15 +78,15 @@ impl Campaign {
         self.is_saving_vote.load(Ordering::Relaxed)
     }
 
-    /// Records that this member has saved a vote, which lasted `took`. `election` is the election timeout. The election
-    /// counts as undecided for twice `took`, but at most for a leader lease: other disks may take as long, and the
-    /// winner then has to send its first heartbeat.
+    /// Records that this member has saved a vote. `took` is the time that saving took, and `election` is the election
+    /// timeout. The election counts as undecided for twice `took`, because other disks may be as slow and the winner
+    /// then has to send its first heartbeat. The upper limit is the leader lease, 0.65 election timeouts.
     pub(crate) fn note_voted(&self, took: Duration, election: Duration) {
         *self.undecided_until.lock() = Some(runtime::now() + (2 * took).min(leader_lease(election)));
     }
 
-    /// Whether the last election in which this member has voted may still produce a leader. The member asks for no
-    /// pre-votes meanwhile.
+    /// Whether the last election in which this member has voted may still produce a leader. While this is true,
+    /// openraft's pre-vote requests are not sent.
     pub(crate) fn is_undecided(&self) -> bool {
         self.undecided_until.lock().is_some_and(|until| runtime::now() < until)
     }

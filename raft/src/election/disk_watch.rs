@@ -1,10 +1,10 @@
-//! Makes a leader transfer leadership when the disk of its log hangs. Its followers still receive entries and
-//! heartbeats, so they would not replace it. But such a leader does not count towards a quorum: it cannot make an entry
-//! durable or save a vote. The module `status` calls [`DiskWatch::check`] several times per election timeout.
+//! Makes a leader transfer leadership when the disk of its log hangs. The followers still receive entries and
+//! heartbeats, so they would not replace the leader. But such a leader does not count towards a quorum: it cannot make
+//! an entry durable or save a vote. The module `status` calls [`DiskWatch::check`] several times per election timeout.
 //!
-//! The new leader must have a disk that is several times as fast, measured by the time to make one entry durable. If
-//! all disks are slow, a change of leader only costs more syncs. Two equal disks never differ that much: at worst an
-//! entry waits for the sync in progress and then for its own, which takes twice as long as at best.
+//! The new leader's disk must be several times as fast as the old leader's. The measure is the time to make one entry
+//! durable. If all disks are slow, a change of leader only costs more syncs. Two equal disks differ by a factor of two
+//! at most: an entry needs one sync at best, and two syncs if another sync is already in progress.
 //!
 //! Upstream: openraft leaves this decision to the application and only offers `Trigger::transfer_leader`, so this file
 //! is permanent.
@@ -46,8 +46,9 @@ struct AwaitedEntry {
 }
 
 impl DiskWatch {
-    /// Called regularly on a leader that has other voters. Times one entry after the other, and starts a transfer in
-    /// the background if this member's disk is too slow and the others can elect a leader without it.
+    /// Called regularly on a leader that has other voters. Measures, for one entry at a time, how long the disk takes.
+    /// Starts a transfer in the background if the disk is too slow and the other voters can elect a leader without this
+    /// member.
     pub(crate) fn check(&mut self, raft: &DaymarkRaft, shared: &Arc<Shared>) {
         let durable = raft.watch_log_progress().get().and_then(|flushed| flushed.last_log_id).map(|id| log_id(&id));
         self.update(shared.leadership.term(), shared.last_log_id(), durable, runtime::now());

@@ -1,6 +1,6 @@
 //! Records whether this member suspects that its leader has failed. Such a suspicion is called a doubt. A member with a
 //! doubt grants votes to other candidates without waiting for the election timeout. The module `failover` decides when
-//! a doubt begins, and consults it for each vote request.
+//! a doubt begins, and checks for a doubt at each vote request.
 
 use std::time::Duration;
 
@@ -35,19 +35,19 @@ struct Doubt {
 }
 
 impl LeaderDoubt {
-    /// Records that `failover` is checking whether the member `leader` has failed. Returns false if such a check is
-    /// already running.
+    /// Records the start of an investigation, in which `failover` checks whether the member `leader` has failed.
+    /// Returns false if that member is already being investigated.
     pub(crate) fn begin_investigation(&self, leader: u64) -> bool {
         self.investigated.lock().replace(leader) != Some(leader)
     }
 
-    /// Records that the check of `leader` is over.
+    /// Records that the investigation of `leader` is over.
     pub(crate) fn end_investigation(&self, leader: u64) {
         self.investigated.lock().take_if(|investigated| *investigated == leader);
     }
 
-    /// Begins to doubt the leader that was elected with `vote`. An existing doubt about the same leader because of
-    /// [`Reason::Unreachable`] is kept instead.
+    /// Begins to doubt the leader that was elected with `vote`. Does nothing if that leader is already doubted with
+    /// [`Reason::Unreachable`].
     pub(crate) fn begin(&self, vote: RaftVote, reason: Reason) {
         let mut doubt = self.doubt.lock();
         // An unreachable leader may still send heartbeats, which end the other kind of doubt.
@@ -62,7 +62,7 @@ impl LeaderDoubt {
         *self.doubt.lock() = None;
     }
 
-    /// Records that this member can connect to the leader, which ends a doubt because of `Reason::Unreachable`.
+    /// Records that this member can connect to the leader. This ends a doubt whose reason is `Reason::Unreachable`.
     pub(crate) fn note_reached(&self) {
         self.doubt.lock().take_if(|doubt| doubt.reason == Reason::Unreachable);
     }
@@ -70,9 +70,9 @@ impl LeaderDoubt {
     /// Why this member doubts the leader that was elected with `vote`; `None` if it has no doubt. A doubt about another
     /// leader is discarded.
     ///
-    /// `last_contact` is when the leader's last append or heartbeat arrived. Such a message ends a doubt because of
-    /// [`Reason::ProcessEnded`], unless it arrives within `grace` after the doubt began: messages that the leader sent
-    /// before it died may be read after its death was noticed.
+    /// `last_contact` is when the leader's last append or heartbeat arrived. A doubt whose reason is
+    /// [`Reason::ProcessEnded`] ends if such a message arrives more than `grace` after the doubt began. An earlier
+    /// message does not count, because the leader may have sent it before dying.
     pub(crate) fn reason(&self, vote: RaftVote, last_contact: Option<Instant>, grace: Duration) -> Option<Reason> {
         let mut doubt = self.doubt.lock();
         let is_over = |doubt: &mut Doubt| {

@@ -1,16 +1,19 @@
-//! Fast failover: when the leader's process has ended, followers replace it at once, not after an election timeout. The
-//! transport calls [`suspect`] when a connection ends, and [`vote`] for each vote request.
+//! Fast failover: when the leader's process has ended, followers elect a new leader at once, not after an election
+//! timeout. The transport calls [`suspect`] when a connection ends, and [`vote`] for each vote request.
 //!
-//! There are two signs of an ended process: its connections have broken, and nothing listens at its URL. Each follower
-//! checks both itself. It then records a doubt about the leader (see `doubt`), asks for pre-votes, and grants votes to
-//! others. A member that still has contact with the leader refuses its vote, so one member with a broken network cannot
-//! depose a leader (Raft thesis, section 9.6). A leader that hangs, or whose machine has failed, cannot be detected
-//! this way; the election timeout covers it.
+//! There are two signs of an ended process: the leader's connections have broken, and nothing listens at the leader's
+//! URL. Each follower checks both signs itself. If both are present, the follower records a suspicion, called a doubt
+//! (see `doubt`). A follower that doubts its leader asks for pre-votes, and grants votes to other candidates. A member
+//! that still has contact with the leader refuses its vote, so one member with a broken network cannot depose a leader
+//! (Raft thesis, section 9.6). A leader that hangs, or whose machine has failed, cannot be detected this way; the
+//! election timeout covers it.
 //!
-//! Followers also replace a leader whose heartbeats arrive but that they cannot connect to: see `reachability`.
+//! Followers also doubt and replace a leader if they cannot connect to it, even though its heartbeats arrive: see
+//! `reachability`.
 //!
-//! Upstream: openraft cannot be told that a leader has failed. This file can be removed when the application can end a
-//! leader lease, and pre-votes respect that.
+//! Upstream: openraft offers no way to report a failed leader. Its followers refuse votes and pre-votes during the
+//! leader lease, a fixed time after the leader's last message. This file can be removed when the application can end
+//! that lease early, for both votes and pre-votes.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -46,14 +49,14 @@ const ANSWER_SLOTS: u32 = 7;
 /// candidate that lacks more would end the leader's term without being elected.
 const GROWTH_MAX: u64 = 1024;
 
-/// Called when a connection that `member` had opened has ended. If `member` is the leader, starts a task that checks
-/// whether its process has ended, and then tries to replace it.
+/// Called when an incoming connection from `member` has ended. If `member` is the leader, starts a task that checks
+/// whether the leader's process has ended. If so, the task tries to replace the leader.
 pub(crate) fn suspect(peers: &Arc<Peers>, member: u64) {
     replace(peers, member, Reason::ProcessEnded);
 }
 
 /// Starts a task that tries to replace `leader`. Called when this member has failed to connect to the leader for a
-/// while, although its heartbeats arrive.
+/// while, although the leader's heartbeats arrive.
 pub(crate) fn replace_unreachable(peers: &Arc<Peers>, leader: u64) {
     if let Some(raft) = peers.raft() {
         begin_doubt(peers, &raft, leader, Reason::Unreachable);

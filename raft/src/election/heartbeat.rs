@@ -1,14 +1,17 @@
-//! Lets a follower answer a heartbeat as soon as openraft has accepted it. The transport calls [`answer_heartbeat`] for
-//! each heartbeat that arrives.
+//! Lets a follower answer a heartbeat as soon as openraft has accepted the heartbeat. The transport calls
+//! [`answer_heartbeat`] for each heartbeat that arrives.
 //!
-//! openraft would answer only when all earlier entries are durable. On a slow disk the leader's lease ends before that,
-//! and the leader refuses reads and writes although all members follow it.
+//! openraft would answer only when all earlier entries are durable. But a leader serves reads and writes only during
+//! its lease, a fixed time after the last answer of a quorum. If the followers' disks are slow, the lease would end
+//! although all members follow the leader.
 //!
-//! openraft still queues its own answer until the disk is done, and that queue has no bound. So the heartbeats that
-//! confirm reads (see `quorum_read`), of which there may be thousands a second, bypass openraft where that is safe.
+//! Even after the early answer, openraft prepares its own answer to each heartbeat, and keeps that answer in an
+//! unbounded queue until the entries are durable. A leader may send thousands of extra heartbeats a second to confirm
+//! linearizable reads (see `quorum_read`). So the follower answers those extra heartbeats without passing them to
+//! openraft, where that is safe.
 //!
-//! Upstream: openraft 0.10.2 waits only for the entry that the heartbeat names, which is durable already. With that
-//! version `Raft::append_entries` can replace this.
+//! Upstream: openraft 0.10.2 waits only for the entry at the heartbeat's `prev_log_id`, and that entry is already
+//! durable. After an upgrade to that version, `Raft::append_entries` can replace this file.
 
 use std::pin::pin;
 use std::task::Poll;

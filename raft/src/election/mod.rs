@@ -1,12 +1,13 @@
-//! Workarounds for weaknesses in openraft's elections and leadership, one in each file. Each header has a paragraph
-//! "Upstream" that says which change in openraft would make the file unnecessary.
+//! Workarounds for weaknesses in the elections and leadership of openraft, the Raft library that Daymark uses. Each
+//! workaround has its own file. A paragraph "Upstream" in the file's header says which change in openraft, if any,
+//! would make the workaround unnecessary.
 //!
 //! - `campaign`: a candidate waits for the votes of members with slow disks.
-//! - `failover`, with its state in `doubt`: followers replace a leader whose process has ended, without waiting for an
-//!   election timeout.
-//! - `reachability`: followers replace a leader whose heartbeats arrive but that they cannot connect to.
+//! - `failover`: followers replace a leader whose process has ended, without waiting for an election timeout. The
+//!   module `doubt` holds the state of this workaround.
+//! - `reachability`: followers replace a leader if they cannot connect to it, even though its heartbeats arrive.
 //! - `heartbeat`: a follower answers a heartbeat without waiting for its disk.
-//! - `quorum_read`: a leader confirms with a quorum that it still leads before it answers a linearizable read.
+//! - `quorum_read`: before a leader answers a linearizable read, it asks a quorum to confirm its leadership.
 //! - `quiet_leader`: a leader without a quorum pauses its heartbeats, so that the others can elect a new leader.
 //! - `disk_watch`: a leader whose disk hangs transfers leadership.
 

@@ -1,10 +1,11 @@
-//! Makes a leader that has lost its quorum pause its heartbeats from time to time. Otherwise the members that it still
-//! reaches would follow it forever, and the others may need their votes to elect a new leader. The transport asks
-//! [`is_quiet`] before it sends a heartbeat.
+//! Pauses a leader's heartbeats from time to time after the leader has lost its quorum. Otherwise the members that
+//! still receive the heartbeats would follow that leader forever. They would refuse to vote, and a new leader may need
+//! their votes. The transport asks [`is_quiet`] before it sends a heartbeat.
 //!
 //! Upstream: databendlabs/openraft#2080, solved by `Config::quorum_loss_probe_interval`. That option stops the
-//! heartbeats as soon as the leader lease has ended, even if this process was only slow for a moment, which causes
-//! needless elections. This file can be removed when openraft first waits for several lost heartbeats.
+//! heartbeats as soon as no quorum has answered for one leader lease (0.65 election timeouts). It thus causes needless
+//! elections when the leader's process is only slow for a moment. This file can be removed when openraft first waits
+//! for several lost heartbeats.
 
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -16,9 +17,10 @@ use crate::transport::peers::Peers;
 /// next. The pause is twice as long as the other members need to elect a new leader.
 const PHASE_ELECTIONS: u32 = 3;
 
-/// Whether this leader must skip its heartbeats now. Without a quorum, it alternates between sending them and pausing,
-/// for `PHASE_ELECTIONS` election timeouts each. It counts from the last answer of a quorum, or from `elected`, the
-/// time of this leader's election, if no quorum has answered yet. A sole voter is its own quorum, and never pauses.
+/// Whether this leader must skip its heartbeats now. Without a quorum, the leader alternates between sending them and
+/// pausing, for `PHASE_ELECTIONS` election timeouts each. The first sending phase begins at the last answer of a
+/// quorum. If no quorum has answered yet, that phase begins at `elected`, the time of this leader's election. A sole
+/// voter is its own quorum, and never pauses.
 pub(crate) fn is_quiet(peers: &Peers, elected: Instant) -> bool {
     let context = &peers.context;
     let Some(raft) = peers.raft() else { return false };

@@ -1,13 +1,13 @@
-//! Confirms that this member still leads before it gives out a read index: it sends heartbeats and waits until a quorum
-//! has answered them (Raft thesis, section 6.4). `read_barrier` calls [`confirm`] for linearizable reads, and
-//! `failover` uses [`ask_quorum`] for its pre-votes.
+//! Confirms this member's leadership before the member gives out a read index. The member sends heartbeats and waits
+//! until a quorum has answered them (Raft thesis, section 6.4). The module `read_barrier` calls [`confirm`] for
+//! linearizable reads, and the module `failover` uses [`ask_quorum`] for its pre-votes.
 //!
 //! openraft has the same check, but it mistakes the answer to an append for the answer to a later empty append, because
-//! both end at the same log id. A leader that was suspended could count answers from before the suspension, and return
-//! data that the next leader had already replaced.
+//! both appends end at the same log id. A leader whose process was suspended could count answers from before the
+//! suspension, and return data that the next leader had already replaced.
 //!
-//! Upstream: openraft 0.10.2 counts an answer for the first append that ends at the answer's log id. With that version
-//! `confirm` can be removed.
+//! Upstream: openraft 0.10.2 matches an answer to the earliest append that ends at the answer's log id. After an
+//! upgrade to that version, `confirm` can be removed.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -20,8 +20,8 @@ use crate::transport::message::{Wire, tag};
 use crate::transport::peers::Peers;
 use crate::types::{LeaderId, RaftVote};
 
-/// Checks that this member still leads in `term`. Fails with `LeaderChanged` if a voter knows a higher vote, and with
-/// `TimedOut` if no quorum answers within an election timeout.
+/// Checks that this member still leads in `term`. Fails with `LeaderChanged` if a voter reports a higher vote
+/// (openraft's pair of term and candidate), and with `TimedOut` if no quorum answers within an election timeout.
 pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError> {
     let voters = peers.context.shared.leadership.view().voters.clone();
     let vote = RaftVote { leader_id: LeaderId { term, voted_for: peers.context.identity.member_id }, committed: true };
@@ -40,8 +40,8 @@ pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError
 /// Sends `body` as a request of the message type `tag` to all `members`, and returns whether a quorum agrees within an
 /// election timeout. `voters` is the number of voters in the cluster.
 ///
-/// This member counts as agreeing if it is one of `members`. `agrees` decodes each answer and says whether it is an
-/// agreement. If `agrees` fails, this function returns its error at once.
+/// This member counts as agreeing if it is one of `members`. `agrees` decodes each answer and returns whether the
+/// answering member agrees. If `agrees` fails, this function returns its error at once.
 pub(crate) async fn ask_quorum<E>(
     peers: &Peers,
     voters: usize,

@@ -1,14 +1,14 @@
 //! Keeps a connection from this member to every other member. The task [`watch_peers`] uses these connections to detect
 //! three situations that Raft's own messages do not reveal:
 //!
-//! - The leader cannot be reached, although its heartbeats arrive on a connection that it has opened. It would stay
-//!   leader while its followers cannot forward any request to it. So a follower tries to replace it (see `failover`),
-//!   which succeeds only if a quorum has the same problem.
+//! - This member cannot connect to the leader, but heartbeats still arrive on a connection that the leader has opened.
+//!   The leader would stay in office although its followers cannot forward requests to it. So this member tries to
+//!   replace the leader (see `failover`). The attempt succeeds only if a quorum has the same problem.
 //! - Another follower has failed. Followers send no Raft messages to each other, so their connections exist only to
-//!   show this in logs and metrics.
-//! - This member was removed from the cluster. The leader stops sending to it at once, perhaps before it has received
-//!   the entry that removes it. So a member without a leader connects to the others, and one that knows of the removal
-//!   gives it as the reason for refusing the handshake.
+//!   show such a failure in logs and metrics.
+//! - This member was removed from the cluster. The leader stops sending to a removed member at once, so this member may
+//!   never receive the entry with its removal. A member without a leader therefore connects to the others. Any member
+//!   that knows of the removal refuses the connection's handshake, and gives the removal as the reason.
 //!
 //! Upstream: openraft only knows whether its own messages arrive, so this file is permanent.
 
@@ -37,7 +37,8 @@ const LEADERLESS_LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Reachability {
     /// Number of voters in the cluster.
     pub voters: usize,
-    /// Sorted names of the voters that this member has no connection to. The id stands in for an unknown name.
+    /// Sorted names of the voters that this member has no connection to. If a voter's name is unknown, its id is
+    /// listed.
     pub missing: Vec<String>,
 }
 
