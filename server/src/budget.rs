@@ -1,8 +1,8 @@
-//! Limits the memory that replies to clients take while they are built and while they wait to be sent.
+//! Limits the memory used for replies to clients. A reply counts while it is built and while it waits to be sent.
 //!
-//! A member has one [`Budget`]. The code that builds or sends a reply holds a [`Share`] of it, and reports to the share
-//! how many bytes the reply needs. If the budget is exhausted, the request fails. This module only counts bytes; it
-//! allocates no memory for replies.
+//! A member has one [`Budget`]. The code that builds or sends a reply holds a [`Share`] of the budget, and reports to
+//! the share how many bytes the reply needs. If the budget is exhausted, the request fails. This module only counts
+//! bytes; it allocates no memory for replies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,9 +38,9 @@ impl Budget {
     }
 
     /// Reserves `bytes` for a complete reply that waits to be sent. `only_reads` says that the request has written
-    /// nothing. If the bytes do not fit, a read gets the error of [`Share::grow`], and a write gets
-    /// [`Error::AnswerLost`]. A reply of up to 1 KiB is never refused, because the state of its HTTP/2 stream takes
-    /// about as much memory anyway.
+    /// nothing. If the bytes do not fit, a read gets the error of [`Share::grow`]. A write gets [`Error::AnswerLost`],
+    /// which says that the write has succeeded but its reply is lost. A reply of up to 1 KiB is never refused, because
+    /// the state of its HTTP/2 stream takes about as much memory anyway.
     pub fn waiting_share(self: &Arc<Self>, bytes: usize, only_reads: bool) -> Result<Share, Error> {
         let mut share = Share { budget: self.clone(), bytes: 0, only_reads };
         if bytes <= NEVER_REFUSED_BYTES {
@@ -71,7 +71,8 @@ pub struct Share {
 }
 
 impl Share {
-    /// Whether more than half of the budget is in use. The transport then drops replies that their clients do not read.
+    /// Whether more than half of the budget is in use. The HTTP/2 server then drops a waiting reply if the client is
+    /// not reading from its connection.
     pub fn is_budget_tight(&self) -> bool {
         self.budget.used() > self.budget.bytes_max / 2
     }

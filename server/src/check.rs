@@ -1,9 +1,9 @@
-//! Validates and classifies client requests. The front end, which every request passes before a service answers it,
-//! calls these functions.
+//! Validates and classifies client requests for the front end. The front end is the layer of the server that
+//! handles every request before a service, such as KV or Lease, answers the request.
 //!
-//! The checks return etcd's error for an invalid request. They run in the same order as in etcd, so a request with
-//! several faults gets the same error. The predicates say how a request must be handled, for example whether it is
-//! linearizable. All functions depend only on their arguments.
+//! The functions that validate return etcd's error for an invalid request. Their checks run in the same order as in
+//! etcd, so a request with several faults gets the same error. The functions that classify return a `bool` that says
+//! how a request must be handled, for example whether it is linearizable. All functions depend only on their arguments.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -48,7 +48,8 @@ pub fn disk_space(request: &Request, disk_space: DiskSpace) -> Result<(), Error>
 }
 
 /// Fails if one of the `active` alarms forbids a write: CORRUPT forbids all writes, and NOSPACE those that add data.
-/// This refuses early what would fail with the same error when it is applied. Call this only for writes.
+/// Such a write would fail with the same error when it is applied; this check refuses it before it enters the Raft log.
+/// Call this function only for writes.
 pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error> {
     let is_active = |alarm: pb::AlarmType| active.iter().any(|member| member.alarm == alarm as i32);
     if is_active(pb::AlarmType::Corrupt) {
@@ -163,7 +164,7 @@ fn member_add(request: &pb::MemberAddRequest) -> Result<(), Error> {
 }
 
 /// Validates a transaction: the number of operations, the compares and each operation. Then checks that no branch puts
-/// a key twice, or both puts and deletes it. `ops_max` is the value of `--max-txn-ops`.
+/// a key twice, and that no branch puts and deletes the same key. `ops_max` is the value of `--max-txn-ops`.
 pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Error> {
     structure(request, ops_max, &mut limits::txn_parts_max(ops_max))?;
     overlaps(&request.success)?;
@@ -195,8 +196,9 @@ pub fn request_size(request: &Request, bytes_max: usize) -> Result<(), Error> {
     }
 }
 
-/// Whether the front end must wait for a read barrier (Raft's ReadIndex) before the request is answered, so that the
-/// answer includes every write that was acknowledged before. Writes and serializable reads need no barrier.
+/// Whether the front end must wait for a read barrier (Raft's ReadIndex) before the request is answered. The barrier
+/// ensures that the answer reflects every write that was acknowledged before the request arrived. Writes and
+/// serializable reads need no barrier.
 pub fn needs_read_barrier(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
@@ -225,8 +227,8 @@ pub fn is_write_to_keys(request: &Request) -> bool {
     }
 }
 
-/// Whether the caller's permissions are checked a second time after the front end: when the command is applied, or by
-/// the leader for a membership change.
+/// Whether the caller's permissions are checked a second time, after the check in the front end. For a membership
+/// change, the leader makes the second check. Other requests are checked when they are applied from the Raft log.
 pub fn is_authorized_again(request: &Request) -> bool {
     is_write_to_keys(request)
         || matches!(
@@ -250,13 +252,14 @@ pub fn is_authorized_again(request: &Request) -> bool {
         )
 }
 
-/// Whether a transaction can be answered without the Raft log, because all its operations are ranges. A nested
-/// transaction counts as a write, whatever it contains.
+/// Whether a transaction can be answered without the Raft log, because all its operations are `Range` requests. A
+/// nested transaction counts as a write, whatever it contains.
 pub fn is_read_only(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|op| matches!(op.request, Some(Op::RequestRange(_))))
 }
 
-/// Whether a transaction accepts a stale answer: all its operations are serializable ranges, or it has none.
+/// Whether a transaction accepts a stale answer: all its operations are serializable `Range` requests, or it has no
+/// operations.
 pub fn is_serializable(request: &pb::TxnRequest) -> bool {
     let serializable = |op: &pb::RequestOp| matches!(&op.request, Some(Op::RequestRange(range)) if range.serializable);
     request.success.iter().chain(&request.failure).all(serializable)

@@ -1,6 +1,6 @@
-//! Resolves the host names in peer URLs. When a new member checks its flags, two URLs may be spelled differently and
-//! still mean the same member, so it compares their IP addresses, as etcd does. Connections between members do not use
-//! this file; they resolve names when they connect.
+//! Resolves the host names in peer URLs. Two URLs may be spelled differently and still mean the same member. So a new
+//! member compares IP addresses when it checks the URLs in its flags, as etcd does. The code that connects to other
+//! members resolves names without this file.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -39,7 +39,7 @@ impl<'a> HostNames<'a> {
     }
 
     /// Returns `urls` with IP addresses in place of host names, sorted. `localhost` and Unix sockets stay as they are.
-    /// This blocks while it retries. The error says which name has no address, and why.
+    /// The call blocks while it retries failed lookups. The error says which name has no address, and why.
     pub fn resolve(&mut self, urls: &[String]) -> Result<Vec<String>, String> {
         let mut resolved = urls.iter().map(|url| self.resolve_one(url)).collect::<Result<Vec<_>, _>>()?;
         resolved.sort();

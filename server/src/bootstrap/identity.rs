@@ -1,8 +1,10 @@
-//! Determines the identity of a starting member, that is, its cluster id and member id, and how its raft starts.
+//! Determines the identity of a starting member, that is, its cluster id and member id. Also decides how the member's
+//! Raft node starts: by founding a cluster, by joining one, or from an existing log.
 //!
 //! The main function is [`bootstrap`]. A member that has started before reads its identity from its write-ahead log,
-//! and its `--initial-*` flags no longer matter. A founder, one of the initial members of a new cluster, derives its
-//! identity from these flags. A member that was added to a running cluster asks its peers for it.
+//! and ignores its `--initial-*` flags. A founder, one of the initial members of a new cluster, derives its identity
+//! from these flags. A member that was added to a running cluster asks its peers for its identity. If the flags do not
+//! name the founders, *discovery* finds them through DNS records or a discovery service.
 //!
 //! A starting member calls [`discover`] and [`bootstrap`] before it opens the log. Afterwards it calls
 //! [`discover_again`] and [`join_again`], which complete an interrupted first start. The caller passes in all network
@@ -26,16 +28,16 @@ use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::config::values::{Founders, Url};
 
-/// The directory inside `<data-dir>/member` in which `daymark snapshot restore` creates the state. It is renamed when
-/// the state is complete.
+/// The directory inside `<data-dir>/member` in which `daymark snapshot restore` creates the member's database. The
+/// command renames the directory when the database is complete.
 pub const RESTORING_DIR: &str = "db.restoring";
 
-/// The result of [`bootstrap`]: what a member knows about itself and its cluster before raft starts.
+/// The result of [`bootstrap`]: what a member knows about itself and its cluster before Raft starts.
 #[derive(Debug)]
 pub struct Bootstrapped {
     /// The cluster id and the member id.
     pub identity: Identity,
-    /// How raft starts if the log turns out to be empty: as a founder, or by joining a cluster.
+    /// How Raft starts if the log turns out to be empty: as a founder, or by joining a cluster.
     pub raft: Bootstrap,
     /// The members as far as they are known before the log is read.
     pub members: Vec<pb::Member>,
@@ -50,16 +52,17 @@ pub type AskCluster<'a> = &'a mut dyn FnMut(&[String], Option<usize>) -> Option<
 /// shows a running cluster, the function asks again for a few seconds.
 pub type AskFounders<'a> = &'a mut dyn FnMut(&[String], u64) -> Vec<(String, ClusterInfo)>;
 
-/// A function that replaces the host names in peer URLs by IP addresses and sorts the URLs. It may block for long.
+/// A function that replaces the host names in peer URLs by IP addresses and sorts the URLs. It may block for a long
+/// time.
 pub type Resolve<'a> = &'a mut dyn FnMut(&[String]) -> Result<Vec<String>, String>;
 
 /// A function that runs discovery for the given member and returns the founders of its new cluster. With a discovery
-/// service, it registers the member and waits for the others.
+/// service, the function registers the member and waits for the other founders.
 pub type FindFounders = fn(&Discovery, &MemberInfo) -> Result<Founders, StartError>;
 
 /// Runs discovery for a new member, and returns a copy of `config` with the founders in `initial_cluster`. Returns
-/// `None` if discovery is not configured or the member has started before. A member that could not start anyway is
-/// refused before it registers with a discovery service.
+/// `None` if discovery is not configured or the member has started before. If the data directory is unusable or its log
+/// is lost, the call fails before it registers the member with a discovery service.
 pub fn discover(
     config: &Config,
     disk: &dyn Disk,
@@ -82,8 +85,9 @@ pub fn discover(
     with_founders(config, discovery, find_founders).map(Some)
 }
 
-/// Repeats discovery if the first start created the log but stopped before it wrote an entry or a vote, so that the
-/// founders are not recorded anywhere. Otherwise returns `start` unchanged. `recovered` is what the log contains.
+/// Repeats discovery if the first start created the log but stopped before it wrote an entry or a vote. In that case
+/// the founders are not recorded anywhere. In all other cases, returns `start`, the result of `bootstrap`, unchanged.
+/// `recovered` is what the log contains.
 pub fn discover_again(
     start: Bootstrapped,
     config: &Config,
@@ -104,9 +108,9 @@ pub fn discover_again(
     }
 }
 
-/// Asks the running cluster for its members again if this member is joining it and restarts with a log that is still
-/// empty. Returns `start` with these members, or unchanged in all other cases. Fails if this member was removed
-/// meanwhile.
+/// If this member is joining a running cluster and restarts with an empty log, asks the cluster for its member list
+/// again and returns `start` with that list. In all other cases, returns `start` unchanged. Fails if this member was
+/// removed meanwhile.
 pub fn join_again(
     start: Bootstrapped,
     config: &Config,
@@ -145,12 +149,12 @@ fn with_founders(config: &Config, discovery: &Discovery, find_founders: FindFoun
     Ok(Config { initial_cluster: find_founders(discovery, &me)?, discovery: None, ..config.clone() })
 }
 
-/// Determines the identity of this member, and how its raft starts.
+/// Determines the identity of this member, and how its Raft node starts.
 ///
-/// If there is a log in `wal_dir`, the identity comes from there. Otherwise this checks the flags and asks the peers:
-/// with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. It fails if the
-/// flags contradict a running cluster, if this member has run before and has lost its data, or if it finds a second log
-/// with another identity (see [`refuse_second_log`]). It writes nothing.
+/// If there is a log in `wal_dir`, the identity comes from there. Otherwise the function checks the flags and asks the
+/// peers: with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. The
+/// function fails if the flags contradict a running cluster, if this member has run before and has lost its data, or if
+/// there is a second log with another identity (see [`refuse_second_log`]). The function writes nothing.
 pub fn bootstrap(
     config: &Config,
     disk: &dyn Disk,
@@ -253,8 +257,8 @@ fn refuse_lost_log(config: &Config, disk: &dyn Disk, wal_dir: &Path) -> Result<(
     ))
 }
 
-/// Fails if the data directory `dir` would be mistaken for a new one although it is not: it holds an unfinished
-/// restore, or the data of etcd, whose log has another format.
+/// Fails if the data directory `dir` holds an unfinished restore or the data of etcd. Such a directory may have no log
+/// that Daymark can read, so a member would mistake it for a new directory.
 pub fn refuse_unusable(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     let member = dir.join("member");
     if disk.exists(&member.join(RESTORING_DIR))? {
@@ -274,7 +278,7 @@ pub fn refuse_unusable(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     ))
 }
 
-/// Decides how raft starts, from the recovered log and `--force-new-cluster`. Returns `new`, the choice of
+/// Decides how Raft starts, from the recovered log and `--force-new-cluster`. Returns `new`, the choice of
 /// [`bootstrap`], if the log has neither entries nor a vote.
 pub fn raft_bootstrap(config: &Config, recovered: &Recovered, new: Bootstrap) -> Bootstrap {
     match Bootstrap::from_recovered(recovered, new) {
@@ -283,15 +287,15 @@ pub fn raft_bootstrap(config: &Config, recovered: &Recovered, new: Bootstrap) ->
     }
 }
 
-/// Checks the `--initial-*` flags and derives from them alone the identity of this member and the list of all founders.
-/// It looks at no data directory and asks no peer. Restores and `daymark check` use it.
+/// Checks the `--initial-*` flags. Returns the identity of this member and the list of all founders, both derived from
+/// these flags. The function looks at no data directory and asks no peer. Restores and `daymark check` use it.
 pub fn identity_by_flags(config: &Config, resolve: Resolve<'_>) -> Result<(Identity, Vec<MemberInfo>), StartError> {
     let founders = founders(config);
     let me = check_founders(config, &founders, resolve)?;
     Ok((derive_identity(&founders, me), founders))
 }
 
-/// Returns the start of a member whose log exists and has `identity`. The choice for raft matters only if the log is
+/// Returns the start of a member whose log exists and has `identity`. The choice for Raft matters only if the log is
 /// otherwise empty, which means that the first start was interrupted.
 fn restarted(config: &Config, founders: &[MemberInfo], identity: Identity) -> Bootstrapped {
     // The flags do not name the others. If the log does not either, see `discover_again`.
@@ -314,7 +318,7 @@ fn restarted(config: &Config, founders: &[MemberInfo], identity: Identity) -> Bo
 }
 
 /// Logs a warning if the `--initial-*` flags have changed since the first start, because the change has no effect.
-/// `in_log` are the members according to the Raft log.
+/// `in_log` lists the members according to the Raft log.
 pub fn warn_of_ignored_flags(config: &Config, identity: Identity, in_log: &[MemberInfo]) {
     // The flags of a member that joined, or that uses discovery, do not describe its cluster.
     if !config.cluster_is_new || config.discovery.is_some() {
@@ -509,9 +513,9 @@ fn other_peer_urls(config: &Config) -> Vec<String> {
     sorted(&others.flat_map(|(_, urls)| texts(urls)).collect::<Vec<_>>())
 }
 
-/// Returns the ids and names of the founders other than `me`, or nothing unless this member is creating a new cluster.
-/// As in etcd, founders appear in the member list with their names even before they start. The caller replicates the
-/// names through Raft, so that a member that joins later has the same state.
+/// Returns the ids and names of the founders other than `me`. The list is empty if this member is not creating a new
+/// cluster. As in etcd, founders appear in the member list with their names even before they start. The caller
+/// replicates the names through Raft, so that a member that joins later learns them, too.
 pub fn names_of_others(raft: &Bootstrap, me: u64) -> Vec<FounderName> {
     let Bootstrap::New { members } = raft else { return Vec::new() };
     let others = members.iter().filter(|founder| founder.id != me);
@@ -529,7 +533,7 @@ fn members(infos: &[MemberInfo]) -> Vec<pb::Member> {
 }
 
 /// Returns the member list to use until the replicated state has been read. `known` comes from the flags or from the
-/// running cluster, and `in_log` from the Raft log. If both have a member, the entry of `in_log` wins.
+/// running cluster, and `in_log` from the Raft log. If a member is in both lists, its data comes from `in_log`.
 pub fn members_at_start(mut known: Vec<pb::Member>, in_log: &[MemberInfo]) -> Vec<pb::Member> {
     known.retain(|member| !in_log.iter().any(|info| info.id == member.id));
     known.extend(members(in_log));

@@ -1,6 +1,6 @@
-//! Derives member ids and cluster ids, for the first start of a cluster, for `MemberAdd` and for restores. The hashes
-//! are those of etcd, so the same flags give the same ids in both. The exception is the id of a restored cluster: see
-//! [`restored_identity`].
+//! Derives member ids and cluster ids, for the first start of a cluster, for `MemberAdd` and for restores. Daymark uses
+//! the same hashes as etcd, so the same flags give the same ids in both programs. The exception is the id of a restored
+//! cluster: see [`restored_identity`].
 
 use daymark_raft::MemberInfo;
 use daymark_storage::wal::Identity;
@@ -17,7 +17,7 @@ pub(super) fn derive_identity(founders: &[MemberInfo], member_id: u64) -> Identi
 }
 
 /// Derives a member id as etcd does, from the member's sorted peer URLs and a salt. For an initial member, the salt is
-/// the cluster token. For a member that is added later, it is the Unix time in seconds.
+/// the cluster token. For a member that is added later, the salt is the Unix time in seconds.
 pub fn derive_member_id(peer_urls: &[String], salt: &str) -> u64 {
     let mut hash = Sha1::new();
     peer_urls.iter().for_each(|url| hash.update(url));
@@ -30,8 +30,9 @@ pub fn first_u64(hash: &[u8]) -> u64 {
     hash.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// Returns the identity of a member that is restored from a snapshot. `founder` is the identity that its flags alone
-/// would give it. `digest`, a hash of the restored state, replaces the lower 32 bits of the cluster id.
+/// Returns the identity of a member that is restored from a snapshot. `founder` is the identity that the member would
+/// derive from its flags in a new cluster. `digest`, a hash of the restored state, replaces the lower 32 bits of the
+/// cluster id.
 ///
 /// Raft compares only logs, so it cannot notice that members were restored from different snapshots, or that one was
 /// not restored at all. With the digest, such members have different cluster ids and refuse each other's connections.

@@ -1,5 +1,5 @@
 //! Errors that keep a member from starting or make it stop. Each has a cause and a remedy, which `main` logs for the
-//! operator before the process exits. This file also chooses the remedies for errors of storage, raft and the operating
+//! operator before the process exits. This file also chooses the remedies for errors of storage, Raft and the operating
 //! system.
 
 use std::fmt;
@@ -77,7 +77,8 @@ pub fn remedy_of_stop(facts: &str) -> String {
     }
 }
 
-/// The remedy for a member whose data is lost or damaged: replace the member, so that it gets the data from the others.
+/// The remedy for a member whose data is lost or damaged: replace the member. The new member gets the data from the
+/// rest of the cluster.
 pub(crate) const REPLACE: &str = "replace this member: find its id with `etcdctl member list`, remove it with `etcdctl member \
                                   remove`, delete its data directory, add it with `etcdctl member add` and start it with the \
                                   flags that the answer shows; a member that was alone is restored from a snapshot";

@@ -1,8 +1,9 @@
 //! `daymark bookmark`: creates, watches, advances, lists and deletes bookmarks, as a client of a cluster.
 //!
-//! A bookmark is Daymark's addition to etcd's API: a named position in the events of a key range. The cluster keeps the
-//! events after that position until the consumer acknowledges them, even across compactions. So a consumer can resume
-//! by name without missing events. See `docs/bookmarks.md`.
+//! A bookmark is Daymark's addition to etcd's API: a named position in the events of a key range. A consumer is a
+//! program that watches these events. It advances the bookmark by acknowledging them. The cluster keeps the
+//! unacknowledged events, even across compactions. So a consumer can resume its watch by the bookmark's name and miss
+//! no event. See `docs/bookmarks.md`.
 
 use std::ffi::OsString;
 use std::io::{self, Write};

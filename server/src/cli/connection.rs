@@ -1,7 +1,7 @@
 //! The connection code that the operator commands share (`daymark status`, `health`, `member`, `alarm` and others).
 //!
 //! A command calls [`ConnectionArgs::run`] and receives a [`Connection`]. These commands must work while members are
-//! down, so a `Connection` makes a separate client for each member, and its requests have a timeout.
+//! down, so a `Connection` makes a separate client for each member. The requests of these clients have a timeout.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -31,8 +31,9 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// Runs `command` on a new tokio runtime, with a [`Connection`] built from the flags, and returns its exit code. If
-    /// it fails with an error of the client, this adds a remedy for the operator.
+    /// Runs `command` on a new tokio runtime, with a [`Connection`] built from the flags, and returns the command's
+    /// exit code. If the command fails with a `ClientError`, this function adds a remedy for the operator where one is
+    /// known.
     pub fn run(&self, command: impl AsyncFnOnce(&Connection) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
         let (mut config, token) = self.flags.settings()?;
         let timeout = self.flags.command_timeout().unwrap_or(ANSWER_TIMEOUT);
@@ -70,13 +71,13 @@ impl Connection {
         &self.config.endpoints
     }
 
-    /// Creates a client that talks only to the member at `endpoint`, and logs in if the flags name a user.
+    /// Creates a client that talks only to the member at `endpoint`. The client logs in if the flags name a user.
     pub fn client(&self, endpoint: &str) -> Result<Client, ClientError> {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
         new_client(config, self.token.as_deref())
     }
 
-    /// Creates a client for the member at `endpoint` that does not log in. Unlike a login, this works without a quorum.
+    /// Creates a client for the member at `endpoint`. This client does not log in, because a login needs a quorum.
     pub fn anonymous(&self, endpoint: &str) -> Result<Client, ClientError> {
         Client::new(Config { endpoints: vec![endpoint.to_owned()], credentials: None, ..self.config.clone() })
     }
@@ -91,16 +92,17 @@ impl Connection {
         Dialer::new(endpoint, self.config.tls.as_ref())
     }
 
-    /// Awaits `question`, and fails with `TimedOut` if it takes longer than `self.timeout`. The limit covers all of its
-    /// steps, such as connecting and logging in.
+    /// Awaits `question`, and fails with `TimedOut` if it takes longer than `self.timeout`. The timeout covers all
+    /// steps of `question`, such as connecting and logging in.
     pub async fn in_time<T>(&self, question: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
         tokio::time::timeout(self.timeout, question).await.unwrap_or(Err(ClientError::TimedOut(self.timeout)))
     }
 
     /// Asks all endpoints for the member list, and returns the first successful answer.
     ///
-    /// A command that will change the cluster sets `before_change`. The list is then read linearizably, so the member
-    /// that answers has a quorum, and the call fails if the endpoints belong to different clusters.
+    /// A command that will change the cluster sets `before_change`. The list is then read linearizably, which shows
+    /// that the answering member can reach a quorum. With `before_change`, the call also fails if the endpoints belong
+    /// to different clusters.
     pub async fn members(&self, before_change: bool) -> Result<Contact, ClientError> {
         let ask = async |endpoint: &String| {
             let client = self.client(endpoint)?;

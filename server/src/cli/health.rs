@@ -1,5 +1,6 @@
-//! `daymark health`: checks whether members can serve requests, and reports that by its exit code. It is meant for
-//! scripts and the health checks of containers. It reads each member's `/health` page, so it needs no password.
+//! `daymark health`: checks whether members can serve requests, and reports that by its exit code. The command is meant
+//! for scripts and the health checks of containers. It reads each member's `/health` page, which needs no password. If
+//! a member's port has no such page, the command asks for the alarms by gRPC instead.
 
 use std::process::ExitCode;
 use std::time::Instant;

@@ -13,8 +13,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Sends a GET request for `path` over `stream`, an open connection to the address of `dialer`, and returns the status
-/// and the body. The caller has to apply a timeout. `agent` is the `User-Agent`, by which a starting member recognises
-/// `daymark status`. It is sent only without TLS, because with TLS the handshake serves that purpose.
+/// and the body. The caller has to apply a timeout. `agent` is the value of the `User-Agent` header. A member that is
+/// still starting recognizes `daymark status` by this header. The header is sent only without TLS. With TLS,
+/// `daymark status` identifies itself in the handshake, by an ALPN protocol name.
 pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> anyhow::Result<(StatusCode, String)> {
     let stream = TokioIo::new(stream);
     // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.

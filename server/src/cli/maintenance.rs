@@ -75,8 +75,8 @@ pub struct CompactArgs {
 }
 
 impl CompactArgs {
-    /// Runs `daymark compact`, and waits until the history is removed. A revision that is already compacted is no
-    /// error.
+    /// Runs `daymark compact`, and waits until the history is removed. The command also succeeds if the revision is
+    /// already compacted.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let Contact { client, endpoint, .. } = connection.members(true).await?;
@@ -108,7 +108,7 @@ pub struct DefragArgs {
 }
 
 impl DefragArgs {
-    /// Runs `daymark defrag` on one member after the other. The exit code is 1 if it fails on any member.
+    /// Runs `daymark defrag` on one member after the other. The exit code is 1 if any defragmentation fails.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let members = connection.members(false).await?.members;

@@ -1,7 +1,8 @@
 //! Generates the usage text, the completion scripts (`daymark completion`) and the manual page (`daymark man`).
 //!
-//! The argument `tree` of these functions is clap's description of all sub-commands. The flags of a member are not in
-//! it, because clap does not parse them. They come from the table in `config/table.rs`.
+//! The argument `tree` of the functions in this file is clap's description of all sub-commands. Without a sub-command,
+//! `daymark` runs a cluster member. The flags of a member are not in `tree`, because clap does not parse them. These
+//! flags come from the table in `config/table.rs`.
 
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, Command};

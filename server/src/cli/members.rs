@@ -1,6 +1,6 @@
 //! `daymark member`: lists, adds, removes, promotes and updates the members of a cluster. It works like
-//! `etcdctl member`, but also accepts the name of a member in place of its id, and retries a change that the cluster
-//! refuses only for the moment.
+//! `etcdctl member`, but also accepts the name of a member in place of the member's id. The command also retries a
+//! change that the cluster refuses for a temporary reason.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

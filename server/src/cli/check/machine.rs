@@ -1,7 +1,8 @@
 //! The part of `daymark check` that tests whether a member with a given configuration could start on this machine.
 //!
-//! [`Inspection::run`] checks the certificates, the data directory, free space, ports and log files. For a new member
-//! it also asks the peers about their cluster. It writes no file, and binds the ports only for a moment.
+//! [`Inspection::run`] checks the certificates, the data directory, free space, ports and log files. For a new member,
+//! the inspection also asks the peers about their cluster. The inspection writes no file, and binds the ports only for
+//! a moment.
 
 use std::fmt::{Debug, Write};
 use std::fs::File;
@@ -65,8 +66,8 @@ pub struct Inspection<'a> {
 }
 
 impl<'a> Inspection<'a> {
-    /// Runs all checks. `for_restart` says that the member is still running, so its ports and its data directory may be
-    /// in use.
+    /// Runs all checks. `for_restart` says that the member may still be running, so its ports and its data directory
+    /// may be in use.
     pub fn run(config: &'a Config, for_restart: bool) -> Self {
         let mut this = Self { config, for_restart, disk: RealDisk::new(), checks: Vec::new(), is_initialized: false };
         this.step("certificates", Self::client_certificate);

@@ -1,8 +1,8 @@
 //! `daymark check`: a dry run of a member's start. It takes the flags of a member, prints the resulting settings, and
 //! says whether the member would start.
 //!
-//! The module `settings` lists the effective value of each setting, its source, and the settings that are ignored. The
-//! module `machine` checks certificates, directories, ports and peers.
+//! The module `settings` lists the effective value of each setting and where that value comes from. It also lists the
+//! settings that are ignored. The module `machine` checks certificates, directories, ports and peers.
 
 mod machine;
 mod settings;

@@ -34,8 +34,9 @@ pub struct Ignored {
     pub why: String,
 }
 
-/// Lists all settings that have an effect, including those left at their defaults. `given` holds the merged values from
-/// all sources, and `config` is built from it. `flags` are the names of the flags on the command line.
+/// Lists all settings that have an effect, including those left at their defaults. `given` holds the values from flags,
+/// environment variables or the configuration file. `config` is built from `given`. `flags` are the names of the flags
+/// on the command line.
 pub fn effective(given: &RawSettings, flags: &[&str], config: &Config) -> Vec<Setting> {
     let counts = |flag: &&Flag| match flag.handling {
         Handling::Used => !flag.name.starts_with("experimental-") && !["version", "config-file"].contains(&flag.name),
@@ -88,9 +89,10 @@ fn value(name: &str, text: &str, config: &Config) -> String {
     }
 }
 
-/// Lists the given settings that have no effect: those that Daymark accepts only for compatibility, old names whose new
-/// name is given too, and all flags and variables if there is a configuration file. `flags` are the names of the flags
-/// on the command line, and `variables` is the environment.
+/// Lists the given settings that have no effect. Daymark accepts some settings only for compatibility with etcd. A
+/// setting with the prefix `experimental-` is ignored if it is also given without the prefix. With a configuration
+/// file, all other flags and environment variables are ignored. `flags` are the names of the flags on the command line,
+/// and `variables` is the environment.
 pub fn ignored(given: &RawSettings, flags: &[&str], variables: &[(OsString, OsString)]) -> Vec<Ignored> {
     let mut ignored = Vec::new();
     for flag in table::all() {
@@ -117,7 +119,7 @@ pub fn ignored(given: &RawSettings, flags: &[&str], variables: &[(OsString, OsSt
     ignored
 }
 
-/// Returns `text` with the `user:password` part of each URL in it hidden.
+/// Returns a copy of `text` in which `(hidden)` replaces the `user:password` part of each URL.
 pub fn without_passwords(text: &str) -> String {
     let mut parts = text.split("://");
     let mut clean = parts.next().unwrap_or_default().to_owned();
