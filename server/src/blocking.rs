@@ -1,5 +1,5 @@
 //! Lets the synchronous sub-commands of `daymark`, such as backup and migration, use async gRPC clients. A sub-command
-//! starts one [`Background`] runtime and runs its futures through it.
+//! starts one [`Background`] runtime and uses that runtime for all async calls.
 
 use std::future::pending;
 use std::sync::mpsc;
@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use anyhow::Context;
 use tokio::runtime::{Builder, Handle};
 
-/// A Tokio runtime on a thread of its own, which runs until the process ends. Connections on this runtime keep
+/// A Tokio runtime on a thread of its own. The thread runs until the process ends. Connections on this runtime keep
 /// answering HTTP/2 pings while the sub-command is blocked on a disk or a pipe.
 #[derive(Clone, Debug)]
 pub struct Background(Handle);
@@ -26,8 +26,8 @@ impl Background {
         self.0.block_on(future)
     }
 
-    /// Runs a future on the runtime's thread, and blocks until it has its output. Fails if the future panics. Unlike
-    /// [`Background::wait`], this may be called from within a future that `wait` runs.
+    /// Runs a future on the runtime's thread, and blocks the calling thread until the output is ready. Fails if the
+    /// future panics. Unlike [`Background::wait`], this may be called from within a future that `wait` runs.
     pub fn call<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> anyhow::Result<T> {
         let (sender, answer) = mpsc::channel();
         self.spawn(async move {

@@ -1,12 +1,14 @@
-//! Periodic storage maintenance, which keeps restarts short and files small. A timer thread calls [`Upkeep::step`],
-//! because each of these jobs may block on the disk:
+//! Periodic storage maintenance, which keeps restarts short and files small. The state is the data that the applied
+//! Raft entries have produced in RocksDB. Each of the following jobs may block on the disk, so a separate timer thread
+//! runs them by calling [`Upkeep::step`]:
 //!
 //! - Flush RocksDB's memtables if a restart would have to replay too much of the Raft log.
 //! - Release the log: let Raft delete the entries whose effects are durable in RocksDB.
-//! - Delete the history below the compact revision, and merge files that have many tombstones.
-//! - Close the files of a state that a snapshot from the leader has replaced, and measure the size of the data.
+//! - Delete the history below the compact revision, and let RocksDB compact files that have many tombstones.
+//! - Close the files of an old state after a snapshot from the leader has replaced it.
+//! - Measure the size of the state.
 //!
-//! While the disk is too full for a flush, the jobs that may need one are left for a later step.
+//! While the disk is too full for a flush, a step skips the jobs that may need a flush. A later step runs them.
 
 use std::sync::Arc;
 
@@ -20,11 +22,11 @@ use crate::published::durability_lag::DurabilityLag;
 use crate::published::members::MemberList;
 use crate::published::{DiskSpace, Published};
 
-/// The state that storage maintenance keeps from one step to the next.
+/// Runs the maintenance jobs, and holds what they must remember from one step to the next.
 pub struct Upkeep {
     published: Arc<Published>,
     raft: Handle,
-    /// Command bytes that a restart after a crash would apply again.
+    /// Tracks how many bytes of commands in the Raft log a restart after a crash would apply again.
     replay: DurabilityLag,
     release: LogRelease,
     members: MembersOnDisk,
@@ -32,14 +34,14 @@ pub struct Upkeep {
 }
 
 impl Upkeep {
-    /// Prepares to maintain the log of `raft` and the keyspace in `published`, the member's shared state. `members` is
-    /// the member list as it is stored on the disk at startup.
+    /// Prepares to maintain the log of `raft` and the keyspace in `published`, which the member's threads share.
+    /// `members` is the member list as it is stored on the disk at startup.
     pub fn new(published: Arc<Published>, raft: Handle, members: Arc<MemberList>) -> Self {
         let (members, tombstones) = (MembersOnDisk::new(members), TombstoneMerger::new(published.clone()));
         Self { published, raft, replay: DurabilityLag::default(), release: LogRelease::default(), members, tombstones }
     }
 
-    /// Does each maintenance job that is due, once. Fails if the storage fails for another reason than a full disk.
+    /// Runs each job that is due, once. Fails on a storage error, but a disk that is too full for a flush is no error.
     pub fn step(&mut self) -> Result<()> {
         let keyspace = self.published.keyspace.clone();
         // The bytes are read before the index, so that they include no entry after it.

@@ -1,8 +1,9 @@
 //! The list of the files in a backup directory or bucket, for `daymark backup`.
 //!
-//! There are two kinds of files: full backups (snapshots), and files of changes with the events of consecutive
-//! revisions. The name of a file says when it was written and which revisions it has. So a [`Catalog`] can tell from
-//! the names alone which times and revisions can be restored, and which files have expired. It opens no file.
+//! A backup file is either a full backup, which is a snapshot, or a file of changes, which holds the watch events of
+//! consecutive revisions. The name of each file contains a time and the revisions that the file covers. So a
+//! [`Catalog`] can tell from the names alone which times and revisions can be restored, and which files have expired.
+//! The catalog opens no file.
 
 use std::fmt;
 use std::time::Duration;
@@ -54,7 +55,7 @@ impl fmt::Display for Time {
 pub enum Content {
     /// A full backup, that is, a snapshot. It was requested at `revision`, and may contain a few later revisions.
     Full { revision: i64 },
-    /// The changes of the revisions above `after`, up to `last`. There are none if both are equal.
+    /// The changes of the revisions above `after`, up to `last`. The file has no events if `after` equals `last`.
     Changes { after: i64, last: i64 },
 }
 
@@ -63,8 +64,9 @@ pub enum Content {
 pub struct Entry {
     /// When a full backup began, or when a file of changes was written.
     pub time: Time,
-    /// A random id that all files from one history of revisions share. A new series begins when the last one cannot be
-    /// continued, for example because the cluster was restored and uses the same revisions again.
+    /// The random id of the file's series. A series consists of all files from one unbroken history of revisions. A new
+    /// series begins when the previous series cannot be continued, for example because the cluster was restored and
+    /// uses the same revisions again.
     pub series: u32,
     pub content: Content,
     /// The size of the file.
@@ -127,7 +129,7 @@ pub struct Span {
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     entries: Vec<Entry>,
-    /// The unfinished `.part` files, such as a killed run leaves behind, each with the time in its name.
+    /// The name of each unfinished `.part` file, and the time in that name. A killed backup leaves such files behind.
     partial: Vec<(String, Time)>,
 }
 
@@ -186,7 +188,8 @@ impl Catalog {
         }
     }
 
-    /// All ranges that can be restored, the oldest first. Full backups that the changes connect share one range.
+    /// All ranges that can be restored, the oldest first. Two full backups share one range if the files of changes
+    /// between them have no gap.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans: Vec<Span> = Vec::new();
         for full in self.entries.iter().filter(|entry| entry.is_full()) {
@@ -202,8 +205,9 @@ impl Catalog {
         spans
     }
 
-    /// Returns the names of the files that can be deleted: those that no restore to a time within `keep` before `now`
-    /// needs, and unfinished files that are older than the newest full backup.
+    /// Returns the names of the files that can be deleted. The period `keep` before `now` must stay restorable, so a
+    /// finished file expires when no restore to that period needs the file. An unfinished file expires when it is older
+    /// than the newest full backup.
     pub fn expired(&self, now: Time, keep: Duration) -> Vec<String> {
         let newest = self.entries.iter().rfind(|entry| entry.is_full());
         let is_abandoned = |time: Time| newest.is_some_and(|newest| time < newest.time);

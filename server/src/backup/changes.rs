@@ -1,5 +1,5 @@
 //! The format of a file of changes. `daymark backup run` writes such a file at intervals, with the watch events since
-//! the previous one, and a restore applies the events on top of a full backup.
+//! the previous file. A restore applies the events on top of a full backup, which is a snapshot.
 //!
 //! A file is one [`Changes`] message in protobuf, compressed with gzip. The checksum of gzip detects damage. See
 //! `docs/formats/backup.md`.
@@ -29,8 +29,8 @@ pub struct Changes {
     /// Where the backup stands after these changes. The next `daymark backup run` continues from there.
     #[prost(message, required, tag = "2")]
     pub position: Position,
-    /// The revision of the cluster at various times, normally one a second, the oldest first. A restore uses them to
-    /// find the revision for a time.
+    /// The marks, the oldest first. A mark is the revision of the cluster at a certain time, and the backup normally
+    /// makes one each second. A restore uses the marks to find the revision for a time.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
     /// The leases that the keys in `events` are attached to. The TTL is 0 if a lease had ended before it could be read.
@@ -41,7 +41,8 @@ pub struct Changes {
     pub events: Vec<Event>,
 }
 
-/// How far the backup of a cluster has come, and what a later run needs to check that it continues the same history.
+/// The point that the backup of a cluster has reached. A later `daymark backup run` uses it to check that the cluster
+/// still has the same history.
 #[derive(Clone, PartialEq, Message)]
 pub struct Position {
     #[prost(uint64, tag = "1")]
@@ -49,20 +50,20 @@ pub struct Position {
     /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// The witness: a key that serves as a sample of the history, normally the last one that was put and still exists.
+    /// The witness: a key that serves as a sample of the history, normally the most recently put key that still exists.
     /// A cluster that was rebuilt may have the same id and revision but another history. So a later run reads this key
-    /// at `revision` and compares it with `witness_digest`. If the cluster has no keys, this is the placeholder
-    /// [`ANY_KEY`] and the digest is empty.
+    /// at `revision` and compares its digest with `witness_digest`. If the cluster has no keys, the witness is the
+    /// placeholder [`ANY_KEY`] and the digest is empty.
     #[prost(bytes = "bytes", tag = "3")]
     pub witness_key: bytes::Bytes,
     /// The [`digest`] of `witness_key` at `revision`.
     #[prost(bytes = "vec", tag = "4")]
     pub witness_digest: Vec<u8>,
-    /// A number that changes with users and roles (see `source::auth_version_of`), as of the last full backup. Events
-    /// do not include such changes, so a new number calls for a new full backup.
+    /// The cluster's auth version at the last full backup. This number changes whenever users or roles change (see
+    /// `source::auth_version_of`). Events do not include such changes, so a new auth version triggers a full backup.
     #[prost(uint64, tag = "5")]
     pub auth_version: u64,
-    /// The size of the events since the last full backup. A large value calls for a new full backup.
+    /// The size of the events since the last full backup. A large value triggers a new full backup.
     #[prost(uint64, tag = "6")]
     pub bytes_since_full: u64,
 }
@@ -89,12 +90,13 @@ impl Position {
         self.witness_digest = digest(kv);
     }
 
-    /// Whether the witness has been deleted. It then proves little, because another history may lack that key, too.
+    /// Whether the witness has been deleted. A deleted witness proves little, because another history may lack that
+    /// key, too.
     pub fn is_witness_deleted(&self) -> bool {
         self.witness_digest.is_empty() && self.witness_key != ANY_KEY
     }
 
-    /// Moves the position past `events`, which follow it without a gap.
+    /// Moves the position past `events`. The events must follow the position without a gap.
     pub fn advance(&mut self, events: &[Event]) {
         let changed = || events.iter().filter_map(|event| event.kv.as_ref());
         self.revision = changed().next_back().map_or(self.revision, |kv| kv.mod_revision);
@@ -106,7 +108,7 @@ impl Position {
     }
 }
 
-/// Returns the last put in `events` whose key no later one of them deletes.
+/// Returns the last put in `events` whose key is not deleted by a later event.
 pub fn last_live_put(events: &[Event]) -> Option<&KeyValue> {
     let mut deleted = BTreeSet::new();
     events.iter().rev().find_map(|event| {
@@ -131,7 +133,7 @@ impl Changes {
         encoder.finish()
     }
 
-    /// Reads the file `entry` from `place`. Fails if it is damaged, has an unknown format, or does not end at the
+    /// Reads the file `entry` from `place`. Fails if the file is damaged, has an unknown format, or does not end at the
     /// revision in its name.
     pub fn read(place: &Place, entry: &Entry) -> anyhow::Result<Self> {
         let read = || {

@@ -17,11 +17,11 @@ use crate::blocking::Background;
 
 const NAME: &str = "daymark_backup_last_success_timestamp_seconds";
 
-/// The longest life of a connection, and the pause after one could not be accepted.
+/// The longest time for which a connection stays open. It is also the pause after a failed `accept`.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Listens on `address` and returns; a task on `runtime` then answers every request with the gauge. Its value is
-/// `last_success_secs`, a Unix time in seconds that the running backup keeps up to date.
+/// Listens on `address` and returns; a task on `runtime` then answers every request with the gauge. The gauge reports
+/// `last_success_secs`, a Unix time in seconds. The running backup keeps that value up to date.
 pub fn serve(runtime: &Background, address: SocketAddr, last_success_secs: Arc<AtomicI64>) -> anyhow::Result<()> {
     let listener =
         runtime.wait(TcpListener::bind(address)).with_context(|| format!("could not listen on {address}"))?;

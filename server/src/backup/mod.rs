@@ -1,8 +1,8 @@
 //! `daymark backup`: continuous backups. `run` records every change of a cluster in a directory or an S3 bucket, and
-//! `restore` creates a data directory with the state at any recorded revision or second. The backup is an ordinary
-//! client of the cluster, so it also works with etcd.
+//! `restore` creates a data directory with the state at any recorded revision or second. `run` is an ordinary client of
+//! the cluster, so it can also back up etcd.
 //!
-//! There are two kinds of files: full backups, which are etcd snapshots, and files of changes, which hold watch events.
+//! `run` writes full backups, which are etcd snapshots, and files of changes, which hold watch events.
 //!
 //! ```text
 //! revisions   100 ─────────── 180 ─────────── 260 ─────────── 340
@@ -10,8 +10,8 @@
 //! full        ▲ 100                     ▲ 231                         one file a day
 //! ```
 //!
-//! A restore starts from the newest full backup before the wanted revision, and applies the changes after it.
-//! `docs/formats/backup.md` describes the files. This file defines the sub-commands and implements `list`.
+//! A restore starts from the newest full backup before the wanted revision, and applies the changes that follow that
+//! backup. `docs/formats/backup.md` describes the files. This file defines the sub-commands and implements `list`.
 
 mod catalog;
 mod changes;
@@ -111,8 +111,8 @@ impl BackupCommand {
     }
 }
 
-/// Runs [`record`] on another thread, because it blocks. `--command-timeout` acts like an interrupt: it ends `--once`
-/// immediately, and lets a continuous backup write its last changes.
+/// [`record`] blocks, so this runs it on another thread. The end of `--command-timeout` acts like an interrupt: a
+/// backup with `--once` ends immediately, and a continuous backup first writes its last changes.
 fn run(args: &RunArgs, runtime: &Background) -> anyhow::Result<()> {
     let (stop, stopped) = mpsc::channel();
     let work = {

@@ -1,6 +1,6 @@
 //! The storage for `daymark backup`. A [`Place`] is a local directory or a prefix in an S3 bucket, and offers the same
-//! blocking operations for both: list, write, read and delete files by name. A file appears under its name only when it
-//! is complete.
+//! blocking operations for both: list, write, read and delete files by name. A file gets its final name only after all
+//! its content is written.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
@@ -36,8 +36,8 @@ impl Place {
         Ok(Self::Directory(text.into()))
     }
 
-    /// Creates the directory if it is missing, accessible only to its owner. Does nothing for a bucket, which must
-    /// exist.
+    /// Creates the directory if it is missing, with access for its owner only. Does nothing for a bucket: the bucket
+    /// must already exist.
     pub fn create(&self) -> anyhow::Result<()> {
         let Self::Directory(dir) = self else { return Ok(()) };
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("could not create {self}"))
@@ -62,8 +62,8 @@ impl Place {
         Ok(files)
     }
 
-    /// Writes the file `name` durably. `fill` receives a function to which it passes the content, piece by piece. If
-    /// `fill` fails, no file remains.
+    /// Writes the file `name` durably. `fill` produces the content, and passes it piece by piece to the given
+    /// `PieceWriter`. If `fill` fails, no file remains.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let written = match self {
             Self::Directory(dir) => Output::open(&dir.join(name)).and_then(|output| save_to(output, fill)),
@@ -84,10 +84,12 @@ impl Place {
         }
     }
 
-    /// Opens the full backup `name`, whose size is `bytes`. From a bucket, it is first downloaded to a temporary file
-    /// in `temporary_dir`. The outer error means that the download has failed, the inner one that the file is unusable.
+    /// Opens the file `name`, which is a full backup (an etcd snapshot) of size `bytes`. A file in a bucket is first
+    /// downloaded to a temporary file in `temporary_dir`. The outer error means that the download has failed, the inner
+    /// one that the file is unusable.
     ///
-    /// The checksum is verified in the background, so the caller must call [`EtcdFile::check`].
+    /// The snapshot's checksum is verified in the background. The caller must wait for the result with
+    /// [`EtcdFile::check`].
     pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
         if let Self::Directory(dir) = self {
             return Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground).map(|(file, _)| file));

@@ -1,8 +1,9 @@
 //! `daymark backup run`: the loop that backs up a running cluster to a directory or bucket (a [`Place`]).
 //!
-//! The [`Recorder`] watches all keys, and writes the events to a new file of changes at regular intervals. From time to
-//! time it also saves a full backup, which is a snapshot. A separate thread does that, so that the watch continues
-//! without a gap. The files that belong to one unbroken history of revisions are called a series.
+//! The [`Recorder`] watches all keys, and writes the events to a new file at regular intervals. Such a file is called a
+//! file of changes. From time to time the recorder also saves a full backup, which is a snapshot. A separate thread
+//! saves the snapshot, so that the watch continues without a gap. The files that belong to one unbroken history of
+//! revisions are called a series.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ const FILE_BYTES_MAX: usize = 32 << 20;
 /// cluster's history once writes succeed again.
 const PENDING_BYTES_MAX: usize = 512 << 20;
 /// A restore reads all changes since a full backup. So the next full backup is due when the changes reach half the size
-/// of the last one, but not before they reach this size.
+/// of the last full backup, but not before they reach this size.
 const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 /// How long a watch may stay silent although it has not reached the cluster's revision.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -48,7 +49,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The deletion of expired files gives up after this many failures, because each may take long if the place is down.
 const FAILED_DELETES_MAX: usize = 8;
 
-/// The message for a backup that ends before it has saved everything.
+/// The error message for a run that ends before it has saved all changes.
 pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
 
 /// When files are written and deleted.
@@ -108,7 +109,8 @@ struct Series {
 }
 
 impl Recorder {
-    /// Creates a recorder for the cluster that the connection flags `reach` name. Fails if `place` cannot be listed.
+    /// Creates a recorder that connects to a cluster with the client flags in `reach`. Fails if `place` cannot be
+    /// listed.
     pub fn new(runtime: &Background, reach: &ClientFlags, place: Place, schedule: Schedule) -> anyhow::Result<Self> {
         let newest = Catalog::read(&place)?.spans().iter().map(|span| span.to_time).max();
         let last_success = Arc::new(AtomicI64::new(newest.map_or(0, |time| time.0 / 1000)));
@@ -131,8 +133,9 @@ impl Recorder {
         })
     }
 
-    /// Returns the time up to which a restore is possible, in seconds since 1970, or 0 if there is no backup. The
-    /// recorder updates the shared value after each file of changes.
+    /// Returns a shared value that holds the time up to which a restore is possible, in seconds since 1970. The value
+    /// is 0 if there is no backup. Once the series has a full backup, the recorder updates the value after each file of
+    /// changes.
     pub fn last_success(&self) -> Arc<AtomicI64> {
         self.last_success.clone()
     }
@@ -170,9 +173,9 @@ impl Recorder {
         full.and(self.catch_up(series))
     }
 
-    /// Records until `stopped` receives a message. SIGTERM and SIGINT send one through `stop`, the other end of that
-    /// channel. Until then, it retries after any failure of the cluster or the place. It fails if it cannot save the
-    /// last changes.
+    /// Records until `stopped` receives a message. `stop` is the other end of that channel, and the recorder sends a
+    /// message through it on SIGTERM or SIGINT. Until a message arrives, the recorder retries after any failure of the
+    /// cluster or the place. Fails if the last changes cannot be saved.
     pub fn run(mut self, stop: mpsc::Sender<()>, stopped: mpsc::Receiver<()>) -> anyhow::Result<()> {
         self.stop = stopped;
         self.watch_signals(stop)?;
@@ -198,8 +201,9 @@ impl Recorder {
         outcome
     }
 
-    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next. It is
-    /// replaced only after its pending changes are written, because the cluster may no longer have them.
+    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next. The
+    /// series is replaced only after its pending changes are written, because the cluster may have lost or compacted
+    /// them.
     fn resume(&mut self, current: &mut Option<Series>) -> anyhow::Result<()> {
         if let Some(series) = current
             && let Err(error) = self.write(series)
@@ -371,7 +375,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Writes a file of changes. One without events still shows that nothing has changed until its time.
+    /// Writes a file of changes. A file without events is useful, too: it shows that nothing has changed.
     fn write(&self, series: &mut Series) -> anyhow::Result<()> {
         let pending = &mut series.pending;
         if pending.marks.is_empty() && pending.events.is_empty() {

@@ -1,9 +1,10 @@
-//! `daymark backup restore`: creates the data directory of one member from the files that `daymark backup run` has
-//! written, with the state at a given time or revision.
+//! `daymark backup restore`: creates the data directory of one member, with the state at a given time or revision. The
+//! input is what `daymark backup run` has written: full backups, which are snapshots, and files of changes, which hold
+//! watch events.
 //!
-//! This file chooses a full backup and the files of changes after it. The code of `daymark snapshot restore` then
-//! builds the directory from them. By default the restored cluster continues at a much higher revision, so that clients
-//! notice the restore.
+//! This module chooses a full backup and the files of changes that follow it. The code of `daymark snapshot restore`
+//! then builds the directory from them. By default the restored cluster continues at a much higher revision, and all
+//! earlier revisions count as compacted. A client that resumes a watch then gets an error instead of missing events.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -27,12 +28,13 @@ use crate::etcd_snapshot::restore::{NewDirectory, NewMember};
 use crate::etcd_snapshot::writer::Lease;
 
 /// A restored cluster continues at least this far above the newest revision in the backups. The gap must exceed the
-/// revisions that were lost with the old cluster, so that no client has seen a higher one. It covers eleven days of
-/// 1,000 writes a second.
+/// revisions that were lost with the old cluster, so that no client has seen a higher revision. The gap covers eleven
+/// days of 1,000 writes a second.
 const REVISION_GAP: i64 = 1_000_000_000;
 
-/// The backup notes the cluster's revision every second. If the last note before the wanted time is older than this, no
-/// backup was running, and the state at that time is unknown unless the next note has the same revision.
+/// Every second, the backup records a mark: the time and the cluster's revision. If the last mark before the wanted
+/// time is older than this, no backup was running, and the state at that time is unknown unless the next mark has the
+/// same revision.
 const MARK_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Threads that fetch and unpack files of changes. Each holds one file in memory.

@@ -1,4 +1,5 @@
-//! A small client for Amazon S3 and compatible object stores, which `daymark backup` uses for `s3://BUCKET/PREFIX`.
+//! A small client for Amazon S3 and compatible object stores. `daymark backup` uses this client for
+//! `s3://BUCKET/PREFIX`.
 //!
 //! A [`Bucket`] lists, reads, writes and deletes the objects ("files") below one prefix. Its methods block, and retry a
 //! request a few times if the store or the network fails temporarily.
@@ -81,8 +82,8 @@ struct Server {
 
 impl Bucket {
     /// Creates a client for `location`, which is `BUCKET/PREFIX`. The access key comes from the `AWS_*` environment
-    /// variables, and so does each setting that `flags` lack. Requests will run on `runtime`. This does not connect
-    /// yet.
+    /// variables. These variables also supply the settings that are missing from `flags`. Requests will run on
+    /// `runtime`. The client connects at its first request.
     pub fn open(location: &str, flags: &Flags, runtime: &Background) -> anyhow::Result<Self> {
         let variable =
             |names: &[&str]| names.iter().find_map(|name| env::var(name).ok().filter(|text| !text.is_empty()));
@@ -142,8 +143,8 @@ impl Bucket {
         }
     }
 
-    /// Uploads the file `name`. `fill` receives a function to which it passes the content, piece by piece. The file
-    /// appears in the bucket only if `fill` succeeds.
+    /// Uploads the file `name`. `fill` produces the content, and passes it piece by piece to the given `PieceWriter`.
+    /// The file appears in the bucket only if `fill` succeeds.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let mut upload = Upload { bucket: self, name, id: None, tags: Vec::new(), part: Vec::new(), part_bytes: None };
         let filled = fill(&mut |piece, remaining| {

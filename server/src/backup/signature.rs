@@ -1,5 +1,5 @@
-//! Signs the requests of the S3 client (`s3.rs`) with AWS Signature Version 4. It is written by hand because the
-//! libraries for it would add some forty crates.
+//! Signs the requests of the S3 client (`s3.rs`) with AWS Signature Version 4. Daymark implements the algorithm itself,
+//! because the existing libraries would add some forty crates.
 
 use std::collections::BTreeMap;
 

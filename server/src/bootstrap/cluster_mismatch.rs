@@ -1,15 +1,16 @@
-//! Writes the messages for an operator whose members have ended up in different clusters, usually because their
-//! `--initial-*` flags differed or they were restored from different snapshots.
+//! Builds the messages that tell an operator why members have ended up in different clusters. Usually the members had
+//! different `--initial-*` flags, or were restored from different snapshots. Both the flags and the snapshot determine
+//! the cluster id.
 //!
-//! The start of a member and its background check of the peers use these functions when a peer reports another cluster
-//! id. The functions compare two [`ClusterInfo`]s and return the likely cause and the remedy. In all of them, `ours` is
-//! the cluster of the local member and `theirs` is that of the peer.
+//! A member asks its peers for their cluster ids at startup, and later in the background. The member calls these
+//! functions when a peer reports another id. The functions compare two [`ClusterInfo`]s and return the likely cause and
+//! the remedy. In the parameters, `ours` is the cluster of the local member and `theirs` is that of the peer.
 
 use daymark_api::etcdserverpb as pb;
 
 use super::start_error::StartError;
 
-/// The id and the members of a cluster. A member sends this to any peer that asks, even to one from another cluster.
+/// The id and the members of a cluster. A member sends them to any peer that asks, even to a peer from another cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterInfo {
     pub cluster_id: u64,
@@ -27,13 +28,14 @@ pub struct LocalMember {
     pub data_dir: String,
 }
 
-/// Whether `cluster` has formed and serves clients. Its members publish their client URLs only then.
+/// Whether `cluster` has formed and serves clients. The function looks for client URLs, because members publish them
+/// only after the cluster has formed.
 pub fn is_serving(cluster: &ClusterInfo) -> bool {
     cluster.members.iter().any(|member| !member.client_ur_ls.is_empty())
 }
 
-/// Returns the error for a new member that must not create the cluster `ours`, because its peer at `url` already
-/// belongs to the running cluster `theirs`. The remedy says how to join that cluster instead.
+/// Returns the error that stops the new member `me` from creating the cluster `ours`. The cause is that the peer at
+/// `url` already belongs to the running cluster `theirs`. The remedy says how to join `theirs` instead.
 pub fn refuse(ours: &ClusterInfo, theirs: &ClusterInfo, url: &str, me: &LocalMember) -> StartError {
     let cause = format!(
         "the cluster runs already: {url} belongs to cluster {:x}, and the --initial flags would found another one ({})",
@@ -43,7 +45,8 @@ pub fn refuse(ours: &ClusterInfo, theirs: &ClusterInfo, url: &str, me: &LocalMem
     StartError::new(cause, format!("{}; for a cluster of its own, correct --initial-cluster", join(theirs, me)))
 }
 
-/// Returns `(cause, remedy)` for a peer that belongs to another cluster. `them` names the peer in these texts.
+/// Returns `(cause, remedy)` for a peer that belongs to another cluster. `them` is the name or URL by which the two
+/// texts refer to the peer.
 pub fn explain(ours: &ClusterInfo, theirs: &ClusterInfo, them: &str, me: &LocalMember) -> (String, String) {
     let remedy = match (is_serving(ours), is_serving(theirs)) {
         (false, true) => format!("stop this member, remove its data directory {}, and {}", me.data_dir, join(theirs, me)),
@@ -62,8 +65,8 @@ pub fn explain(ours: &ClusterInfo, theirs: &ClusterInfo, them: &str, me: &LocalM
     (format!("{them} belongs to another cluster: {}", difference(ours, theirs)), remedy)
 }
 
-/// Describes why the two clusters have different ids, as far as the ids and peer URLs show it: different `--initial-*`
-/// flags, or different snapshots.
+/// Describes why the two clusters have different ids: either their `--initial-*` flags or their snapshots differed. The
+/// function infers the cause from the ids and the member lists.
 pub fn difference(ours: &ClusterInfo, theirs: &ClusterInfo) -> String {
     // The upper half of a cluster id comes from the flags. A restore replaces the lower half.
     if ours.cluster_id >> 32 == theirs.cluster_id >> 32 {
@@ -84,8 +87,8 @@ pub fn difference(ours: &ClusterInfo, theirs: &ClusterInfo) -> String {
     }
 }
 
-/// Describes how the members in the `--initial-*` flags (`flags`) differ from those in the Raft log (`log`). The text
-/// goes into the warning that changed flags have no effect after the first start.
+/// Describes how the members in the `--initial-*` flags (`flags`) differ from those in the Raft log (`log`). A member
+/// ignores these flags after its first start. If the flags have changed, the member logs a warning with this text.
 pub fn ignored(flags: &ClusterInfo, log: &ClusterInfo) -> String {
     let (named, known) = (only_in(flags, log), only_in(log, flags));
     match (named.is_empty(), known.is_empty()) {

@@ -1,5 +1,6 @@
-//! A small DNS client for two lookups that the system's resolver does not offer. Discovery by DNS needs SRV records
-//! ([`look_up`]). The check of a peer's certificate needs all names of the peer's IP address ([`names_of`]).
+//! A small DNS client for two lookups that the system's resolver does not offer. [`look_up`] returns SRV records, from
+//! which `--discovery-srv` learns the initial members of a cluster. [`names_of`] returns all host names of an IP
+//! address, which a member compares with the names in a peer's certificate.
 //!
 //! The client uses the name servers and options in `/etc/resolv.conf`, and caches nothing.
 
@@ -83,8 +84,9 @@ pub async fn look_up(name: &str) -> Result<Vec<SrvRecord>, String> {
     failure.map_or(Ok(Vec::new()), Err)
 }
 
-/// Returns all host names of `address` by a reverse lookup. The list is empty if it has none. As in Go, `/etc/hosts`
-/// wins over the name servers. The caller has to apply a timeout.
+/// Returns all host names of `address` by a reverse lookup. The list is empty if the address has no name. As in Go's
+/// resolver, the name servers are queried only if `/etc/hosts` has no name for the address. The caller has to apply a
+/// timeout.
 pub async fn names_of(address: IpAddr) -> Result<Vec<String>, String> {
     let address = address.to_canonical();
     let names = names_in(&String::from_utf8_lossy(&read(HOSTS).await), address);

@@ -1,13 +1,15 @@
-//! Discovery by DNS (`--discovery-srv`), as in etcd. The domain has one SRV record for each founder, that is, each
-//! initial member of the new cluster. The records must exist before the members start. Each record gives a peer URL:
+//! Discovery by DNS (`--discovery-srv`), as in etcd. The flag names a domain. That domain has one SRV record for each
+//! founder, that is, each initial member of the new cluster. The records must exist before the members start. Each
+//! record gives a peer URL:
 //!
 //! ```text
 //! _etcd-server-ssl._tcp.example.org  SRV  0 0 2380 m1.example.org     https://m1.example.org:2380
 //! _etcd-server._tcp.example.org      SRV  0 0 2380 m1.example.org     http://m1.example.org:2380
 //! ```
 //!
-//! A member recognises its own record by the IP address and port. The records have no member names, so it calls the
-//! other members `0`, `1` and so on until they have started and published their names.
+//! A member resolves the host of each record. The record is its own if the IP address and port match one of its peer
+//! URLs. The records have no member names. So the member names the other founders `0`, `1` and so on, until they have
+//! started and published their names.
 
 use std::net::SocketAddr;
 
@@ -28,7 +30,7 @@ struct Peer {
     addresses: Vec<SocketAddr>,
 }
 
-/// Looks up the SRV records and returns the members that they name. Fails if no record leads to this member, `me`.
+/// Looks up the SRV records and returns the founders. Fails if no record matches a peer URL of this member, `me`.
 pub async fn find_founders(options: &DnsOptions, me: &MemberInfo) -> Result<Founders, StartError> {
     let mut own = Vec::new();
     for url in &me.peer_urls {

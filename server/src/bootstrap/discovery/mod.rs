@@ -1,6 +1,7 @@
 //! Finds the founders of a new cluster, that is, its initial members, if `--initial-cluster` does not name them. As in
-//! etcd, there are two ways: a discovery service (`service`) and DNS SRV records (`dns`). A member uses
-//! [`find_founders`] at its first start, and treats the result as its `--initial-cluster`.
+//! etcd, a member finds the founders either in DNS SRV records (`dns`) or through a discovery service (`service`). That
+//! service is another running cluster, in which each founder registers. A member uses [`find_founders`] at its first
+//! start, and treats the result as its `--initial-cluster`.
 
 mod dns;
 mod service;

@@ -1,13 +1,14 @@
 //! Discovery through a discovery service (`--discovery-endpoints`), as in etcd. The service is any running cluster of
-//! etcd or Daymark. At its first start, each member of the new cluster registers there and waits for the others:
+//! etcd or Daymark. At its first start, each member of the new cluster registers in the service and waits for the other
+//! members. The service holds these keys, where `<token>` is the value of `--discovery-token`:
 //!
 //! ```text
 //! /_etcd/registry/<token>/_config/size     the number of founders; the operator writes it
 //! /_etcd/registry/<token>/members/<id>     name=url,name=url of one member; the member writes it
 //! ```
 //!
-//! The first `size` members to register become the founders, the initial members of the new cluster. All members agree
-//! on who they are, because all see the same create revisions.
+//! The first `size` members to register become the founders, the initial members of the new cluster. The create
+//! revisions of the members' keys give the order of registration, so all members find the same founders.
 
 use std::future::Future;
 use std::time::Duration;
@@ -26,7 +27,7 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_secs(2);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Time between log lines of a member that waits for others.
 const REMINDER: Duration = Duration::from_secs(60);
-/// Shortest time between pings, whatever `--discovery-keepalive-time` is. Go's gRPC has the same, because
+/// Shortest time between pings, whatever `--discovery-keepalive-time` is. Go's gRPC has the same minimum, because
 /// servers close connections that ping more often.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 /// Errors that a retry does not solve.
@@ -37,7 +38,7 @@ const LASTING: [&str; 3] = [
 ];
 
 /// Registers this member, `me`, and waits without a timeout until all founders have registered. Returns the founders.
-/// Fails if the cluster is already full or another member has the same name.
+/// Fails if `size` other members have registered first, or if another founder has the same name as `me`.
 pub async fn find_founders(options: &DiscoveryOptions, me: &MemberInfo) -> Result<Founders, StartError> {
     let keepalive_interval = options.client.keepalive_interval.max(KEEPALIVE_TIME_MIN);
     let client = Client::new(Config { keepalive_interval, ..options.client.clone() }).map_err(|error| {
