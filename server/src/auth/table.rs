@@ -1,8 +1,9 @@
-//! The replicated table of users and roles, and the permissions that follow from them. It corresponds to etcd's auth
-//! store, and contains only bcrypt hashes of passwords.
+//! The replicated table of users and roles, and the permissions that follow from them. The table corresponds to etcd's
+//! auth store. It stores passwords only as bcrypt hashes. Its auth revision counts the changes made to it.
 //!
-//! The apply thread calls the changing methods of [`AuthTable`] for committed commands, and stores the records that the
-//! returned [`Touched`] names. Other threads get an immutable copy of the table, with which they authorize requests.
+//! One thread applies committed Raft commands. That thread calls the `&mut self` methods of [`AuthTable`]. Each returns
+//! a [`Touched`], which lists the records that the thread must then store or delete. Other threads get an immutable
+//! copy of the table, with which they authorize requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::error::Error;
 
 /// Authentication can be enabled only if this user exists.
 pub const ROOT_USER: &str = "root";
-/// The role that passes every check. It can be granted without being created.
+/// The role that passes every permission check. A user can be granted this role even if nobody has created it.
 pub const ROOT_ROLE: &str = "root";
 
 /// A user with the permissions of all of its roles.
@@ -36,8 +37,8 @@ pub struct User {
 
 /// All users and roles at one auth revision. Cloning is cheap, because the clone shares the records.
 ///
-/// Invariants: `revision >= 1`, and every change except `enable` increases it; the roles of a user are sorted
-/// and unique; `read` and `write` of a user are the union of the permissions of its existing roles.
+/// Invariants: `revision >= 1`, and every change except `enable` increases it; the roles of a user are sorted and
+/// unique; a user's `read` and `write` key ranges are the union of the permissions of that user's existing roles.
 #[derive(Clone, Debug)]
 pub struct AuthTable {
     enabled: bool,
@@ -90,12 +91,12 @@ impl User {
         &self.record.roles
     }
 
-    /// Whether the user has no password. Such a user needs a certificate.
+    /// Whether the user has no password. Such a user can authenticate only with a TLS client certificate.
     pub fn has_no_password(&self) -> bool {
         self.record.options.is_some_and(|options| options.no_password)
     }
 
-    /// The bcrypt hash. No password matches an empty one.
+    /// The bcrypt hash of the user's password. If the hash is empty, no password matches it.
     pub fn password_hash(&self) -> &Bytes {
         &self.record.password
     }
@@ -154,8 +155,8 @@ impl AuthTable {
         self.roles.keys().map(text).collect()
     }
 
-    /// The permissions of a role, for `RoleGet`. For the root role, it reports read and write access to all keys,
-    /// whatever the record holds.
+    /// The permissions of a role, for `RoleGet`. For the root role, the result is read and write access to all keys,
+    /// whatever the role's record holds.
     pub fn permissions(&self, role: &str) -> Result<Vec<Permission>, Error> {
         let record = self.role(role.as_bytes()).ok_or(Error::RoleNotFound)?;
         if role != ROOT_ROLE {
@@ -189,7 +190,7 @@ impl AuthTable {
     }
 
     /// Adds a user with the `hashed_password` of the request. The field `password` is ignored, because the Auth service
-    /// has hashed it before it proposed the command.
+    /// hashes the password before proposing the command.
     pub fn add_user(&mut self, request: &pb::AuthUserAddRequest) -> Result<Touched, Error> {
         if request.name.is_empty() {
             return Err(Error::UserNameEmpty);
@@ -221,7 +222,7 @@ impl AuthTable {
         Ok(self.replace_user(authpb::User { password, ..user.record.clone() }))
     }
 
-    /// Grants a role to a user. To grant it again changes nothing.
+    /// Grants a role to a user. Nothing changes if the user already has the role.
     pub fn grant_role(&mut self, user: &str, role: &str) -> Result<Touched, Error> {
         let record = &self.user(user.as_bytes()).ok_or(Error::UserNotFound)?.record;
         if role != ROOT_ROLE && self.role(role.as_bytes()).is_none() {
@@ -277,9 +278,9 @@ impl AuthTable {
         Ok(self.changed(&holders, &[role]))
     }
 
-    /// Adds a permission, or changes the type of one with the same range. As in etcd, only the first permission
-    /// with the same key is compared. If its range end differs, the new permission is added, even if the same
-    /// range follows later.
+    /// Adds a permission to a role. If the role already has a permission with the same range, changes that permission's
+    /// type instead. As in etcd, only the role's first permission with the same start key is compared. If that one has
+    /// another range end, the new permission is added, even if a later permission of the role has the same range.
     pub fn grant_permission(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Result<Touched, Error> {
         let given = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
         if !is_valid_range(&given.key, &given.range_end) {
@@ -302,7 +303,7 @@ impl AuthTable {
         Ok(self.replace_role(role))
     }
 
-    /// Removes every permission with exactly that range.
+    /// Removes from a role every permission whose range is exactly the range in the request.
     pub fn revoke_permission(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Result<Touched, Error> {
         let mut role = self.role(request.role.as_bytes()).ok_or(Error::RoleNotFound)?.clone();
         let before = role.key_permission.len();

@@ -1,8 +1,8 @@
-//! Auth tokens, which `Authenticate` returns and every later request carries. [`Tokens`] issues them and finds the user
-//! of a token. As in etcd, `--auth-token` selects one of two kinds:
+//! Auth tokens. A client logs in with `Authenticate`, receives a token, and sends it with every later request.
+//! [`Tokens`] issues tokens and finds the user of a token. As in etcd, `--auth-token` selects one of two token kinds:
 //!
 //! - A simple token has the form `<random letters>.<log index>`. The login is replicated through Raft, and each member
-//!   keeps the token in memory until it has been unused for its TTL.
+//!   keeps the token in memory until the token has been unused for its TTL.
 //! - A JSON web token ([`super::jwt`]) contains the signed user name, so it needs no replication.
 //!
 //! With an empty `--auth-token` there are no tokens, so only certificates identify users.
@@ -57,11 +57,11 @@ impl Clock for SystemClock {
     }
 }
 
-/// The parsed value of `--auth-token`, which selects the kind of tokens. Two values are equal if their options are; the
-/// contents of key files are not compared.
+/// The parsed value of `--auth-token`, which selects the kind of tokens. Two values are equal if their options are
+/// equal; the contents of key files are not compared.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum TokenSpec {
-    /// Random letters, which every member keeps in memory with their user.
+    /// Simple tokens. Every member keeps each token and the name of its user in memory.
     #[default]
     Simple,
     /// JSON web tokens, with the keys and options for signing them.
@@ -85,7 +85,7 @@ impl std::error::Error for TokenSpecError {}
 impl FromStr for TokenSpec {
     type Err = TokenSpecError;
 
-    /// With `jwt` it also reads the key files.
+    /// Parses a value of `--auth-token`. For the kind `jwt`, this also reads the key files.
     fn from_str(text: &str) -> Result<Self, TokenSpecError> {
         let (kind, options) = text.split_once(',').map_or((text, None), |(kind, options)| (kind, Some(options)));
         match (kind, options) {
@@ -103,10 +103,10 @@ impl FromStr for TokenSpec {
 /// The caller that a valid token identifies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// The user who logged in. It may have been deleted since.
+    /// The name of the user who logged in. The user may have been deleted since.
     pub user: Bytes,
-    /// The auth revision (etcd's counter of changes to users and roles) at which the caller counts as authenticated. It
-    /// is the current revision for a simple token, and the revision at the login for a JSON web token.
+    /// The auth revision (etcd's counter of changes to users and roles) at which the caller counts as authenticated.
+    /// For a simple token, this is the current auth revision. For a JSON web token, it is the one at the login.
     pub auth_revision: u64,
 }
 
@@ -115,14 +115,14 @@ pub struct Verified {
 pub enum TokenProblem {
     /// Unknown, expired, malformed, or signed by somebody else.
     Invalid,
-    /// The token was assigned at this log index, which this member has not applied yet. Retry once it has.
+    /// The simple token contains this log index, which this member has not applied yet. Retry after it is applied.
     WaitFor(u64),
 }
 
 /// The tokens of one member, shared by the threads that serve clients and the thread that applies commands.
 ///
-/// Simple tokens are spread over sixteen shards, each with its own lock. Every request takes the read lock of one
-/// shard, and applying a login takes the write lock.
+/// Simple tokens are spread over sixteen shards, each with its own lock. Verifying a token takes the read lock of one
+/// shard, and applying a login takes the write lock of one shard.
 ///
 /// Memory is bounded: each shard holds at most `TOKENS_MAX / SHARDS` simple tokens, and the cache of verified JSON web
 /// tokens holds at most `JWT_CACHE_MAX`.
@@ -149,7 +149,7 @@ impl Tokens {
         Self::with_clock(spec, simple_ttl, Arc::new(SystemClock(Instant::now())))
     }
 
-    /// Like [`Tokens::new`], with other clocks.
+    /// Like [`Tokens::new`], but reads the time from `clock`.
     pub fn with_clock(spec: TokenSpec, simple_ttl: Duration, clock: Arc<dyn Clock>) -> Self {
         let kind = match spec {
             TokenSpec::Simple => {
@@ -170,8 +170,8 @@ impl Tokens {
         }
     }
 
-    /// Returns the random letters for a new simple token, or `None` if this member uses no simple tokens. When the
-    /// login is applied, a dot and its log index are appended, which makes the token unique.
+    /// Returns the random letters for a new simple token, or `None` if this member uses no simple tokens. Applying the
+    /// login appends a dot and the login's log index to the letters. The index makes the token unique.
     pub fn new_simple_letters(&self) -> Option<String> {
         const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
         let Kind::Simple(_) = &self.kind else { return None };
@@ -200,8 +200,8 @@ impl Tokens {
     /// Signs a JSON web token for a user, valid from `now`. `auth_revision` is the auth revision at the login.
     ///
     /// # Errors
-    /// [`Error::TokenVerifyOnly`] if this member has no private key, and [`Error::AuthenticationFailed`] if it uses no
-    /// tokens.
+    /// [`Error::TokenVerifyOnly`] if this member has no private key, and [`Error::AuthenticationFailed`] if tokens are
+    /// turned off.
     pub fn issue_jwt(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         match &self.kind {
             Kind::Simple(_) => Err(Error::Internal("a signed token was asked for, but tokens are simple".into())),
@@ -237,7 +237,8 @@ impl Tokens {
         }
     }
 
-    /// Revokes all simple tokens. Called when authentication is disabled, or a snapshot brings another auth revision.
+    /// Revokes all simple tokens. Called when authentication is disabled, and when this member installs a Raft snapshot
+    /// whose auth revision differs from the member's.
     pub fn drop_all(&self) {
         if let Kind::Simple(table) = &self.kind {
             table.retain(|_| false);

@@ -1,9 +1,10 @@
-//! The background task that proposes `BookmarkTick` commands to Raft. A bookmark is a named, replicated position from
-//! which a client resumes a watch, and the cluster stores the events after it. Applying a command must not read a
-//! clock, so a tick carries the leader's time, by which bookmarks measure how far their clients lag. A tick also
-//! deletes stored events that no bookmark needs any more.
+//! The background task that proposes `BookmarkTick` commands (ticks) to Raft. A bookmark is a named, replicated
+//! position from which a client resumes a watch. The cluster stores the events that follow this position.
 //!
-//! Only the leader proposes ticks, and only while one would change something. So idle bookmarks add nothing to the log.
+//! A bookmark measures in seconds how far its client lags. A member must not read a clock while it applies a
+//! command, so a tick carries the leader's time. A tick also deletes stored events that no bookmark needs any more.
+//!
+//! Only the leader proposes ticks, and only if a tick would change something. So idle bookmarks add nothing to the log.
 
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ pub async fn run(reader: &Reader, proposer: &Proposer) -> Error {
     }
 }
 
-/// Reads all bookmarks from storage, on the thread pool. Returns `None` if no bookmark was ever created.
+/// Reads all bookmarks from storage, on the thread pool of `reader`. Returns `None` if no bookmark was ever created.
 pub async fn listing(reader: &Reader) -> Result<Option<Listing>, Error> {
     let keyspace = reader.published.keyspace.clone();
     if keyspace.meta(rows::LAST_ID)?.is_none() {

@@ -1,6 +1,7 @@
-//! Automatic compaction of the key history (`--auto-compaction-mode`), which keeps either a number of revisions or the
-//! revisions of a period. Every member runs the task [`run`], but only the leader proposes compactions, as a client
-//! would. [`Plan`] decides when and at which revision; it is given the time, so tests need no clock.
+//! Automatic compaction of the key history (`--auto-compaction-mode`). It keeps either a fixed number of the newest
+//! revisions, or all revisions of a recent period. Every member runs the task [`run`], but only the leader proposes
+//! compactions. [`Plan`] decides when to compact, and at which revision. The caller passes the time to the plan, so
+//! tests need no clock.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -55,8 +56,8 @@ pub enum Plan {
     /// Keep the newest `keep` revisions.
     Revision { keep: i64 },
     /// Keep the revisions of the last `period`. `samples` records which revision was current at which time, oldest
-    /// first. It covers one period and one earlier sample. The next compaction is due at `next`, which is `None` before
-    /// the first sample.
+    /// first. The list holds the samples of the last `period` and one earlier sample. The next compaction is due at
+    /// `next`, which is `None` before the first sample.
     Periodic { period: Duration, samples: VecDeque<(Instant, i64)>, next: Option<Instant> },
 }
 
@@ -79,7 +80,7 @@ impl Plan {
     }
 
     /// Records that `revision` is current at `now`. Returns the revision to compact at, if a compaction is due. The
-    /// compaction stays due until [`Plan::on_compacted`].
+    /// compaction stays due until the caller calls [`Plan::on_compacted`].
     pub fn on_sample(&mut self, now: Instant, revision: i64) -> Option<i64> {
         match self {
             Self::Revision { keep } => Some(revision - *keep).filter(|revision| *revision > 0),
@@ -95,7 +96,7 @@ impl Plan {
         }
     }
 
-    /// Records that the compaction that was due at the time `now` is done.
+    /// Records that the due compaction is done. `now` is the time of the sample at which it was found to be due.
     pub fn on_compacted(&mut self, now: Instant) {
         if let Self::Periodic { period, next, .. } = self {
             *next = Some(now + (*period).min(PERIODIC_INTERVAL_MAX));

@@ -1,14 +1,14 @@
 //! Detects corruption by comparing hashes of the keyspace between members. The leader runs the periodic checks with
 //! [`run`], and raises etcd's CORRUPT alarm for a member that differs. The trait [`Cluster`] provides the hashes.
 //!
-//! A hash has one of two sources ([`HashSource`]). The kept hash is updated by every write, so it is cheap to get. The
-//! hash of all records is computed by reading the whole keyspace, so it also reveals damage to the stored data.
+//! A member has two hashes of its keyspace ([`HashSource`]). Every write updates the *kept hash*, so it is cheap to
+//! get. The *hash of all records* is computed by reading the whole keyspace, so it also reveals damage to stored data.
 //!
 //! | enabled by | when | compares |
 //! |---|---|---|
 //! | `--corrupt-check-time` | periodically | all members' hashes of all records; also the leader's two hashes |
 //! | feature gate `CompactHashCheck` | periodically | all members' kept hashes |
-//! | feature gate `InitialCorruptCheck` | at a start ([`may_serve`]) | own hash of all records with all kept hashes |
+//! | feature gate `InitialCorruptCheck` | at startup ([`may_serve`]) | own hash of all records, peers' kept hashes |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use futures_util::future::{join, join_all};
 use crate::error::Error;
 use crate::peers::{HashSource, MemberHash};
 
-/// What a check needs from the member that it runs on. Tests replace it with a fake cluster.
+/// The operations that a check needs from the member that runs it. Tests implement this trait with a fake cluster.
 #[expect(async_fn_in_trait, reason = "all on the first net thread")]
 pub trait Cluster {
     /// The ids of the other members.
@@ -29,9 +29,9 @@ pub trait Cluster {
     fn leads(&self) -> bool;
     /// The hash of this member at `revision`; 0 means the current revision.
     async fn own(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error>;
-    /// Asks another member for its hash at `revision`. If that member is behind, it waits a moment for the revision.
+    /// Asks another member for its hash at `revision`. A member that is behind waits briefly to reach that revision.
     async fn of(&self, member_id: u64, revision: i64, source: HashSource) -> Result<MemberHash, Error>;
-    /// Waits until this member has applied everything that was acknowledged before.
+    /// Waits until this member has applied every write that the cluster acknowledged before this call.
     async fn barrier(&self) -> Result<(), Error>;
     /// Raises the CORRUPT alarm for a member. The id 0 means that members differ, but it is unknown which is wrong.
     async fn raise(&self, member_id: u64) -> Result<(), Error>;
@@ -53,11 +53,11 @@ pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) 
     }
 }
 
-/// Compares the hashes of all members once, and raises the CORRUPT alarm for those that differ. Returns the last
-/// revision at which all members answered and agreed: the one just compared, or else `checked`.
+/// Compares the hashes of all members once, and raises the CORRUPT alarm for the members that differ. Returns the
+/// compared revision if all members answered and agreed. Otherwise returns `checked`.
 ///
-/// `checked` is the result of the previous call, or 0 at the first call. If the revision has not changed since, kept
-/// hashes are not compared again.
+/// `checked` is the result of the previous call, or 0 at the first call. If `source` selects the kept hash and the
+/// current revision is still `checked`, nothing is compared.
 pub async fn check(cluster: &impl Cluster, source: HashSource, checked: i64) -> Result<i64, Error> {
     // This is cheap, and gives the revision at which to read the records.
     let kept = cluster.own(0, HashSource::Kept).await?;
@@ -138,9 +138,10 @@ fn judge(hashes: &BTreeMap<u64, u128>, members: usize) -> Vec<u64> {
     }
 }
 
-/// Decides whether a starting member may serve clients although some members have a different hash. It may if a
-/// majority of the voters agree with it. The arguments count all voters, those that agree (including the member
-/// itself), and those that have not answered. Returns `None` if the result depends on the missing answers.
+/// Decides whether a starting member may serve clients although some members have a different hash. The member may
+/// serve if a majority of the voters have the same hash as it has. `voters` counts all voters. `agreeing` counts the
+/// voters with that hash, including the starting member. `silent` counts the voters that have not answered. Returns
+/// `None` if the result depends on the missing answers.
 pub fn may_serve(voters: usize, agreeing: usize, silent: usize) -> Option<bool> {
     let majority = voters / 2 + 1;
     match agreeing >= majority {

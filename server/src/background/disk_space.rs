@@ -1,9 +1,9 @@
 //! Monitors the free space on the volumes to which this member writes. A timer thread calls [`DiskSpaceWatch::step`],
 //! which rates the space as ok, low or exhausted ([`DiskSpace`]) and stores the result in the member's shared state.
-//! The front end then refuses writes that add data while space is low, and deletes too while it is exhausted.
+//! While space is low, the member refuses writes that add data. While space is exhausted, it also refuses deletes.
 //!
-//! That thread does no other disk work, so a long flush cannot hide that the disk fills up. [`super::upkeep`] frees
-//! space.
+//! The timer thread does no other disk work, so a long RocksDB flush cannot delay a check. This module only measures
+//! space; [`super::upkeep`] frees it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub struct Directory {
     pub reserve_bytes: u64,
     /// Below this free space, deletes are refused, too.
     hard_reserve_bytes: u64,
-    /// The size of its volume.
+    /// The size of the volume that holds the directory.
     pub volume_bytes: u64,
     /// From the last successful check.
     free_bytes: u64,
@@ -44,7 +44,7 @@ impl Directory {
         Self { path, reserve_bytes, hard_reserve_bytes, volume_bytes, free_bytes: u64::MAX, failed_checks: 0 }
     }
 
-    /// Logs a warning if the volume is so small that writes will soon be refused, even if space is freed.
+    /// Logs a warning if the volume is so small that writes will soon be refused, even if the operator frees space.
     pub fn warn_if_small(&self) {
         if self.volume_bytes < limits::VOLUME_BYTES_MIN {
             let (directory, volume_bytes) = (self.path.display(), self.volume_bytes);
@@ -96,13 +96,13 @@ pub struct DiskSpaceWatch {
     /// The directories to check. The first holds the database and the last holds the Raft log; one may hold both.
     pub directories: Vec<Directory>,
     pub free_bytes: FreeBytes,
-    /// Returns whether the write-ahead log has its next segment file or can create it. If not, space is exhausted.
+    /// Returns whether the Raft log has its next segment file or can create it. If not, space counts as exhausted.
     pub log_has_space: Box<dyn Fn() -> bool + Send>,
 }
 
 impl DiskSpaceWatch {
-    /// Measures the free space of each directory once, and publishes the worst result. Fails only if a directory has
-    /// been missing for several seconds.
+    /// Measures the free space of each directory once, and stores the worst rating in `published`. Fails only if a
+    /// directory has been missing for several seconds.
     pub fn step(&mut self) -> Result<()> {
         let mut worst = if (self.log_has_space)() { DiskSpace::Ok } else { DiskSpace::Exhausted };
         let mut at = None;

@@ -1,6 +1,7 @@
-//! The background task that revokes expired leases. It regularly asks the [`Lessor`], which tracks the deadlines, for
-//! the leases that have expired, and proposes their revocation to Raft. It also proposes checkpoints, which record the
-//! remaining time of long leases for the next leader. Every member runs the task, but only the leader proposes.
+//! The background task that revokes expired leases. The [`Lessor`] tracks the deadlines of leases. The task regularly
+//! asks it which leases have expired, and proposes their revocation to Raft. The task also proposes checkpoints. A
+//! checkpoint records the remaining time of a lease with a long TTL, so that the next leader does not restart the full
+//! TTL. Every member runs the task, but only the leader proposes.
 
 use daymark_raft::Handle;
 use daymark_storage::{Result, StorageError};
@@ -22,8 +23,8 @@ const RETRY_CHECKS: u32 = 10;
 
 /// A command that [`run`] asks its `propose` callback to replicate.
 pub enum Proposal {
-    /// Revokes expired leases. The callback may skip some of them, which are then proposed again later. Its result
-    /// lists only those that it skipped because the disk has no space for deleting their keys.
+    /// Revokes expired leases. The callback may skip some leases, and the task proposes those again later. The callback
+    /// returns the id of a skipped lease only if the disk has no space for deleting that lease's keys.
     Expire(LeaseExpire),
     /// Records the remaining time of leases.
     Checkpoint(LeaseCheckpoint),
@@ -32,11 +33,11 @@ pub enum Proposal {
 /// The result of a proposal: the ids of the expired leases that were skipped for lack of disk space.
 pub type Proposed = std::result::Result<Vec<i64>, crate::error::Error>;
 
-/// Revokes expired leases and writes checkpoints of the others while this member leads. `propose` replicates a command
-/// and waits for its result. Returns only if the storage fails.
+/// While this member leads, revokes expired leases and proposes checkpoints for long leases that have not expired.
+/// `propose` replicates a command and waits for its result. `run` returns only if the storage fails.
 ///
-/// Only one proposal is in flight at a time. So no revocation is proposed twice, and other commands can come between
-/// the log entries if many leases expire at once.
+/// Only one proposal is in flight at a time. So a revocation that is in flight is not proposed again. And if many
+/// leases expire at once, other commands can enter the log between the revocations.
 pub async fn run(
     lessor: &Lessor,
     published: &Published,

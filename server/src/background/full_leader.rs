@@ -1,5 +1,5 @@
 //! The background task that moves leadership away from a member whose disk is full. Such a leader refuses the writes of
-//! the whole cluster. Once a member with free space leads, only the clients of the full member are refused.
+//! the whole cluster. Once a member with free space leads, only writes sent to the member with the full disk fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a member may take to report its disk space.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Watches this member's disk space, and hands over leadership when the disk is full. Never returns.
+/// Watches this member's disk space. If the disk is full while this member leads, transfers leadership to an up-to-date
+/// voter with free space. Never returns.
 pub async fn run(published: Arc<Published>, raft: Handle) {
     loop {
         published.activity.pause(CHECK_INTERVAL).await;

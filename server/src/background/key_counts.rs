@@ -1,9 +1,8 @@
-//! Keeps the key count index up to date. The index holds the number of keys in each of many key intervals, so that a
-//! `Range` request can count keys without reading its whole range. While it is out of date, counts are correct but
-//! slower.
+//! Keeps the key count index up to date. The index divides the keyspace into many intervals and holds the number of
+//! keys in each. With the index, a `Range` request can count keys without reading its whole range. While the index is
+//! out of date, counting takes longer, but the results are still correct.
 //!
-//! A timer thread calls [`KeyCountKeeper::step`] regularly. The work has its own thread, because it reads from the
-//! disk.
+//! A dedicated timer thread calls [`KeyCountKeeper::step`] regularly, because a step reads from the disk.
 
 use std::sync::Arc;
 
@@ -30,7 +29,8 @@ impl KeyCountKeeper {
         Self { published, stored_at }
     }
 
-    /// Updates a part of the index. Stores the index if many bytes were written since it was last stored.
+    /// Updates a part of the index. Also stores the index, if many bytes were written to the keyspace since the index
+    /// was last stored.
     pub fn step(&mut self) -> Result<()> {
         let keyspace = &self.published.keyspace;
         if keyspace.maintain_key_counts(READS_PER_STEP)? {

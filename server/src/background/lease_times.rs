@@ -1,9 +1,9 @@
-//! The data structure inside the [`Lessor`](super::lessor::Lessor): the deadline of every lease, and the queues of
-//! leases that are due to expire or due for a checkpoint. A checkpoint records a lease's remaining time in the
-//! replicated lease table, so that a new leader does not restart the full TTL. A grant number tells apart leases that
-//! have used the same id.
+//! The data structure inside the [`Lessor`](super::lessor::Lessor), which tracks when leases expire. The structure
+//! holds the deadline of every lease, a queue of expiries and a queue of checkpoints. A checkpoint records a lease's
+//! remaining time in the replicated lease table, so that a new leader does not restart the full TTL. Each lease also
+//! has a grant number, which distinguishes it from earlier and later leases with the same id.
 //!
-//! The lessor does the locking and reads the clock. Every `now` here is in milliseconds on the lessor's monotonic
+//! The lessor locks this structure and reads the clock. Every `now` here is in milliseconds on the lessor's monotonic
 //! clock.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -76,15 +76,16 @@ impl LeaseTimes {
         Self { checkpoint_ms, ..Self::default() }
     }
 
-    /// Records that this member is the leader in `term`. If it has just become the leader, or was interrupted, this
-    /// also adjusts the deadlines so that no lease ends early:
+    /// Records that this member is the leader in `term`. If the member has just become the leader, or resumes after an
+    /// interruption, this method also adjusts the deadlines so that no lease expires early:
     ///
-    /// - In a new term, the previous leader's renewals are unknown. Each lease gets its full TTL, or the remaining time
-    ///   of its checkpoint, plus `grace`.
-    /// - In the same term, all renewals are known. If clients could not renew for a while, because the quorum did not
-    ///   answer or the process was suspended, the deadlines move by that time.
+    /// - In a new term, the previous leader's renewals are unknown. Each lease gets the remaining time in its
+    ///   checkpoint, or its full TTL if it has no checkpoint. `grace` is added to either time.
+    /// - In the same term, all renewals are known. But clients could not renew during the interruption, because the
+    ///   quorum did not answer or the process was suspended. Each deadline moves by the length of the interruption.
     ///
-    /// In both cases, a lease that has expired and already lost some of its keys is due at once.
+    /// The keys of an expired lease may be deleted in several steps. If those steps have begun, the lease gets no more
+    /// time in either case, and its revocation is due at once.
     pub fn lead(&mut self, term: u64, now: u64, grace: Duration) {
         // A caller with an older term was delayed after it had read the term.
         if term < self.term {
@@ -134,9 +135,9 @@ impl LeaseTimes {
         }
     }
 
-    /// Removes the checkpoints that are due from the schedule, for at most `max` leases, and returns them as a command.
-    /// If a checkpoint was applied only after its lease had been renewed, the command also resets it: a remaining time
-    /// of 0 stands for the full TTL.
+    /// Removes the due checkpoints of at most `max` leases from the queue, and returns them as one command. The command
+    /// also resets each checkpoint that was applied after a renewal had made it stale. To reset a checkpoint, the
+    /// command sets its remaining time to 0, which stands for the full TTL.
     pub fn take_checkpoints(&mut self, now: u64, max: usize) -> LeaseCheckpoint {
         let mut due = LeaseCheckpoint::default();
         while due.ids.len() < max
@@ -165,8 +166,8 @@ impl LeaseTimes {
         due
     }
 
-    /// Returns the grant number of lease `id` if it has a checkpoint, applied or only proposed, that a renewal must
-    /// reset. Otherwise a new leader would shorten the renewed lease to the time in that checkpoint.
+    /// Returns the grant number of lease `id` if the lease has an applied or proposed checkpoint. A renewal must reset
+    /// that checkpoint. Otherwise a new leader would shorten the renewed lease to the time in the checkpoint.
     pub fn stale_checkpoint(&self, id: i64) -> Option<u64> {
         let timed = self.leases.get(&id)?;
         (timed.checkpoint_secs != 0 || timed.proposed == Proposed::UnderWay).then_some(timed.grant)
@@ -245,9 +246,9 @@ impl LeaseTimes {
         }
     }
 
-    /// Replaces all leases after this member has missed changes of the lease table. The time of each lease restarts at
-    /// `now`, because its id may have been revoked and granted again meanwhile, and the new lease must not inherit the
-    /// old deadline. A lease may thus live longer, but never shorter.
+    /// Replaces all leases after this member has missed changes of the lease table. The countdown of each lease
+    /// restarts at `now`. The reason is that a lease may have been revoked meanwhile and its id reused, and the new
+    /// lease must not inherit the old deadline. A lease may thus expire late, but never early.
     pub fn replace(&mut self, leases: Vec<LeaseRecord>, now: u64) {
         let before = std::mem::take(&mut self.leases);
         self.ends.clear();
@@ -293,8 +294,8 @@ impl LeaseTimes {
         self.leases.iter().map(|(id, timed)| (timed.deadline_ms, timed.grant, *id)).collect()
     }
 
-    /// Removes at most `max` expired leases from the expiry queue, the longest expired first, and returns them ordered
-    /// by id. They can no longer be renewed. The caller proposes their revocation and then calls
+    /// Removes at most `max` expired leases from the expiry queue, starting with the earliest entry. Returns them
+    /// ordered by id. These leases cannot be renewed any more. The caller proposes their revocation and then calls
     /// [`LeaseTimes::put_back`].
     pub fn take_expired(&mut self, now: u64, max: usize) -> Vec<GrantedLease> {
         let mut due = Vec::new();
@@ -315,7 +316,7 @@ impl LeaseTimes {
         due
     }
 
-    /// Queues the leases of `due` for expiry again, if they still exist. Returns how many no longer exist.
+    /// Puts the leases in `due` back into the expiry queue, if they still exist. Returns how many of them are gone.
     pub fn put_back(&mut self, due: &[GrantedLease]) -> usize {
         let mut gone = 0;
         for due in due {

@@ -1,9 +1,10 @@
 //! The lessor tracks the deadlines of leases on the leader's clock, like etcd's type of the same name. The Lease
-//! service asks it to renew leases and for their remaining time. The task in [`super::expiry`] asks it which leases
-//! have expired, and proposes their revocation.
+//! service calls the lessor to renew leases and to read their remaining time. The task in [`super::expiry`] asks the
+//! lessor which leases have expired, and proposes their revocation.
 //!
-//! Renewals are kept only in the leader's memory. Grants, revocations and checkpoints (records of a lease's remaining
-//! time) go through Raft into the lease table, and the lessor of every member follows the changes of that table.
+//! Renewals are kept only in the leader's memory. Grants, revocations and checkpoints go through Raft into the
+//! replicated lease table. A checkpoint records the remaining time of a lease, so that a new leader does not restart
+//! the full TTL. The lessor of every member follows the changes of the lease table.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,14 +38,14 @@ pub struct Remaining {
     pub remaining_secs: i64,
 }
 
-/// A lease id and the number of its grant. The number tells apart leases that have used the same id.
+/// A lease id and a grant number. Each grant gets a new number, which tells apart leases that have used the same id.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GrantedLease {
     pub id: i64,
     pub grant: u64,
 }
 
-/// The deadlines of all leases. A member has one lessor, which the threads that serve clients share.
+/// The deadlines of all leases. A member has one lessor, and all threads that serve clients share it.
 ///
 /// Methods that take a `term: u64` may only be called on the leader of that term. Methods fail only if the lease table
 /// cannot be read from storage.
@@ -66,13 +67,13 @@ struct Counts {
 }
 
 impl Lessor {
-    /// Creates a lessor without checkpoints, which follows the lease table in `published`, the member's shared state.
-    /// `election` is the election timeout; a new leader extends every lease by that time.
+    /// Creates a lessor that makes no checkpoints. The lessor follows the lease table in `published`, the member's
+    /// shared state. `election` is the election timeout; a new leader extends every lease by that time.
     pub fn new(published: Arc<Published>, election: Duration) -> Arc<Self> {
         Self::with_checkpoints(published, election, None)
     }
 
-    /// Like [`Lessor::new`]. If `interval` is set, leases with a longer TTL get a checkpoint at that interval.
+    /// Like [`Lessor::new`]. If `interval` is set, each lease whose TTL exceeds it gets a checkpoint once per interval.
     pub fn with_checkpoints(published: Arc<Published>, election: Duration, interval: Option<Duration>) -> Arc<Self> {
         let checkpoint_ms = interval.map(|interval| interval.as_millis() as u64);
         Arc::new(Self {
@@ -110,8 +111,8 @@ impl Lessor {
         Ok(times.remaining(id, now))
     }
 
-    /// Catches up with the changes of the lease table, which starts the TTL of newly granted leases. `term` is the
-    /// current term if this member leads, and otherwise `None`.
+    /// Catches up with the changes of the lease table. The TTL of a newly granted lease starts when the lessor sees the
+    /// grant. `term` is the current term if this member leads, and otherwise `None`.
     pub fn look(&self, term: Option<u64>) -> Result<()> {
         match term {
             Some(term) => self.lead(term).map(drop),
@@ -139,9 +140,9 @@ impl Lessor {
         Ok(leases.into_iter().map(|(_, _, id)| id).collect())
     }
 
-    /// Returns the command that resets the checkpoint of lease `id`, or `None` if it has no checkpoint, applied or
-    /// proposed. The command must be replicated before a renewal is acknowledged. Otherwise a new leader would shorten
-    /// the renewed lease to the time in the checkpoint.
+    /// Returns the command that resets the checkpoint of lease `id`, or `None` if the lease has neither an applied nor
+    /// a proposed checkpoint. The command must be replicated before a renewal is acknowledged. Otherwise a new leader
+    /// would shorten the renewed lease to the time in the checkpoint.
     pub fn stale_checkpoint(&self, id: i64) -> Result<Option<LeaseCheckpoint>> {
         let mut times = self.times.lock();
         self.follow(&mut times)?;
@@ -149,7 +150,8 @@ impl Lessor {
         Ok(grant.map(|grant| LeaseCheckpoint { ids: vec![id], grants: vec![grant], remaining_secs: vec![0], term: 0 }))
     }
 
-    /// Takes the checkpoints that are due, for at most `max` leases, as a command that the caller must propose.
+    /// Dequeues the due checkpoints of at most `max` leases. Returns them as one command, which the caller must
+    /// propose.
     pub fn take_checkpoints(&self, term: u64, max: usize) -> Result<LeaseCheckpoint> {
         let (mut times, now) = self.lead(term)?;
         Ok(times.take_checkpoints(now, max))
@@ -160,22 +162,24 @@ impl Lessor {
         self.times.lock().rest();
     }
 
-    /// Takes at most `max` expired leases from the expiry queue, ordered by id. The caller proposes their revocation,
-    /// and then passes each one to [`Lessor::finish_expiry`] or [`Lessor::hold_back`].
+    /// Removes at most `max` leases from the expiry queue, and returns them ordered by id. That queue holds the leases
+    /// in the order in which they are due, and only expired ones are removed. The caller proposes their revocation, and
+    /// then passes each lease to [`Lessor::finish_expiry`] or [`Lessor::hold_back`].
     pub fn take_expired(&self, term: u64, max: usize) -> Result<Vec<GrantedLease>> {
         let (mut times, now) = self.lead(term)?;
         Ok(times.take_expired(now, max))
     }
 
-    /// Called after the revocation of these expired leases was proposed. Counts those that are gone, and returns the
-    /// others to the expiry queue.
+    /// Called after the revocation of these expired leases was proposed. Adds the revoked leases to the count that
+    /// `expired` returns, and puts the others back into the expiry queue.
     pub fn finish_expiry(&self, leases: &[GrantedLease]) -> Result<()> {
         let ended = self.put_back(leases)?;
         self.counts.expired.fetch_add(ended as u64, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Sets expired leases aside until [`Lessor::try_held_back`], because the disk has no space for revoking them.
+    /// Sets expired leases aside because the disk has no space for deleting their keys. They stay out of the expiry
+    /// queue until the next call of [`Lessor::try_held_back`].
     pub fn hold_back(&self, leases: impl Iterator<Item = GrantedLease>) {
         self.times.lock().without_space.extend(leases);
     }

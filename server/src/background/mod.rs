@@ -1,8 +1,8 @@
 //! The periodic work of a member, such as expiring leases, compacting history, monitoring disk space, truncating the
 //! Raft log and checking for corruption. The member starts all of it at startup.
 //!
-//! Work that may block on a disk runs on [`timer`] threads, and the rest runs as async tasks. A task that wants to
-//! change the replicated state proposes a command to Raft, as a client's request would.
+//! Work that may block on a disk runs on [`timer`] threads, and the rest runs as async tasks. To change the replicated
+//! state, a task proposes a command to Raft, just as the handler of a client's request does.
 
 pub mod bookmark_ticks;
 pub mod compactor;

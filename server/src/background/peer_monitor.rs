@@ -1,7 +1,11 @@
-//! The background task that tells the operator about problems between members. It logs which members are unreachable
-//! while no leader has been elected yet, a snapshot that takes long to arrive, peers that belong to another cluster,
-//! and clocks that differ. Each problem is logged when it appears, and again at long intervals. The diagnosis of a peer
-//! from another cluster also appears in the metrics.
+//! The background task that tells the operator about problems between members. It logs these problems:
+//!
+//! - This member has seen no leader since it started. The message lists the unreachable members.
+//! - A snapshot from the leader takes long to arrive.
+//! - A peer belongs to another cluster. The cause and the remedy also appear in the metrics.
+//! - A peer's clock differs from this member's clock.
+//!
+//! Each problem is logged when it appears, and again at long intervals.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,12 +35,13 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The inputs of the monitoring task. A member fills them in at startup and spawns [`PeerMonitor::run`].
 pub struct PeerMonitor {
-    /// The member's shared state, which provides the member list and receives the diagnosis for the metrics.
+    /// The member's shared state. The task reads the member list from it. If a peer belongs to another cluster, the
+    /// task stores the cause and the remedy there for the metrics.
     pub published: Arc<Published>,
     pub raft: Handle,
-    /// The TLS settings for connecting to a peer to ask which cluster it belongs to. `None` without peer TLS.
+    /// The TLS settings with which the task connects to a peer to ask for the peer's cluster. `None` without peer TLS.
     pub tls: Option<Arc<PeerTls>>,
-    /// This member as its flags describe it, for the advice in log messages.
+    /// This member as its command-line flags describe it. The task uses this to suggest remedies in log messages.
     pub me: LocalMember,
     /// The election timeout.
     pub election: Duration,

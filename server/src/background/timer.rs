@@ -1,5 +1,6 @@
-//! Runs a function periodically on a thread of its own, until the thread is stopped or the function fails. A member
-//! uses such threads for background work that may block on a disk: checking free space, flushing, and counting keys.
+//! Runs a function periodically on a dedicated thread, until the thread is stopped or the function fails. A member uses
+//! such threads for background work that may block on a disk: checking free space, flushing RocksDB's memtables, and
+//! counting keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Stops the thread, and waits until its current step has ended.
+    /// Stops the thread. If the thread is running its function, waits until that call has returned.
     pub fn stop(self) {
         self.stop.store(true, Ordering::SeqCst);
         let thread = self.join.thread().clone();

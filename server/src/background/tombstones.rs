@@ -1,6 +1,10 @@
-//! Starts a RocksDB compaction, which Daymark calls a merge, for files that contain many tombstones of deleted keys.
-//! Reads and deletes must skip each tombstone, and a slow transaction delays all writes. The keyspace records where
-//! reads have met many tombstones, and [`super::upkeep`] regularly calls [`TombstoneMerger::step`] to clean up there.
+//! Starts a RocksDB compaction for files that contain many tombstones of deleted keys. Daymark calls a RocksDB
+//! compaction a merge, to distinguish it from etcd's compaction of the key history.
+//!
+//! Tombstones slow down reads and deletes, which must skip each one. Transactions are applied one at a time, so a
+//! transaction that meets many tombstones delays all later writes. The keyspace records the key range in which a read
+//! or a delete has met many tombstones. [`super::upkeep`] regularly calls [`TombstoneMerger::step`], which merges the
+//! files of that range.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -27,7 +31,8 @@ impl TombstoneMerger {
         Self { published, merge: None }
     }
 
-    /// Starts a merge on its own thread if one is needed, none is running or pausing, and the disk has space for it.
+    /// Starts a merge on a new thread if the keyspace has recorded a range with many tombstones. Starts none while the
+    /// previous merge or the pause after it lasts, or if the disk has too little space for a merge.
     pub fn step(&mut self) {
         let keyspace = self.published.keyspace.clone();
         if !keyspace.has_tombstones_to_merge() {
