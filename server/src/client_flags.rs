@@ -1,8 +1,9 @@
 //! The connection flags of the sub-commands that act as clients of a cluster: `--endpoints`, `--cacert`, `--user` and
 //! so on. They are the global flags of etcdctl, and `ETCDCTL_*` environment variables can set them, too.
 //!
-//! A command embeds [`ClientFlags`] in its arguments and gets a client from them. If a call fails,
-//! [`ClientFlags::explain`] tells the user which flag to correct. [`TargetFlags`] name a second cluster.
+//! A sub-command embeds [`ClientFlags`] in its arguments and creates a client from these flags. If a call fails,
+//! [`ClientFlags::explain`] tells the user which flag to correct. A sub-command that copies data from a source cluster
+//! to a target cluster also embeds [`TargetFlags`], which describe the connection to the target.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Read, Write};
@@ -136,8 +137,8 @@ impl ClientFlags {
         Ok(new_client(config, token)?)
     }
 
-    /// Returns the configuration for a client, and the value of `--auth-jwt-token` if it is given. With a token,
-    /// `--user` is ignored. If `--user` has no password, this prompts for it on the terminal.
+    /// Returns the configuration for a client, and the value of `--auth-jwt-token` if that flag is given. With a token,
+    /// `--user` is ignored. If `--user` is given without a password, this prompts for the password on the terminal.
     pub fn settings(&self) -> anyhow::Result<(Config, Option<&str>)> {
         ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
         let mut config = Config::new(self.endpoints.iter().map(|endpoint| endpoint.trim()));
@@ -197,8 +198,9 @@ impl ClientFlags {
         Ok(Some((user, terminal.read_secure_line()?)))
     }
 
-    /// Converts the error of a call for the user, and adds a remedy if the error points to a wrong or missing flag.
-    /// `who_may` is the text to add to "permission denied": it says which users may run the command.
+    /// Converts the error of a failed call into an error to show to the user, and adds a remedy if the error points to
+    /// a wrong or missing flag. `who_may` is the remedy for the error "permission denied", and says which users may run
+    /// the command.
     ///
     /// This may block for a few seconds, because it connects to the member to find out whether the member expects TLS.
     pub fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
@@ -248,7 +250,7 @@ pub struct TargetFlags {
 
 impl TargetFlags {
     /// Returns the configuration for a client of the target cluster. `first` is the configuration for the source
-    /// cluster, which supplies every value that has no `--to-*` flag.
+    /// cluster. Every setting that is not given by a `--to-*` flag is copied from `first`.
     pub fn settings(&self, first: &Config) -> anyhow::Result<Config> {
         let endpoints: Vec<_> = self.to.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
         let is_secure = |endpoint: &String| endpoint.starts_with("https://") || endpoint.starts_with("unixs:");
@@ -297,8 +299,8 @@ fn speaks_tls(endpoint: &str) -> bool {
 }
 
 /// Returns `arguments` with a flag added for each `ETCDCTL_*` variable: `ETCDCTL_ENDPOINTS=h:1` becomes
-/// `--endpoints=h:1`. `arguments` begin with the name of `command`. A variable is ignored, with a message on stderr, if
-/// its flag is already among the arguments or if `command` has no such flag.
+/// `--endpoints=h:1`. The first element of `arguments` must be the name of `command`. A variable is ignored, with a
+/// message on stderr, if its flag is already among the arguments or if `command` has no such flag.
 pub fn with_environment(
     command: &Command,
     mut arguments: Vec<OsString>,
@@ -344,7 +346,7 @@ fn gives(argument: &OsStr, flag: &str, short: Option<char>) -> bool {
 }
 
 /// Accepts the flags of `T`, but hides them from `--help` and ignores their values. etcd's tools accept the connection
-/// flags even for commands that do not connect, so scripts and aliases often pass them.
+/// flags even for commands that do not connect, so scripts and aliases often pass these flags.
 #[derive(Clone, Debug)]
 pub struct WithoutEffect<T>(#[allow(dead_code, reason = "that they can be read is all")] T);
 

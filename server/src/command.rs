@@ -1,8 +1,9 @@
 //! The format of commands in the Raft log. A command is a replicated request that changes the state, such as a put. One
 //! log entry holds a batch of commands. The proposing member builds the batch with [`append`], and every member decodes
-//! it with [`commands`] when it applies the entry.
+//! the batch with [`commands`] when applying the entry.
 //!
-//! The format must not change, because logs outlive versions. `docs/formats/commands.md` specifies it.
+//! The format must not change, because later versions of Daymark must read existing logs. `docs/formats/commands.md`
+//! specifies the format.
 //!
 //! ```text
 //! batch   = format (u8 = 1), command*
@@ -25,7 +26,8 @@ pub const FORMAT: u8 = 1;
 const FLAG_IDENTITY: u8 = 1;
 
 /// The first byte of an encoded command, which says what message follows. Most kinds are named after a request of the
-/// API and carry its message. Bookmarks are Daymark's extension: named positions from which a watch can resume.
+/// API and carry that request as their message. Bookmarks are Daymark's extension: named positions from which a watch
+/// can resume.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
@@ -35,7 +37,7 @@ pub enum Kind {
     Compact = 4,
     LeaseGrant = 5,
     LeaseRevoke = 6,
-    /// Ends expired leases. Each lease with keys gets a revision of its own.
+    /// Revokes expired leases. The keys of each lease are deleted in a separate revision.
     LeaseExpire = 7,
     Alarm = 8,
     /// Announces the name and client URLs of a member to the cluster.
@@ -46,7 +48,7 @@ pub enum Kind {
     MemberUpdate = 13,
     AuthEnable = 20,
     AuthDisable = 21,
-    /// Creates a simple token after a login.
+    /// Creates an auth token of etcd's type `simple` after a login.
     AssignToken = 22,
     UserAdd = 23,
     UserDelete = 24,
@@ -60,7 +62,8 @@ pub enum Kind {
     BookmarkCreate = 40,
     BookmarkAdvance = 41,
     BookmarkDelete = 42,
-    /// Carries the leader's time to the bookmarks, and deletes stored events that no bookmark needs any more.
+    /// Carries the leader's clock time, by which the lag of bookmarks is measured. Also deletes the events that were
+    /// stored for bookmarks and that no bookmark needs any more.
     BookmarkTick = 43,
 }
 
@@ -70,8 +73,9 @@ pub struct LeaseExpire {
     /// The ids of the leases, in ascending order.
     #[prost(int64, repeated, tag = "1")]
     pub ids: Vec<i64>,
-    /// The grant number of each lease in `ids`. It tells apart leases that have used the same id, so a lease that was
-    /// granted again meanwhile is not revoked. The list is empty in old logs, and then only the ids are compared.
+    /// The grant number of each lease in `ids`. Every grant of a lease gets a serial number, the grant number. A lease
+    /// is revoked only if its number matches, so this command cannot revoke a later lease with the same id. This list
+    /// is empty in old logs, and then only the ids are compared.
     #[prost(uint64, repeated, tag = "2")]
     pub grants: Vec<u64>,
     /// The term of the proposing leader. In an entry of another term the command has no effect, because the next leader
@@ -84,8 +88,8 @@ pub struct LeaseExpire {
     pub keys_max: u64,
 }
 
-/// The command that stores the remaining time of leases, so that a new leader does not restart their full TTL. The
-/// three lists have one element for each lease.
+/// The command that stores the remaining time of leases, so that a new leader does not give them their full TTL again.
+/// The three lists have one element for each lease.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseCheckpoint {
     #[prost(int64, repeated, tag = "1")]
@@ -93,7 +97,7 @@ pub struct LeaseCheckpoint {
     /// The grant number of each lease, as in [`LeaseExpire::grants`].
     #[prost(uint64, repeated, tag = "2")]
     pub grants: Vec<u64>,
-    /// Remaining seconds, in the same order. 0 means the whole TTL.
+    /// The remaining seconds of each lease in `ids`. 0 means the full TTL.
     #[prost(int64, repeated, tag = "3")]
     pub remaining_secs: Vec<i64>,
     /// The term of the proposing leader, as in [`LeaseExpire::term`].
@@ -110,7 +114,8 @@ impl LeaseCheckpoint {
     }
 }
 
-/// The command by which a member announces its name and client URLs to the cluster after its start.
+/// The command by which a member announces its name and client URLs to the cluster. A member proposes it after
+/// starting.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MemberAttributes {
     #[prost(uint64, tag = "1")]
@@ -143,8 +148,8 @@ pub struct MemberPeerUrls {
     pub peer_urls: Vec<String>,
 }
 
-/// Creates a simple token for a user who has logged in. The token consists of `letters`, a dot, and the
-/// index of the log entry.
+/// Creates an auth token of etcd's type `simple` for a user who has logged in. The token consists of `letters`, a dot,
+/// and the index of the log entry.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub struct AssignToken {
@@ -154,7 +159,7 @@ pub struct AssignToken {
     #[prost(string, tag = "2")]
     pub letters: String,
     /// When the user logged in, in milliseconds since 1970. A member that replays the command derives the remaining
-    /// life of the token from it. 0 means unknown, as in old logs.
+    /// life of the token from this time. 0 means unknown, as in old logs.
     #[prost(uint64, tag = "3")]
     pub unix_ms: u64,
 }
@@ -165,8 +170,8 @@ impl std::fmt::Debug for AssignToken {
     }
 }
 
-/// The command that carries the leader's time to the bookmarks. They need it to measure how far their clients lag,
-/// because applying a command must not read a clock.
+/// The command that carries the leader's clock time. Members use this time to measure how far the client of each
+/// bookmark lags, because a member must not read its own clock while it applies a command.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BookmarkTick {
     /// Seconds since 1970.
@@ -203,7 +208,8 @@ pub enum BookmarkCommand {
 }
 
 impl BookmarkCommand {
-    /// The name of the bookmark that the command changes. For a tick it is empty, which is never a bookmark's name.
+    /// The name of the bookmark that the command changes. For `Tick` this returns the empty string, which is never a
+    /// bookmark's name.
     pub fn name(&self) -> &str {
         match self {
             Self::Create(create) => &create.name,
@@ -231,12 +237,13 @@ pub enum AuthCommand {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// The authenticated caller of a command. There is none while authentication is disabled.
+/// The authenticated caller of a command. A command has no identity while authentication is disabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The name of the user.
     pub user: Bytes,
-    /// The revision of the users and roles at which the caller was authenticated.
+    /// The auth revision at the time when the caller was authenticated. The auth revision counts the changes to users
+    /// and roles.
     pub auth_revision: u64,
 }
 
@@ -274,8 +281,8 @@ pub fn append(batch: &mut Vec<u8>, kind: Kind, identity: Option<&Identity>, mess
 }
 
 /// An iterator that decodes the commands of a batch, each with the identity of its caller. It does not copy keys and
-/// values. It ends after the first error, which is [`Error::Internal`]: a member of this cluster has encoded the batch,
-/// so it must be valid.
+/// values. The iteration ends after the first error. Every error is [`Error::Internal`]: a member of this cluster has
+/// encoded the batch, so the batch should always be valid.
 pub struct Commands {
     rest: Bytes,
     failed: Option<Error>,
@@ -312,8 +319,9 @@ impl Iterator for Commands {
     }
 }
 
-/// Removes commands from a batch. Calls `is_wanted` once for each command in order, and keeps the command if it returns
-/// true. `start` is the offset of the first command in `batch`; the bytes before it stay unchanged.
+/// Removes commands from a batch. Calls `is_wanted` once for each command in order, and keeps the command if
+/// `is_wanted` returns true. `start` is the offset of the first command in `batch`; the bytes before that offset stay
+/// unchanged.
 pub fn retain(batch: &mut Vec<u8>, start: usize, mut is_wanted: impl FnMut() -> bool) {
     let (mut from, mut to) = (start, start);
     while from < batch.len() {

@@ -1,6 +1,7 @@
-//! `daymark mirror`: copies the keys with a prefix into another cluster and keeps the copy up to date, like
-//! `etcdctl make-mirror`. The target cluster may serve other clients meanwhile, so the copied keys get other revisions
-//! than in the source. This file checks the arguments; the client library's `Client::mirror` does the copying.
+//! `daymark mirror`: copies all keys that have a given prefix from a source cluster to a target cluster, and keeps the
+//! copy up to date, like `etcdctl make-mirror`. The target may serve other clients meanwhile, so the revisions of the
+//! copied keys differ from those in the source. This file checks the arguments; the client library's `Client::mirror`
+//! does the copying.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;

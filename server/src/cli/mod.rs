@@ -1,10 +1,10 @@
-//! The command line of `daymark`. `main` passes its arguments to [`read`], which decides whether they name a
-//! sub-command or are the flags of a member. clap parses the sub-commands, and the module `config::flags` parses the
-//! flags of a member.
+//! The command line of `daymark`. The program either runs a sub-command or runs as a member of a cluster. `main` passes
+//! its arguments to [`read`], which decides between the two. clap parses the sub-commands, and the module
+//! `config::flags` parses the flags of a member.
 //!
 //! To add a sub-command, add a variant to [`Command`] and an arm to [`Command::run`]. The help, the shell completion
-//! and the manual page are generated from these definitions. A command that has [`ClientFlags`] also reads etcdctl's
-//! `ETCDCTL_*` environment variables.
+//! and the manual page are generated from that enum. A sub-command that has the flags for connecting to a cluster,
+//! [`ClientFlags`], also reads etcdctl's `ETCDCTL_*` environment variables.
 
 mod bookmark;
 mod check;
@@ -31,8 +31,8 @@ use crate::config::values::lookalike;
 use crate::{backup, etcd_snapshot, migrate, version};
 
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
-/// single requests of etcdctl: it would stop a continuous backup, or interrupt a migration while it switches to the new
-/// cluster.
+/// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
+/// to the new cluster.
 const LONG_RUNNING: [&[&str]; 3] = [&["backup", "run"], &["migrate"], &["mirror"]];
 
 /// A sub-command with its arguments.
@@ -119,7 +119,7 @@ pub enum Invocation {
     Exit(ExitCode),
 }
 
-/// Parses a command line. `given` are the arguments without the program's name, and `variables` is the environment.
+/// Parses a command line. `given` holds the arguments without the program's name, and `variables` is the environment.
 /// Prints the help or a usage error if the arguments call for one.
 pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, OsString)>) -> Invocation {
     let mut tree = tree();

@@ -15,7 +15,7 @@ pub enum Form {
 }
 
 impl Form {
-    /// Prints `text` if the format is `Simple`, and `json` on one line if it is `Json`.
+    /// For `Simple`, prints `text`. For `Json`, prints `json` on one line.
     pub fn print(self, text: &str, json: &serde_json::Value) -> anyhow::Result<()> {
         match self {
             Self::Simple => print(text),
@@ -24,7 +24,7 @@ impl Form {
     }
 }
 
-/// Writes to stdout. A closed pipe, as after `| head`, is no failure.
+/// Writes to stdout. A closed pipe, as after `| head`, is not an error.
 pub fn print(text: &str) -> anyhow::Result<()> {
     match std::io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
@@ -43,7 +43,7 @@ pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     rows.iter().map(line).collect()
 }
 
-/// Wraps `text` into lines. The first line begins with `label`, and the others are indented by its width.
+/// Wraps `text` into lines. The first line begins with `label`, and the others are indented by the width of `label`.
 pub fn paragraph(label: &str, text: &str) -> String {
     const COLUMNS: usize = 110;
     let (mut lines, mut column) = (label.to_owned(), label.len());

@@ -1,8 +1,9 @@
 //! `daymark restart`: a rolling restart of a cluster.
 //!
-//! The operator supplies a shell command that restarts one member. This file runs it for one member at a time,
-//! followers first, and waits until each member has caught up again. It moves the leadership away before it
-//! restarts the leader, and it stops if a restart would lose the quorum.
+//! The operator supplies a shell command that restarts one member. `daymark restart` runs that command for one member
+//! at a time, followers first, and waits until each member has caught up with the leader. Before the leader is
+//! restarted, its leadership is moved to another voter. The rolling restart stops if the cluster would lose its quorum
+//! without the next member.
 
 use std::collections::BTreeSet;
 use std::process::{Command, ExitCode};
@@ -54,7 +55,7 @@ struct Rollout<'a> {
 }
 
 impl RestartArgs {
-    /// Runs the rolling restart, or with `--dry-run` prints its steps. Stops at the first member that fails.
+    /// Runs the rolling restart, or with `--dry-run` prints its steps. Stops as soon as the restart of a member fails.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         let names_member = PLACEHOLDERS.iter().any(|placeholder| self.command.contains(placeholder));
         ensure!(names_member, "--command must name the member by one of {}", PLACEHOLDERS.join(", "));

@@ -1,7 +1,8 @@
 //! Parses the `--discovery-*` flags. Discovery lets the members of a new cluster find each other without
 //! `--initial-cluster`, either through another running cluster or through DNS SRV records.
 //!
-//! This file only checks the options. The module `bootstrap::discovery` uses them at the first start of a member.
+//! This file only checks the flags and turns them into options. The module `bootstrap::discovery` uses the options at
+//! the first start of a member.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,23 +27,23 @@ pub enum Discovery {
 pub struct DnsOptions {
     /// The domain whose records name the members (`--discovery-srv`).
     pub domain: String,
-    /// A dash and the value of `--discovery-srv-name`, or empty. It is appended to the service name, as in
-    /// `_etcd-server-NAME._tcp`, so that one domain can have several clusters.
+    /// A dash and the value of `--discovery-srv-name`, or empty if that flag is not set. This suffix is appended to the
+    /// service name, as in `_etcd-server-NAME._tcp`, so that one domain can have several clusters.
     pub service_suffix: String,
 }
 
 /// The options of discovery through a running cluster, which is called the discovery service.
 #[derive(Clone, Debug)]
 pub struct DiscoveryOptions {
-    /// Identifies the new cluster in the discovery service. As in etcd, it replaces `--initial-cluster-token` when the
-    /// ids of cluster and members are derived.
+    /// Identifies the new cluster in the discovery service. As in etcd, the ids of the cluster and its members are
+    /// derived from this token instead of `--initial-cluster-token`.
     pub token: String,
-    /// The settings of the client that talks to the discovery service. They name at least one endpoint.
+    /// The settings of the client that talks to the discovery service. These settings name at least one endpoint.
     pub client: Config,
 }
 
 impl Discovery {
-    /// Reads the discovery flags. Returns `None` if they ask for no discovery. Fails if more than one of
+    /// Reads the discovery flags. Returns `None` if the flags do not ask for discovery. Fails if more than one of
     /// `--initial-cluster`, `--discovery-srv` and `--discovery-endpoints` is given.
     pub(super) fn from_given(given: &RawSettings) -> Result<Option<Self>, String> {
         // An empty list names no member.

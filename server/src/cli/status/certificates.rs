@@ -1,5 +1,6 @@
-//! The check of `daymark status` for certificates that have expired or will expire within 30 days. It covers the
-//! members' certificates for clients and for peers, and the files that the operator passes as `--cert` and `--cacert`.
+//! The part of `daymark status` that looks for certificates that have expired or will expire within 30 days. It checks
+//! the certificates that the members present to clients and to peers, and the files that the operator passes as
+//! `--cert` and `--cacert`.
 
 use daymark_tls::{Authorities, Certificate, Time};
 use futures_util::future::join_all;
@@ -16,8 +17,10 @@ const NOTICE_SECS: i64 = 30 * 24 * 3600;
 /// The metric in which a Daymark member reports when its certificates expire.
 const EXPIRY: &str = "daymark_certificate_expiry_timestamp_seconds";
 
-/// Returns a problem for each expired certificate, and a warning for each that expires soon. If a member's metrics
-/// cannot tell when its peer certificate expires, as with etcd, this connects to its peer URL to see the certificate.
+/// Returns the findings about certificates: a problem for each that has expired, and a warning for each that expires
+/// soon. `survey` holds the members and their answers to the queries of `daymark status`. The metrics of some members,
+/// such as those of etcd, lack the expiry time of the peer certificate. This function then connects to the member's
+/// peer URL to read the certificate.
 pub async fn findings(connection: &Connection, survey: &Survey) -> Vec<Finding> {
     let of_members = survey.members.iter().map(async |member| {
         let mut ends = member.report.as_ref().map(ends_of).unwrap_or_default();

@@ -1,8 +1,9 @@
-//! The check of `daymark status` for clients that fall behind with their events.
+//! The part of `daymark status` that looks for consumers that lag. A consumer is a client that reads watch events,
+//! either through a bookmark or through an ordinary watcher.
 //!
-//! There are two kinds. A bookmark is a named position in the events of a key range, which its consumer advances as it
-//! handles them; a bookmark that lags is reported by name. Each bookmark has a maximum lag, beyond which it is lost:
-//! its consumer cannot resume from it. Ordinary watchers have no names, so only the number of slow watchers on each
+//! A bookmark is a named position in the events of a key range. The consumer advances its bookmark as it handles the
+//! events. A bookmark that lags is reported by name. A bookmark that exceeds its maximum lag is lost: the consumer
+//! cannot resume from that position. Ordinary watchers have no names, so only the number of slow watchers on each
 //! member is reported.
 
 use std::cmp::Reverse;
@@ -19,9 +20,10 @@ use crate::cli::connection::Connection;
 /// The maximum number of bookmarks that get a finding of their own. One further finding counts the rest.
 const NAMED_MAX: usize = 10;
 
-/// Fetches the bookmarks of the cluster. Lost bookmarks come first, then those whose events have waited longest. If the
-/// list call is not possible (no login, no quorum), the names and lags come from the metrics, which do not name lost
-/// bookmarks.
+/// Fetches the bookmarks of the cluster. `survey` holds the members and their answers to the queries of
+/// `daymark status`. Lost bookmarks come first, then those whose events have waited longest. If the call that lists
+/// bookmarks is not possible (no login, no quorum), the names and lags come from a member's metrics. The metrics do not
+/// name lost bookmarks.
 pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark> {
     let Some((_, report)) = survey.leader().or(survey.answers().next()) else { return Vec::new() };
     let list = async { connection.client(&report.endpoint)?.bookmarks().list().await };
@@ -49,11 +51,12 @@ pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark
     bookmarks
 }
 
-/// Returns findings for lagging or lost bookmarks and for slow watchers. A bookmark is reported if an event has waited
-/// for the operator's threshold `lag_max`, or if the bookmark has reached half of the lag at which it is lost.
+/// Returns findings for lagging or lost bookmarks and for slow watchers. A bookmark is reported as lagging if one of
+/// its events has waited for at least `lag_max`, or if it has reached half of its maximum lag. `lag_max` is only the
+/// operator's threshold for this report (`--max-lag-time`), and is unrelated to the bookmark's maximum lag.
 ///
-/// `earlier` is a survey taken a moment before `survey`. Slow watchers are reported only if it is given and both
-/// surveys show some, because every new watcher is slow while it catches up.
+/// `earlier` is a survey taken a moment before `survey`. Slow watchers are reported only if `earlier` is given and both
+/// surveys show slow watchers on the same member, because every new watcher is slow while it catches up.
 pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark], lag_max: Duration) -> Vec<Finding> {
     let mut findings: Vec<_> = bookmarks.iter().filter_map(|bookmark| of_bookmark(bookmark, lag_max)).collect();
     let states = survey.answers().flat_map(|(_, report)| report.metrics.series("daymark_bookmarks"));

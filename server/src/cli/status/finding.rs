@@ -1,5 +1,6 @@
 //! [`Finding`], a problem or warning that `daymark status` reports. The checks in the neighbouring files create
-//! findings, and the command prints them below its table of members. The functions here help to word them.
+//! findings, and `daymark status` prints the findings below its table of members. The functions here format lists,
+//! counts and durations for the text of a finding.
 
 use serde::Serialize;
 
@@ -7,11 +8,11 @@ use serde::Serialize;
 #[derive(Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    /// A stable identifier for programs, such as `disk-full`. `docs/commands.md` lists all of them.
+    /// A stable identifier for programs, such as `disk-full`. `docs/commands.md` lists all these identifiers.
     pub kind: &'static str,
     /// What is wrong, in a sentence or two.
     pub summary: String,
-    /// Why it is wrong, or how it shows.
+    /// The cause, or the symptoms.
     pub cause: String,
     /// What the operator should do.
     pub remedy: String,
@@ -21,7 +22,7 @@ pub struct Finding {
 #[derive(Serialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Something is wrong now. The command exits with 1.
+    /// Something is wrong now. `daymark status` exits with 1.
     Problem,
     /// Something needs attention, but does not change the exit code.
     Warning,

@@ -1,8 +1,9 @@
 //! Opens the connections over which `daymark status` reads metrics and inspects certificates.
 //!
-//! It does its own TLS handshake instead of using the client library, for two reasons. It needs the expiry time of the
-//! server's certificate. It also has to identify itself by offering [`STATUS_MARK`] as an ALPN protocol, because a
-//! member that still waits for its cluster answers no other client.
+//! This module does the TLS handshake itself instead of using the client library, for two reasons. First,
+//! `daymark status` needs the expiry time of the server's certificate. Second, a member that is starting and still
+//! waits for its cluster answers no client except `daymark status`. The command identifies itself to such a member by
+//! offering the text [`STATUS_MARK`] as an ALPN protocol.
 
 use std::io;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Opt
     Ok((Box::new(stream), end))
 }
 
-/// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. `None`
-/// stands for the default settings. Never send a password over such a connection.
+/// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. If `tls`
+/// is `None`, the default settings are copied. Never send a password over a connection that uses the returned settings.
 pub fn unverified(tls: Option<&Tls>) -> Tls {
     Tls { insecure_skip_verify: true, ..tls.cloned().unwrap_or_default() }
 }

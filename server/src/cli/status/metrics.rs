@@ -1,7 +1,7 @@
 //! A small parser for Prometheus' text format. `daymark status` uses it to read the `/metrics` page of a member and to
 //! look up values by metric name. The callers know what the metrics mean.
 
-/// All samples of one `/metrics` page.
+/// All series of one `/metrics` page.
 #[derive(Default)]
 pub struct Metrics(Vec<Series>);
 
@@ -62,7 +62,8 @@ impl Series {
         self.labels.iter().find(|(label, _)| label == name).map_or("", |(_, value)| value)
     }
 
-    /// Parses the value of `label` as a hexadecimal member id or cluster id. `None` if it is missing or no such number.
+    /// Parses the value of `label` as a hexadecimal member id or cluster id. `None` if the label is missing or its
+    /// value is not a hexadecimal number.
     pub fn id(&self, label: &str) -> Option<u64> {
         u64::from_str_radix(self.label(label), 16).ok()
     }

@@ -1,9 +1,9 @@
-//! `daymark status`: prints a table of the members, and below it the problems that it finds, each with its cause and
-//! remedy. It works with clusters of Daymark and of etcd.
+//! `daymark status`: prints a table of the members, followed by findings. A finding is a problem or a warning, with its
+//! cause and remedy. The command works with clusters of Daymark and of etcd.
 //!
-//! The module `probe` queries one endpoint and returns a `Report`. `survey` collects the reports of all members.
-//! `certificates`, `space`, `peers` and `consumers` look for problems in them and return `Finding`s. This file runs
-//! these steps and prints the result.
+//! The module `probe` queries one endpoint and returns a `Report`. The module `survey` collects the reports of all
+//! members. The modules `certificates`, `space`, `peers` and `consumers` examine the reports and return `Finding`s.
+//! This file runs these steps and prints the result.
 
 mod certificates;
 mod consumers;
@@ -45,7 +45,8 @@ pub struct StatusArgs {
 }
 
 impl StatusArgs {
-    /// Runs `daymark status`. The exit code is 1 if it finds a problem; warnings leave it at 0.
+    /// Runs `daymark status`. The exit code is 1 if any finding is a problem, and 0 if there are only warnings or no
+    /// findings.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             // An invalid endpoint or TLS flag is an error of the command, not a finding about the cluster.

@@ -1,6 +1,6 @@
-//! The check of `daymark status` for problems between members: members that belong to different clusters, a missing
-//! leader or quorum, and members that are down, cut off from the leader or far behind it. It only evaluates the answers
-//! in a [`Survey`], and makes no calls itself.
+//! The part of `daymark status` that looks for problems between members. It reports members that belong to different
+//! clusters, a missing leader or quorum, and members that are down, cut off from the leader or far behind the leader.
+//! This module makes no calls itself. It evaluates a [`Survey`], which holds each member's status and metrics.
 
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, listing};
@@ -8,8 +8,8 @@ use super::metrics::Series;
 use super::probe::{Failure, Report};
 use super::survey::{Member, Survey};
 
-/// A member is reported as lagging if it is more than this many log entries behind the leader. The figure is etcd's,
-/// which refuses writes when its applied index is this far behind its committed index.
+/// A member is reported as lagging if it is more than this many log entries behind the leader. The number comes from
+/// etcd, where a member refuses writes when its applied index is this far behind its committed index.
 pub const LAG_ENTRIES_MAX: u64 = 5000;
 /// If unknown members keep calling a member for this long, they belong to another cluster. A shorter time proves
 /// nothing, because a new member calls its peers for up to 5 s when it starts.
@@ -20,7 +20,8 @@ const CERTIFICATES_FIRST: &str = "Replace the expired certificates first. ";
 const SAME_FLAGS: &str = "the same --initial-cluster and --initial-cluster-token as the others";
 
 /// Returns the findings about the members in `survey`. Set `after_certificates` if an expired certificate has already
-/// been found. It may be the cause of these problems, so the remedies then say to replace it first.
+/// been found. That certificate may be why a member has no leader, so the remedies for a missing leader then tell the
+/// operator to replace the certificate first.
 pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
     let mut findings = other_clusters(survey);
     // The absent members and the missing leader follow from the wrong flags, and their remedies would mislead.

@@ -1,8 +1,9 @@
 //! Queries one endpoint, of Daymark or etcd, for `daymark status` and `daymark restart`. The result is a [`Report`].
 //!
-//! The probe reads the `/metrics` page first, because that needs no login and so works without a quorum. Then it makes
-//! the gRPC calls `MemberList` and `Status`. Most methods of the report take a value from the gRPC status if there is
-//! one, and from the metrics otherwise. They return `None` if neither has it.
+//! `Report::of` reads the `/metrics` page first. The page needs no login, so it is readable even without a quorum, when
+//! logins fail. Then the function makes the gRPC calls `MemberList` and `Status`. Most methods of the report take their
+//! value from the answer to `Status` if there is one, and from the metrics otherwise. They return `None` if neither
+//! source has the value.
 
 use std::io::ErrorKind;
 
@@ -24,7 +25,7 @@ pub struct Report {
     pub endpoint: String,
     /// The `/metrics` page. Empty if it could not be read.
     pub metrics: Metrics,
-    /// The answer to the `Status` call, if that has succeeded.
+    /// The answer to the `Status` call, if the call has succeeded.
     pub status: Option<pb::StatusResponse>,
     /// The answer to the `MemberList` call. Empty if the call has failed.
     pub listed: Vec<pb::Member>,
@@ -43,7 +44,7 @@ pub enum Failure {
     Silent,
     /// The member runs, but still waits for its cluster and does not serve clients yet.
     Waiting,
-    /// The endpoint's certificate has expired. Its metrics were read without verifying the certificate.
+    /// The endpoint's certificate has expired. The endpoint's metrics were read without verifying the certificate.
     ExpiredCertificate,
     /// The TLS settings of the command and of the endpoint do not match.
     Tls(String),
@@ -115,7 +116,7 @@ impl Report {
         self.header().map(|header| header.member_id).or_else(of_metrics)
     }
 
-    /// The id of the member's cluster. The metrics of etcd do not have it.
+    /// The id of the member's cluster. For an etcd member, only the status has this id, not the metrics.
     pub fn cluster_id(&self) -> Option<u64> {
         let of_metrics = || self.metrics.series("daymark_member_info").next()?.id("cluster_id");
         self.header().map(|header| header.cluster_id).or_else(of_metrics)
@@ -125,8 +126,9 @@ impl Report {
         self.status.as_ref()?.header.as_ref()
     }
 
-    /// The members of the cluster as this member knows them, each with whether it has ever served clients. If the list
-    /// has to come from the metrics, it lacks the peer URLs, and for etcd it has only the ids.
+    /// The members of the cluster as this member knows them. The boolean says whether the listed member has ever served
+    /// clients. If `MemberList` has not succeeded, the list comes from the metrics. The list then lacks the peer URLs,
+    /// and for etcd it has only the ids.
     pub fn members(&self) -> Vec<(pb::Member, bool)> {
         if !self.listed.is_empty() {
             return self.listed.iter().map(|member| (member.clone(), !member.client_ur_ls.is_empty())).collect();
@@ -190,7 +192,7 @@ impl Report {
     }
 
     /// The member's `--quota-backend-bytes`; `None` if there is no quota or it is unknown. The metric is preferred,
-    /// because etcd's status has the quota only from 3.6 on, and only if it is not the default.
+    /// because etcd's status has the quota only from version 3.6 on, and only if the quota is not the default.
     pub fn quota_bytes(&self) -> Option<u64> {
         let of_status = || self.status.as_ref().map(|status| status.db_size_quota as f64);
         let quota = self.metrics.value("etcd_server_quota_backend_bytes").or_else(of_status);
@@ -202,12 +204,13 @@ impl Report {
         self.metrics.value("daymark_disk_free_bytes").map(|bytes| bytes as u64)
     }
 
-    /// The number of watchers on this member that are behind; 0 if it is unknown.
+    /// The number of watchers on this member that are behind with their events; 0 if the number is unknown.
     pub fn slow_watchers(&self) -> u64 {
         self.metrics.value("etcd_debugging_mvcc_slow_watcher_total").unwrap_or(0.0) as u64
     }
 
-    /// The program and its version, such as `etcd 3.5.21`. If the program is unknown, only the version of the API.
+    /// The program and its version, such as `etcd 3.5.21`. If the program is unknown, this returns only the version of
+    /// the API.
     pub fn version(&self) -> Option<String> {
         if let Some(version) = self.metrics.label("daymark_member_info", "version") {
             return Some(format!("Daymark {version}"));
@@ -259,8 +262,8 @@ fn down(cause: &str) -> Failure {
     Failure::Down(cause.split(" (os error").next().unwrap_or_default().to_lowercase())
 }
 
-/// Connects to the peer URL `url` and returns when its certificate expires. This serves for members that have no metric
-/// for it. `None` if the URL has no TLS or the handshake fails.
+/// Connects to the peer URL `url` and returns the expiry time of the certificate presented there. This is needed for
+/// members whose metrics lack that time. `None` if the URL has no TLS or the handshake fails.
 pub async fn peer_certificate_expiry(connection: &Connection, url: &str) -> Option<Time> {
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;

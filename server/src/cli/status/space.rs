@@ -1,5 +1,6 @@
-//! The check of `daymark status` for problems with storage: a disk that is full or nearly full, data at or near its
-//! quota, the alarm CORRUPT, and other errors in a member's status. It only evaluates the answers in a [`Survey`].
+//! The part of `daymark status` that looks for problems with storage: a disk that is full or nearly full, data at or
+//! near its quota, the alarm CORRUPT, and other errors in a member's status. This module makes no calls itself. It
+//! evaluates a [`Survey`], which holds each member's status and metrics.
 
 use indicatif::BinaryBytes;
 
@@ -16,7 +17,7 @@ const QUOTA_PERCENT_MAX: u64 = 80;
 const SHRINK: &str = "Run `daymark compact`, then `daymark defrag --cluster`";
 const SHRINK_MORE: &str = "If that frees too little, delete keys first, or raise --quota-backend-bytes on all members.";
 
-/// Returns the findings about disks, the quota, alarms and errors of the members that have answered.
+/// Returns the findings about disks, the quota, alarms and errors. Only members that have answered are checked.
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let mut findings: Vec<_> = survey.answers().filter_map(|(member, report)| disk(&member.name(), report)).collect();
     findings.extend(quota(survey));
@@ -40,7 +41,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Whether a member refuses writes because of its disk.
+/// Whether the member that gave `report` refuses writes because its disk is full.
 pub fn is_disk_full(report: &Report) -> bool {
     report.metrics.value("daymark_disk_writes_refused") == Some(1.0)
         || report.status.iter().flat_map(|status| &status.errors).any(|error| error.contains("the disk is"))

@@ -1,7 +1,8 @@
 //! Collects the state of all members of a cluster for `daymark status` and `daymark restart`.
 //!
 //! [`Survey::take`] queries the given endpoints, learns the member list from their answers, and then queries the
-//! remaining members at their client URLs. The callers decide what the answers mean.
+//! remaining members at their client URLs. Each query yields a `Report`, which holds the endpoint's gRPC status and
+//! metrics as far as they could be read, and any failure. The callers decide what the reports mean.
 
 use daymark_api::etcdserverpb as pb;
 use futures_util::StreamExt;
@@ -18,7 +19,8 @@ pub struct Survey {
     pub cluster_id: Option<u64>,
     /// All members of the cluster, ordered by name. Empty if no endpoint has answered.
     pub members: Vec<Member>,
-    /// The reports of given endpoints that match none of `members`. They do not answer, or belong to another cluster.
+    /// The reports of those endpoints that were passed to `take` but match none of `members`. Such an endpoint has not
+    /// answered, or belongs to another cluster.
     pub strays: Vec<Report>,
 }
 
@@ -38,7 +40,8 @@ impl Member {
         name(&self.listed)
     }
 
-    /// The member's report if it has answered, by gRPC or with its metrics. `None` if it has not.
+    /// The member's report, or `None` if the member has not answered. A gRPC status counts as an answer, and so do
+    /// metrics alone.
     pub fn answer(&self) -> Option<&Report> {
         self.report.as_ref().filter(|report| report.id().is_some())
     }
@@ -77,8 +80,8 @@ impl Survey {
         self.members.iter().filter_map(|member| Some((member, member.answer()?)))
     }
 
-    /// The leader, if it has answered. A deposed leader may not know it yet, so if several members claim to lead, this
-    /// returns the one with the highest term.
+    /// The leader, if it has answered. A deposed leader may still believe that it leads. So if several members claim to
+    /// lead, this returns the one with the highest term.
     pub fn leader(&self) -> Option<(&Member, &Report)> {
         let leaders = self.answers().filter(|(_, report)| report.is_leader());
         leaders.max_by_key(|(_, report)| report.status.as_ref().map(|status| status.raft_term))
@@ -99,13 +102,14 @@ impl Survey {
         self.voters().count() / 2 + 1
     }
 
-    /// How many log entries the leader has applied that the member of `report` has not. `None` if the applied index of
-    /// either is unknown.
+    /// The number of log entries by which the applied index in `report` is behind the leader's applied index. `None` if
+    /// either index is unknown.
     pub fn lag(&self, report: &Report) -> Option<u64> {
         Some(self.leader()?.1.applied_index()?.saturating_sub(report.applied_index()?))
     }
 
-    /// Whether `member` seems to be running: it has answered, or another member has a connection to it.
+    /// Whether `member` seems to be running: it has answered, or another member has a connection to it. Connections do
+    /// not count if the query of `member` has timed out.
     pub fn runs(&self, member: &Member) -> bool {
         let is_connected = || self.answers().any(|(_, report)| report.is_connected_to(member.listed.id) == Some(true));
         match member.report.as_ref() {
