@@ -1,8 +1,8 @@
 //! Replicates the server's commands with Raft. This is the only crate that uses openraft directly.
 //!
 //! The server calls [`start`] and gets a [`Handle`], through which it proposes batches of commands and asks for read
-//! indexes. Committed entries come back through the trait [`Apply`], which the server implements and runs on its apply
-//! thread. Commands are opaque bytes here: keys, revisions and clients are the server's business.
+//! indexes. Committed entries come back through the trait [`Apply`], which the server implements. The server executes
+//! them on its apply thread. Commands are opaque bytes here: keys, revisions and clients are the server's business.
 //!
 //! ```text
 //!  server --> handle --> proposals --> openraft --> log_store --> write-ahead log
@@ -12,15 +12,16 @@
 //!                 +--> read_barrier       +--> transport --> other members
 //! ```
 //!
-//! `driver` starts the thread "raft", which runs openraft and the tasks around it. `pending` keeps the batches that
-//! wait for their commit. `election` works around weaknesses of openraft's elections. `shared` holds the state that all
+//! `driver` starts the thread "raft", which runs openraft and this crate's tasks. `pending` keeps the batches that wait
+//! for their commit. `election` works around weaknesses of openraft's elections. `shared` holds the state that all
 //! these modules share.
 //!
 //! # Invariants
 //!
-//! - For log indexes, `released <= durable state <= applied <= committed <= last index`. An entry is released when it
-//!   has been dropped from the log.
-//! - The [`Waiter`] of a batch learns the outcome exactly once: from the apply thread, or as a [`ProposeError`].
+//! - For log indexes, `released <= durable state <= applied <= committed <= last index`. `released` is the last entry
+//!   that was dropped from the log, and `durable state` is the last entry whose effect is on disk.
+//! - Each batch has a [`Waiter`], which stands for its callers. The waiter learns the outcome exactly once: from the
+//!   apply thread, or as a [`ProposeError`].
 //! - The thread "raft" never syncs a file and never calls the database.
 
 // Roughly in the order of use: most files use only files above them.

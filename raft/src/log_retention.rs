@@ -1,7 +1,7 @@
-//! Decides how much of the Raft log may be released, that is, dropped. An entry may be released once the applied state
-//! contains it durably and no other member needs it. The server reports the durable position through
-//! `Handle::release_log`. `driver` then calls [`LogRetention::update`], and asks openraft to purge the log up to
-//! [`LogRetention::releasable`].
+//! Decides how much of the Raft log may be released, that is, dropped (openraft says "purged"). An entry may be
+//! released once its effect on the applied state is durable and no other member needs the entry. The server reports the
+//! last entry with a durable effect, the durable position, through `Handle::release_log`. The module `driver` then
+//! calls [`LogRetention::update`], and asks openraft to purge the log up to [`LogRetention::releasable`].
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -27,18 +27,18 @@ pub const LOG_KEPT_FOR_PEERS_BYTES: u64 = 512 << 20;
 /// it.
 const LOG_KEPT_BY_FOLLOWERS_BYTES: u64 = 64 << 20;
 
-/// How long a member that lags by more than the log keeps for it may make no progress. It then gets a snapshot.
+/// A member whose lag exceeds the limit for peers gets a snapshot after this time without progress.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Decides which entries may be released.
 ///
-/// A leader keeps the log for members that are behind, up to a number of bytes. It keeps more for a member that is
-/// still coming closer to the end of the log. After the snapshot of a large state, a member may lack more than the
-/// limit, and would otherwise need one snapshot after the other. Once the member makes no progress, the leader stops
-/// keeping the log for it and sends it a snapshot.
+/// A leader keeps the log for members that are behind, up to a number of bytes. The leader exceeds this limit for a
+/// member that is still catching up. A member that has just received a large snapshot may lack more bytes than the
+/// limit. Without the exception, that member would need one snapshot after the other. Once the member makes no
+/// progress, the leader stops keeping the log for that member and sends a snapshot.
 ///
-/// Invariant: `released <= min(durable state, entries that every peer has, snapshots that are being sent)`. Peers and
-/// snapshots that exceed their limits do not count.
+/// Invariant: `released <= min(durable state, entries that every peer has, snapshots that are being sent)`. A peer or a
+/// snapshot does not count if the leader has stopped keeping the log for it.
 pub(crate) struct LogRetention {
     /// The last entry that the state contains durably. Reporting the same value again also notifies the receivers,
     /// because openraft ignores a request for a snapshot while it is making one.
@@ -87,9 +87,9 @@ impl LogRetention {
     }
 
     /// The newest entry that may be released; `None` until the server has reported a durable position.
-    /// `snapshot_in_use` is the last entry of the oldest snapshot that is being sent. Its receiver needs the entries
-    /// after it, which are kept unless their size in `log` exceeds the limit for snapshots. `log` is `None` only in
-    /// tests.
+    /// `snapshot_in_use` is the last entry of the oldest snapshot that is being sent. The member that receives this
+    /// snapshot needs all later entries. They are kept unless their size in `log` exceeds the limit
+    /// `for_snapshots_bytes`. `log` is `None` only in tests.
     pub(crate) fn releasable(&self, log: Option<&Wal>, snapshot_in_use: Option<LogId>) -> Option<LogId> {
         let durable = (*self.durable.borrow())?;
         let kept_bytes = self.for_snapshots_bytes.load(Ordering::Relaxed);
@@ -102,8 +102,8 @@ impl LogRetention {
     /// snapshot whose transfer is running or may be resumed.
     ///
     /// Returns the ids of the members that lag too far, make no progress, and keep openraft from releasing the log. The
-    /// caller closes the connections that carry entries to them, so that they get a snapshot. Returns `None` if the log
-    /// is too short to release anything.
+    /// caller closes the connection that carries entries to each such member, so that the member gets a snapshot.
+    /// Returns `None` if the log is too short to release anything.
     pub(crate) fn update(
         &self,
         laggards: &mut Laggards,
@@ -123,7 +123,7 @@ impl LogRetention {
 }
 
 /// The state of replication at one moment: how much of the log this member has released and, on a leader, how much of
-/// it each other member has.
+/// the log each other member has.
 pub(crate) struct Replicas {
     /// The last entry that openraft has purged from the log.
     pub(crate) released: Option<LogId>,
@@ -177,8 +177,8 @@ impl Replicas {
     }
 }
 
-/// The members that lag by more bytes than the log keeps for them, and the progress of each. The caller keeps this
-/// value between calls of [`LogRetention::update`].
+/// The members whose lag exceeds the bytes of log that a leader keeps for peers, and the progress of each. The caller
+/// keeps this value between calls of [`LogRetention::update`].
 #[derive(Default)]
 pub(crate) struct Laggards(BTreeMap<u64, Progress>);
 

@@ -2,7 +2,8 @@
 //! votes through [`LogStore`], and reads entries for replication and for the state machine through [`LogReader`].
 //!
 //! An append returns as soon as it is queued; the log's own thread tells openraft when the entries are durable. Saving
-//! a new vote and truncating the log wait for the disk. What openraft calls purging, `Wal` calls releasing.
+//! a new vote and truncating the log wait for the disk. Dropping old entries is called purging in openraft and
+//! releasing in `Wal`.
 
 use std::fmt::Debug;
 use std::io;
@@ -30,8 +31,9 @@ use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id,
 /// - votes and entries are written in order, because both go through the log's queue;
 /// - entries are readable when `append` returns, because the log keeps its newest entries in memory;
 /// - there are no holes, because the log refuses an entry that does not follow its last one;
-/// - `save_committed` may be omitted, because the state stores its applied id, and nobody is served before everything
-///   that was in the log at the start is applied ([`Handle::wait_ready`](crate::Handle::wait_ready)).
+/// - `save_committed` may be omitted, because the server's state stores the id of the last applied entry. Also, a
+///   restarted member serves no client until it has applied every entry that was committed before the restart
+///   ([`Handle::wait_ready`](crate::Handle::wait_ready)).
 pub struct LogStore {
     wal: Wal,
     shared: Arc<Shared>,
@@ -212,8 +214,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-/// Turns a callback-style operation of the log into a future. `ask` must queue the operation with the callback that it
-/// is given. The future completes when the operation is durable or has failed.
+/// Turns a callback-style operation of the log into a future. `ask` receives a callback, and must queue the operation
+/// with that callback. The future completes when the operation is durable or has failed.
 pub(crate) async fn durably(ask: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
     let (done, durable) = oneshot::channel();
     ask(Box::new(move |result| {
@@ -223,7 +225,8 @@ pub(crate) async fn durably(ask: impl FnOnce(Done) -> Result<(), StorageError>) 
     durable.await.unwrap_or(Err(StorageError::Stopped))
 }
 
-/// Wraps a storage error in the error type of openraft. Its text reaches the callback `on_end` of `driver::start`.
+/// Wraps a storage error in the error type of openraft. The error's text reaches the callback `on_end` of
+/// `driver::start`.
 pub(crate) fn io_error(error: StorageError) -> io::Error {
     io::Error::other(error)
 }

@@ -1,8 +1,8 @@
-//! Raft's membership: the ids and peer URLs of all members, and which of them vote. This file encodes it for log
-//! entries and for the applied state (`docs/formats/raft-entries.md`), and converts it to [`MemberInfo`] for the
-//! server. The encoding is stored on disk and must not change.
+//! Raft's membership: the ids and peer URLs of all members, and which of them vote. This file encodes the membership
+//! for log entries and for the applied state (`docs/formats/raft-entries.md`), and converts it to [`MemberInfo`] for
+//! the server. The encoding is stored on disk and must not change.
 //!
-//! Names and client URLs are not part of the membership: the server replicates them as commands. The module
+//! Names and client URLs are not part of the membership: the server replicates them in ordinary log entries. The module
 //! `membership_change` adds and removes members.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,16 +13,16 @@ use daymark_storage::LogId;
 
 use crate::types::{MemberNode, RaftMembership, StoredMembership, log_id, raft_log_id};
 
-/// One member of the cluster, as raft and the server describe it to each other.
+/// One member of the cluster, in the form that this crate and the server exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
     /// Never reused, not even after the member is removed.
     pub id: u64,
-    /// Human-readable; not part of raft's membership.
+    /// Human-readable; not part of the membership.
     pub name: String,
     /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
-    /// The URLs at which clients reach this member; not part of raft's membership.
+    /// The URLs at which clients reach this member; not part of the membership.
     pub client_urls: Vec<String>,
     /// Whether the member was added as a learner and has not been promoted.
     pub is_learner: bool,
@@ -96,7 +96,7 @@ pub(crate) fn decode_stored(bytes: &[u8]) -> Result<StoredMembership, DecodeErro
 pub struct MembershipInfo {
     /// The id of the log entry that contained the membership.
     pub id: LogId,
-    /// All members, ordered by id. Names and client URLs are empty, because raft does not know them.
+    /// All members, ordered by id. Names and client URLs are empty, because the membership does not contain them.
     pub members: Vec<MemberInfo>,
 }
 
@@ -124,8 +124,8 @@ pub(crate) fn members_in(membership: &RaftMembership) -> Vec<MemberInfo> {
 }
 
 /// Encodes `members` in the form that [`membership_of`] decodes, as if they came from the log entry `at`. This is for a
-/// state that is built without raft, such as one restored from a snapshot file. Every member that is not a learner
-/// becomes a voter, whatever its `has_vote` says.
+/// state that is built without a Raft log, such as one restored from a snapshot file. Every member that is not a
+/// learner becomes a voter, whatever its `has_vote` says.
 pub fn encode_members(at: LogId, members: &[MemberInfo]) -> Bytes {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
     let node = |member: &MemberInfo| MemberNode { peer_urls: member.peer_urls.clone(), joins_as_voter: false };
@@ -134,7 +134,8 @@ pub fn encode_members(at: LogId, members: &[MemberInfo]) -> Bytes {
     encode_stored(at, &membership)
 }
 
-/// Whether `member_id` is the only voter. During a change of voters, it must be the only one before and after.
+/// Whether `member_id` is the only voter. During a change of voters, it must be the only voter in both the old and the
+/// new set.
 pub(crate) fn is_sole_voter(membership: &RaftMembership, member_id: u64) -> bool {
     let mut voters = membership.voter_ids();
     voters.next() == Some(member_id) && voters.next().is_none()

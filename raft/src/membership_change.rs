@@ -2,8 +2,8 @@
 //! calls `Handle::change_members`. Each change becomes one log entry, and is refused if the membership has changed
 //! since the caller read it.
 //!
-//! A new voter starts without a vote, so that adding it does not make a quorum harder to reach. The task
-//! `watch_members` promotes it once it has caught up with the log.
+//! A member that is added as a voter starts without a vote, so that the addition does not make a quorum harder to
+//! reach. The task `watch_members` promotes the member once the member has caught up with the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::types::{MemberNode, RaftMembership, TypeConfig, log_id, raft_log_id};
 /// How often a leader checks which members answer and which have caught up.
 pub(crate) const MEMBERS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How many log entries a new member may still lack when it gets its vote. It receives that many in one or two round
-/// trips.
+/// A new member may get its vote while it still lacks this many log entries. The leader can send that many entries in
+/// one or two round trips.
 pub const PROMOTION_LAG_MAX: u64 = 128;
 
 /// A new member may also lack the entries that were committed within the last
@@ -43,7 +43,7 @@ pub enum MemberChange {
     AddLearner { id: u64, peer_urls: Vec<String> },
     /// Adds a member that gets its vote once it has caught up.
     AddVoter { id: u64, peer_urls: Vec<String> },
-    /// Makes a member without a vote a voter.
+    /// Gives a vote to a member that has none.
     Promote { id: u64 },
     /// Removes a member. The server remembers the id, which is never used again.
     Remove { id: u64 },
@@ -58,7 +58,7 @@ pub enum ChangeError {
     /// The membership has changed since the caller read it. Nothing was proposed.
     #[error("the membership has changed")]
     Stale,
-    /// Another change is in progress, or the leader has not committed an entry yet. Nothing was proposed.
+    /// Another change is in progress, or the leader has not committed an entry in its term yet. Nothing was proposed.
     #[error("another change is under way")]
     Busy,
     /// The change is impossible: the member is unknown, exists already, or is the last voter. Nothing was proposed.
@@ -76,7 +76,8 @@ pub enum ChangeError {
 }
 
 /// Makes `change`, provided that the newest membership is still the one in the log entry `based_on`, and logs the
-/// outcome. Returns the log id of the new membership once it is committed and queued for the apply thread.
+/// outcome. Returns the log id of the new membership once that entry is committed and queued for the server's apply
+/// thread.
 pub(crate) async fn change(
     raft: &DaymarkRaft,
     shared: &Shared,
@@ -154,7 +155,7 @@ fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> C
 }
 
 /// On a leader: records since when each other member has been answering heartbeats, and promotes new voters that have
-/// caught up. Never returns: `driver` cancels the task when raft stops.
+/// caught up. Never returns: the module `driver` cancels the task when the Raft node stops.
 pub(crate) async fn watch_members(raft: DaymarkRaft, shared: Arc<Shared>) -> String {
     let (mut answering, mut commits) = (BTreeMap::new(), RecentCommits::new());
     let started = runtime::now();

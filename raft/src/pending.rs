@@ -1,7 +1,8 @@
-//! Keeps the command batches that this member has accepted until they are committed. The module `proposals` enters each
-//! batch into [`Pending`] and sends it to the leader, which may be this member. When the entry is committed, the state
-//! machine takes out the batch's [`Waiter`] and passes it to the server's apply thread, which answers the clients. If
-//! the outcome of a batch cannot be known, its waiter gets an error.
+//! Tracks this member's command batches until they are committed. A batch holds the commands for one log entry, and has
+//! a [`Waiter`], which stands for the clients that wait for the outcome. The module `proposals` enters each batch into
+//! [`Pending`] and sends the batch to the leader, which may be this member. When the batch's entry is committed, the
+//! state machine takes the waiter out of `Pending`. The server's apply thread then gets the waiter and answers the
+//! clients. If the outcome of a batch cannot be known, its waiter gets an error.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ const PENDING_BYTES_MAX: usize = 128 << 20;
 const REFUSAL_PAUSE: Duration = Duration::from_millis(10);
 const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The table of pending proposals. A batch is "held" while it waits here to be sent to a leader.
+/// The table of pending batches. A proposal is a batch that has no id yet. A batch is "held" while it waits here to be
+/// sent to a leader.
 ///
 /// ```text
 ///              admit, this member leads
@@ -36,13 +38,13 @@ const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 ///      +------------------  refused  -------------------+
 /// ```
 ///
-/// Commands may not be idempotent, so a batch is sent again only after a refusal, which proves that it is in no log.
-/// Otherwise it stays in the table until its entry is committed, wherever that happens: apply on this member sees every
-/// entry and finds the waiter by the batch id. A waiter fails early in three cases: a later leader has committed its
-/// first entry and the batch was not committed before that entry, the connection to the leader was lost, or the batch
-/// has timed out.
+/// Commands may not be idempotent, so a batch is sent again only after a refusal, which proves that the batch is in no
+/// log. Otherwise the batch stays in the table until any leader commits its entry. This member's state machine sees
+/// every committed entry and finds the waiter by the batch id. A waiter fails early in three cases. First, a later
+/// leader has committed its first entry, and the batch was not committed before that entry. Second, the connection to
+/// the leader was lost. Third, the batch has timed out.
 ///
-/// Only the thread "raft" takes the lock in normal operation, so it is not contended.
+/// The table's lock is not contended: in normal operation only the thread "raft", which runs openraft, takes it.
 pub(crate) struct Pending {
     member_id: u64,
     timeout: Duration,
@@ -82,7 +84,7 @@ struct PendingBatch {
 }
 
 impl Pending {
-    /// Creates an empty table. `first` is the sequence number of the first batch, which must be random; see
+    /// Creates an empty table. `first` is the sequence number of the first batch. This number must be random; see
     /// [`BatchId`]. A batch fails if it is not committed within `timeout`.
     pub(crate) fn new(member_id: u64, first: u64, timeout: Duration) -> Self {
         let table = BatchTable { first, slots: VecDeque::new(), held: VecDeque::new(), bytes: 0, is_stopped: false };
@@ -145,8 +147,9 @@ impl Pending {
     }
 
     /// Returns the next held batch, if there is one, and records it as sent to the leader of `term`, on the connection
-    /// with the number `connection`. The caller has to send it. If `connection` is 0, this member leads and the caller
-    /// proposes the batch. Batches whose callers have all left are failed and skipped.
+    /// with the number `connection`. The caller has to send the batch. If `connection` is 0, this member leads and the
+    /// caller proposes the batch. If no client waits for a batch any more, this method fails that batch and takes the
+    /// next one.
     pub(crate) fn take_held(&self, term: u64, connection: u64) -> Option<SealedBatch> {
         loop {
             let sequence = {
@@ -187,8 +190,9 @@ impl Pending {
     }
 
     /// Fails the batches that were sent to leaders before `term`, with `LeaderLost`. Called when the leader of `term`
-    /// has committed its first entry, and [`commit`](Self::commit) was called for every entry before it. The outcome of
-    /// these batches is unknown: an earlier leader may have kept one until it led again.
+    /// has committed its first entry, and [`commit`](Self::commit) was called for every earlier entry. The outcome of
+    /// these batches is unknown: an earlier leader may still have such a batch queued, and may append it after winning
+    /// another election.
     pub(crate) fn end_earlier_terms(&self, term: u64) {
         let lost = self.table.lock().remove_where(|pending| (1..term).contains(&pending.sent_term));
         fail_all(lost, ProposeError::LeaderLost);

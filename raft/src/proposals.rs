@@ -1,9 +1,11 @@
-//! Gets the command batches that this member's server proposes into the leader's log. A command batch holds the client
-//! writes for one log entry. `driver` runs the two tasks of this module on the thread "raft".
+//! Delivers this member's command batches to the leader's log. A command batch holds the commands for one log entry,
+//! and is called a proposal until it has an id. The module `driver` runs the two tasks of this module on the thread
+//! "raft", which also runs openraft.
 //!
-//! [`propose`] registers each batch in [`Pending`](crate::pending::Pending), and passes it to openraft if this member
-//! is the leader. Otherwise the batch is held, that is, it waits in `Pending` until [`send_held`] sends it to the
-//! leader. A batch that may have reached a leader's log is never sent again, because its writes could be applied twice.
+//! [`propose`] registers each batch in [`Pending`](crate::pending::Pending), the table of uncommitted batches. If this
+//! member is the leader, `propose` passes the batch to openraft. Otherwise the batch is held, that is, it waits in
+//! `Pending` until [`send_held`] sends it to the leader. A batch that may have reached a leader's log is never sent
+//! again, because its commands could be applied twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +33,9 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(20);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Receives the server's proposals one by one, and appends them to the log if this member leads. Otherwise leaves them
-/// to [`send_held`]. A proposal first waits until the log's queue and `Pending` have space, and fails if its callers
-/// leave before that. Runs until openraft ends or the channel closes, and returns the reason.
+/// to [`send_held`]. A proposal first waits until the log's write queue and `Pending` have space. The proposal fails if
+/// all its clients stop waiting before that. This task runs until openraft ends or the channel closes, and returns the
+/// reason.
 ///
 /// The channel needs no bound, because the server keeps only a few batches in flight.
 pub(crate) async fn propose(
@@ -61,7 +64,7 @@ pub(crate) async fn propose(
 }
 
 /// Passes a batch to openraft, without waiting for its commit. If openraft refuses the batch, for example because this
-/// member does not lead, it notifies `origin` later. An error means that openraft has ended.
+/// member does not lead, `origin` is notified later. An error means that openraft has ended.
 pub(crate) async fn append(
     raft: &DaymarkRaft,
     batch: SealedBatch,
@@ -80,8 +83,8 @@ fn refusal_of(result: ClientWriteResult<TypeConfig>) -> Option<ProposeError> {
     }
 }
 
-/// Sends the batches that wait for a leader to the current leader, which may by now be this member. Runs until openraft
-/// ends, and returns the reason.
+/// Sends the held batches to the current leader, which may by now be this member. Runs until openraft ends, and returns
+/// the reason.
 pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc<Peers>) -> String {
     loop {
         shared.pending.wait_for_held().await;

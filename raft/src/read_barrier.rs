@@ -1,8 +1,8 @@
 //! Gets read indexes for linearizable reads (Raft's ReadIndex). The server serves a read once its applied state has
 //! reached the read index; this wait is called the read barrier.
 //!
-//! `Handle::read_barrier` puts a request into the [`ReadQueue`]. On the thread "raft", [`answer_reads`] asks the leader
-//! once for all requests that wait. A cluster of one member takes a shortcut, see
+//! `Handle::read_barrier` puts a request into the [`ReadQueue`]. The task [`answer_reads`] gets one read index from the
+//! leader and answers all waiting requests with it. A cluster of one member takes a shortcut, see
 //! [`ReadGate`](crate::read_gate::ReadGate).
 
 use std::collections::VecDeque;
@@ -55,9 +55,9 @@ impl ReadQueue {
     }
 }
 
-/// Serves the queue of requests. Each call of `ask` gets one read index from the leader, which answers all requests
-/// that arrived before that call (Raft thesis, section 6.4). Later requests need the next call, because the leader may
-/// have read its commit index before they were made.
+/// Serves the queue of requests. Each call of `ask` gets one read index from the leader. That index answers all
+/// requests that arrived before the call (Raft thesis, section 6.4). Later requests need the next call, because the
+/// leader may have read its commit index before those requests were made.
 ///
 /// Returns only when the queue is closed, with a text that gives this reason.
 pub(crate) async fn answer_reads(
@@ -106,8 +106,8 @@ pub(crate) async fn ask_leader(raft: &DaymarkRaft, shared: &Shared, peers: &Peer
     })
 }
 
-/// On a leader: returns the read index, once it is committed and a quorum has confirmed that this member still leads.
-/// Fails on other members.
+/// On a leader: returns the read index, once the entry at that index is committed and a quorum has confirmed that this
+/// member still leads. Fails on other members.
 pub(crate) async fn read_index(raft: &DaymarkRaft, peers: &Peers) -> Result<u64, ProposeError> {
     match raft.get_read_linearizer(LinearizerOption::new(None, true)).await {
         Ok(linearizer) => {
@@ -135,8 +135,9 @@ async fn wait_for_first_commit(raft: &DaymarkRaft, term: u64, timeout: Duration)
     }
 }
 
-/// Runs once after the start. On a follower, gets a first read index and stores it in `Shared::ready`, which ends
-/// `Handle::wait_ready`. On a leader, the module `status` stores the index of the term's first entry instead.
+/// Runs once after the start. On a follower, gets a first read index and stores it in `Shared::ready`.
+/// `Handle::wait_ready` then returns that index, which the server must apply before it serves clients. On a leader, the
+/// module `status` stores the index of the term's first entry instead.
 pub(crate) async fn wait_until_ready(shared: Arc<Shared>, reads: ReadQueue) {
     while shared.ready.borrow().is_none() {
         let (leader, _) = shared.leadership.wait_for_leader().await;

@@ -1,5 +1,6 @@
-//! The fast path of linearizable reads in a cluster of one member, which needs no confirmation by a quorum. The module
-//! `status` opens the [`ReadGate`] while this member leads alone, and `Handle::read_barrier_now` reads it.
+//! The fast path of linearizable reads in a cluster of one member. Such a read needs no confirmation by a quorum. The
+//! module `status` opens the [`ReadGate`] while this member leads alone, and `Handle::read_barrier_now` gets the read
+//! index from the gate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,23 +9,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 ///
 /// # Why this is linearizable
 ///
-/// The gate holds the index `b` of the blank entry with which this leader began its term, once that entry is committed.
+/// A leader begins its term with a blank entry. Once that entry is committed, the gate holds the entry's index, `b`.
 /// The published state is the applied state that readers can see. Consider a write that was acknowledged before the
 /// read began. There are two cases:
 ///
-/// - It was acknowledged in the current term. Only this member acknowledges writes, and it publishes a write before it
-///   acknowledges it. So the published state contains the write.
-/// - It was acknowledged in an earlier term. Then it was in the log of this member, the only voter, before `b` was
-///   appended. So a state that has applied `b` contains the write.
+/// - The write was acknowledged in the current term. Only this member acknowledges writes, and it publishes each write
+///   first. So the published state contains the write.
+/// - The write was acknowledged in an earlier term. Then the write was in the log of this member, the only voter,
+///   before `b` was appended. So a state that has applied `b` contains the write.
 ///
 /// Hence a published state that has reached `b` contains every acknowledged write, and a read waits for `b` only in the
 /// moments after a start. Nobody else can lead meanwhile, because an election needs the vote of this member.
 ///
 /// The argument fails with the first log entry that names another member, even a learner: that member receives entries,
 /// and may show a write to its clients before this member does. So [`close_at`](Self::close_at) is called before such
-/// an entry is appended. The gate opens again after a membership with only this member is committed. Writes that other
-/// members have acknowledged come before that membership in the log, so the gate then holds the index of the
-/// membership, if that is above `b`.
+/// an entry is appended. The gate opens again once a committed membership contains only this member. Writes that other
+/// members have acknowledged come before that membership in the log, so the gate then holds the larger of `b` and the
+/// index of that membership.
 #[derive(Default)]
 pub struct ReadGate {
     /// The read index + 1; 0 while the gate is closed.
@@ -54,7 +55,7 @@ impl ReadGate {
     }
 
     /// Closes the gate, because an entry that names another member is about to be appended at `index`. Only a later
-    /// membership that contains just this member can open it again.
+    /// membership that contains just this member can open the gate again.
     pub(crate) fn close_at(&self, index: u64) {
         self.closed_at.fetch_max(index + 1, Ordering::SeqCst);
         self.close();

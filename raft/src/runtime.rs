@@ -19,8 +19,8 @@ use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_local};
 
-/// How long a candidate waits for a vote. The voter syncs its vote, and its disk may first have to finish another sync:
-/// this is enough if each takes five seconds.
+/// How long a candidate waits for a vote. The voter syncs its vote, and its disk may first have to finish another sync.
+/// The timeout allows five seconds for each of the two syncs.
 pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Niceness of threads that make and check snapshots.
@@ -29,8 +29,8 @@ const BACKGROUND_NICE: i32 = 10;
 /// A future that can be sent to the thread "raft".
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The async runtime that openraft uses. It is tokio, except that each task stays on the thread that starts it. This
-/// lets a simulation run several members on one thread, each in its own `LocalSet`.
+/// The async runtime that openraft uses. This runtime behaves like tokio, except that a task never leaves the thread on
+/// which it was spawned. This lets a simulation run several members on one thread, each in its own `LocalSet`.
 #[derive(Debug)]
 pub struct Runtime;
 
@@ -63,11 +63,13 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep_until(deadline)
     }
 
-    /// Waits longer than openraft asks for. openraft calls this to time out its requests to other members. It allows
-    /// one heartbeat interval for the answer to a heartbeat, and the shortest election timeout for a vote. Answers from
-    /// distant members and slow disks would always be late. The transport has its own timeout for each kind of message.
+    /// Waits longer than openraft asks for. openraft calls this to time out its requests to other members. openraft
+    /// allows only one heartbeat interval for the answer to a heartbeat, and the shortest election timeout for a vote.
+    /// Answers from distant members and slow disks would always be late. The transport has its own timeout for each
+    /// kind of message.
     ///
-    /// Upstream: not reported. This can go when openraft's `Config` has separate timeouts for messages.
+    /// Upstream: not reported. This workaround can be removed when openraft's `Config` has separate timeouts for
+    /// messages.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration.max(2 * VOTE_TIMEOUT), future)
     }
@@ -115,7 +117,7 @@ impl Spawner {
         (Self(tasks), taken)
     }
 
-    /// Starts a task, or drops it if raft has ended.
+    /// Starts a task, or drops it if the thread "raft" has ended.
     pub(crate) fn spawn(&self, task: BoxFuture<()>) {
         // An error means that the thread has ended.
         let _ = self.0.send(task);
@@ -187,8 +189,8 @@ impl Offload {
         }
     }
 
-    /// Runs long work at low priority and returns its result. The work gets a new thread, because a thread cannot raise
-    /// its priority again.
+    /// Runs long work at low priority and returns its result. The work gets a new thread, because a thread that has
+    /// lowered its priority cannot raise it again.
     pub(crate) async fn run_in_background<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -1,6 +1,6 @@
-//! [`Shared`], the state that all parts of one member's Raft node have in common. `driver` creates it at the start. The
-//! log store, the state machine, the transport and the server's `Handle` each hold a reference. Most fields have a type
-//! that is defined and explained in its own module.
+//! [`Shared`], the state that all parts of one member's Raft node have in common. The module `driver` creates this
+//! state at the start. The log store, the state machine, the transport and the server's `Handle` each hold a reference.
+//! Most fields have a type that is defined and explained in its own module.
 //!
 //! This file also defines [`AppliedProgress`], through which the server reports its applied index.
 
@@ -30,7 +30,7 @@ use crate::transport::snapshot::Snapshots;
 const LOG_QUEUE_BYTES_MAX: u64 = 64 << 20;
 
 /// The applied index, shared between Raft and the server's apply thread, which executes committed entries. The server
-/// creates it, and gives one clone to [`RaftOptions`](crate::RaftOptions) and one to that thread.
+/// creates this value, and gives one clone to [`RaftOptions`](crate::RaftOptions) and one to that thread.
 ///
 /// The apply thread must call `set`, because the replay of the log after a restart waits for this progress.
 #[derive(Clone, Default)]
@@ -59,7 +59,7 @@ pub struct Shared {
     pub(crate) member_id: u64,
     /// The election timeout.
     pub(crate) election: Duration,
-    /// Runs blocking work outside the thread "raft".
+    /// Runs blocking work outside the thread "raft", which runs openraft.
     pub(crate) offload: Offload,
     /// The write-ahead log. `log`, `snapshots` and `calls` are `None` only in tests.
     pub(crate) log: Option<Wal>,
@@ -68,7 +68,7 @@ pub struct Shared {
     /// The server's callbacks. They are used here to look up the names of members.
     pub(crate) calls: Option<Arc<dyn Calls>>,
 
-    /// The command batches of this member that are not committed yet.
+    /// This member's uncommitted batches. A batch holds the commands for one log entry.
     pub(crate) pending: Arc<Pending>,
     /// Lets linearizable reads skip the quorum check while this member is alone in its cluster.
     pub(crate) read_gate: ReadGate,

@@ -2,7 +2,8 @@
 //! [`Apply`]; [`StateMachine`] adapts that trait to openraft's state machine interface.
 //!
 //! Entries are only queued here. The server executes them on its apply thread ("apply" below). An entry that was
-//! proposed on this member travels with its [`Waiter`], through which that thread answers the clients.
+//! proposed on this member is queued with a [`Waiter`], which stands for the clients that wait for the result. The
+//! apply thread answers the clients through the waiter.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +51,7 @@ pub(crate) type DaymarkRaft = Raft<TypeConfig, StateMachine>;
 pub enum EntryBody {
     /// The first entry of a leader's term. It has no content, and only advances the applied log id.
     Blank,
-    /// A batch of encoded client commands. `waiter` is set if the batch was proposed on this member and its callers
+    /// A batch of encoded client commands. `waiter` is set if the batch was proposed on this member and its clients
     /// have not been given an error yet.
     Commands { bytes: Bytes, waiter: Option<Box<dyn Waiter>> },
     /// A new cluster membership, encoded by this crate. The state must store the latest one and return it from
@@ -67,21 +68,22 @@ pub struct Committed {
 /// How far the state on disk has applied the log. Raft reads this at the start and replays the entries after it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The last entry whose effect is durable, like that of all earlier entries. `None` if the state is empty.
+    /// The effects of this entry and of all earlier entries are durable. `None` if the state is empty.
     pub id: Option<LogId>,
     /// The last [`EntryBody::Membership`] up to `id`.
     pub membership: Option<Bytes>,
-    /// How far the log must reach at a start; a shorter log has lost entries. A member may apply an entry that other
-    /// members have committed before its own log has synced it, so after a crash the log may end before `id`.
+    /// How far the log must reach at a start; a shorter log has lost entries. A quorum of other members can commit an
+    /// entry. This member may then apply the entry before syncing it to its own log. So after a crash the log may end
+    /// before `id`.
     ///
-    /// `Some(end)` means that the log must contain every entry below the index `end`, which was its durable end when
-    /// the state was written. `end` is 0 if the state comes from a snapshot, because the log may not have been reset to
-    /// the snapshot yet. `None` means that the log must contain everything up to `id`.
+    /// `Some(end)` means that the log must contain every entry below the index `end`. Those entries were durable in the
+    /// log when the state was written. `end` is 0 if the state comes from a snapshot, because the log may still end
+    /// before the snapshot's last entry. `None` means that the log must contain everything up to `id`.
     pub log_end: Option<u64>,
 }
 
-/// The callback of [`Apply::install`]. It gets `Ok` once the snapshot has replaced the state and is durable and visible
-/// to readers. Otherwise it gets the error.
+/// The callback of [`Apply::install`]. The callback gets `Ok` once the snapshot has replaced the state and is durable
+/// and visible to readers. Otherwise the callback gets the error.
 pub type Installed = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// The replicated state, implemented by the server. An error of any method stops the member.
@@ -99,8 +101,8 @@ pub trait Apply: Send + 'static {
 
 /// Implements openraft's state machine on top of an [`Apply`].
 ///
-/// It reports an entry to openraft as applied as soon as the entry is queued. The apply thread answers clients later,
-/// through the waiter that travels with the entry.
+/// This type reports an entry to openraft as applied as soon as the entry is queued. The apply thread answers clients
+/// later, through the waiter that is queued with the entry.
 pub struct StateMachine {
     /// openraft requires `Sync`; the lock is never contended.
     apply: Mutex<Box<dyn Apply>>,

@@ -1,6 +1,6 @@
-//! Tracks the leader, the term and the membership. [`follow`] runs as a task on the thread "raft". It turns openraft's
-//! metrics into a [`ClusterView`], which other threads can read, and enables the fast path for linearizable reads while
-//! this member is alone in its cluster.
+//! Tracks the leader, the term and the membership. [`follow`] runs as a task on the thread "raft", which also runs
+//! openraft. The task turns openraft's metrics into a [`ClusterView`], which other threads can read. The task also
+//! enables the fast path for linearizable reads while this member is alone in its cluster.
 //!
 //! The module also defines [`RaftStatus`], which the server gets from `Handle::status`. Log indexes change too often to
 //! be part of the view, so the handle reads them separately.
@@ -31,7 +31,7 @@ pub struct RaftStatus {
     pub member_id: u64,
     /// The id of the leader. `None` if there is no leader, or if this member has lost contact with it.
     pub leader: Option<u64>,
-    /// Whether this member is the leader. False while no quorum confirms it, and while it transfers leadership.
+    /// Whether this member is the leader. False while no quorum confirms its leadership, and during a leader transfer.
     pub is_leader: bool,
     /// The current term.
     pub term: u64,
@@ -45,7 +45,7 @@ pub struct RaftStatus {
     pub learners: Arc<[u64]>,
     /// How long `leader` has had its current value; `None` without a leader.
     pub leader_for: Option<Duration>,
-    /// Whether this member had lost contact with its leader and has then found the same leader again.
+    /// Whether this member lost contact with its leader and then found the same leader again.
     pub leader_came_back: bool,
     /// How often this member has found a leader since it started. Finding the same leader again after a loss of contact
     /// counts, too.

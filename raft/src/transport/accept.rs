@@ -1,6 +1,7 @@
 //! Handles a connection that another member has opened. The server accepts the socket and passes the stream to
 //! `Handle::accept_peer`, which runs [`serve_connection`]. This file answers the handshake, refuses members that may
-//! not connect, and passes the connection on to `inbound`, or to `snapshot` if it carries a snapshot.
+//! not connect, and passes each accepted connection to another module. The module `snapshot` serves a connection that
+//! carries a snapshot, and `inbound` serves all others.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +25,8 @@ use crate::state_machine::DaymarkRaft;
 /// How long the handshake may take.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Does the handshake and serves the connection until it ends or raft stops. Errors are logged.
+/// Does the handshake and serves the connection until the connection ends or this member's Raft node stops. Errors are
+/// logged.
 pub(crate) async fn serve_connection(peers: Arc<Peers>, stream: PeerStream) {
     let mut closed = peers.context.shared.closed.subscribe();
     tokio::select! {

@@ -1,6 +1,6 @@
-//! The sending side of calls. A call is a request from this member's server to that of another member, for example to
-//! renew a lease on the leader. Request and answer are opaque bytes here. The other server answers through its
-//! implementation of the trait `Calls`.
+//! The sending side of calls. Each member has a server, the layer above this crate that serves clients. A call is a
+//! request from this member's server to another member's server, for example to renew a lease on the leader. Request
+//! and answer are opaque bytes here. The other server answers through its implementation of the trait `Calls`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,9 +42,9 @@ pub(crate) async fn call(
     runtime::timeout(timeout, calling).await.unwrap_or(Err(CallError::TimedOut))
 }
 
-/// Sends one request over `stream` to a member of a cluster that this process has not joined yet, and returns the
-/// answer. The other member answers with [`Calls::ask`](crate::Calls::ask). This needs no running raft: any tokio
-/// runtime that has timers and drives `stream` will do.
+/// Sends one request over `stream` to a member, and returns the answer. This function is for a process that has not
+/// joined that member's cluster yet. The member answers with [`Calls::ask`](crate::Calls::ask). The caller needs no
+/// running Raft node, only a tokio runtime that has timers and drives `stream`.
 pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
     let unreachable = |why: String| CallError::Unreachable { member_id: 0, why };
     let (kind, version) = (Ok(Kind::Ask), String::new());

@@ -1,6 +1,7 @@
-//! An outgoing connection to another member, after the handshake. A `Link` opens the [`Connection`] and drives it with
-//! [`Connection::run`]. Other tasks use it to send Raft messages, forwarded command batches and requests of the server,
-//! and it routes each answer back to the task that waits for it. The module `inbound` serves the other end.
+//! An outgoing connection to another member, after the handshake. The module `link` opens the [`Connection`] and calls
+//! [`Connection::run`]. Other tasks use the connection to send Raft messages, requests of the server, and batches of
+//! commands that a follower forwards to the leader. The connection routes each answer back to the waiting task. The
+//! module `inbound` serves the other end.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,17 +32,18 @@ const CHECKS: u32 = 4;
 /// still reads.
 const PROOF_OF_LIFE_BYTES: usize = 512;
 
-/// An answer to one append: the number of the append within its stream, and the result.
+/// An answer to one append (Raft's AppendEntries): the number of the append within its stream, and the result.
 pub(crate) type Appended = (u64, StreamAppendResult<TypeConfig>);
 
 /// A connection to another member.
 ///
 /// Each request has a number, which its answer repeats, so answers may come in any order. Appends are a stream:
-/// openraft sends them without waiting, and the answers come in order. Only the newest stream of appends gets answers.
+/// openraft sends them without waiting, and the answers come in order. openraft may begin a new stream on the same
+/// connection. Answers to earlier streams are then dropped.
 ///
 /// The connection pings the other member when there is no traffic, and closes when the ping is not answered within an
-/// election timeout. The control connection, which carries heartbeats and votes, also pings when there is traffic, to
-/// measure round trips and to compare clocks.
+/// election timeout. Each connection carries one `Kind` of traffic. A connection of the kind `Control`, for heartbeats
+/// and votes, also pings when there is traffic, to measure round trips and to compare clocks.
 pub(crate) struct Connection {
     // Fixed.
     /// Unique among the connections that this member has opened; never 0.
@@ -68,14 +70,14 @@ struct AppendStream {
     answers: mpsc::UnboundedSender<Appended>,
 }
 
-/// The error of a request whose connection ended before the answer came. The string says why it ended.
+/// The error of a request whose connection ended before the answer came. The string says why the connection ended.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection was lost: {0}")]
 pub(crate) struct Lost(pub(crate) String);
 
 impl Connection {
     /// Creates a connection, which transfers nothing until [`run`](Self::run) is called. `kind` is the kind of messages
-    /// that it carries. The connection notifies `pending` when the peer refuses a forwarded command batch.
+    /// that it carries. The connection notifies `pending` when the other member refuses a forwarded batch.
     pub(crate) fn new(number: u64, kind: Kind, stats: Arc<PeerStats>, pending: Arc<Pending>) -> Arc<Self> {
         Arc::new(Self {
             number,
@@ -113,7 +115,8 @@ impl Connection {
         self.appends.lock().take();
     }
 
-    /// Sends a request of the message type `tag`, and returns the body of the answer. It has no timeout of its own.
+    /// Sends a request of the message type `tag`, and returns the body of the answer. This method has no timeout of its
+    /// own.
     pub(crate) async fn request(&self, tag: u8, body: Bytes) -> Result<Bytes, Lost> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
@@ -131,8 +134,8 @@ impl Connection {
         self.waiting.lock().as_ref().map_or(0, HashMap::len)
     }
 
-    /// Begins a stream of appends, and returns its session number, which identifies the stream in its messages, and the
-    /// receiver of its answers. Answers to earlier streams are dropped from now on.
+    /// Begins a stream of appends. Returns the stream's session number and the receiver of the stream's answers. Each
+    /// message of the stream carries the session number. Answers to earlier streams are dropped from now on.
     pub(crate) fn begin_appends(&self) -> (u64, mpsc::UnboundedReceiver<Appended>) {
         let session = self.next_number.fetch_add(1, Ordering::Relaxed);
         // Bounded, because the sender limits the appends in flight.
@@ -147,8 +150,8 @@ impl Connection {
         (session, receiver)
     }
 
-    /// Sends and receives frames until the connection ends, and returns the reason. Closes the connection if the peer
-    /// shows no sign of life for `silence_max`.
+    /// Sends and receives frames until the connection ends, and returns the reason. Closes the connection if the other
+    /// member shows no sign of life for `silence_max`.
     pub(crate) async fn run(
         self: &Arc<Self>,
         reader: FrameReader,

@@ -1,6 +1,6 @@
-//! [`Context`], the state that all connections between this member and others share. It dials other members and does
-//! the handshake. It also remembers why a member could not be reached or was refused, so that each reason is logged
-//! once and not at every retry.
+//! Defines [`Context`], the state that is common to all of this member's connections with other members. The context
+//! dials other members and does the handshake. It also remembers why another member could not be reached, and why this
+//! member refused another member's connection. So a reason is not logged again at every retry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) struct Context {
     pub(crate) identity: Identity,
     /// What the server provides: the dialer, the handler of calls, and the program's version.
     pub(crate) options: PeerOptions,
-    /// The state of this member's raft.
+    /// The state of this member's Raft node.
     pub(crate) shared: Arc<Shared>,
 
     failures: Mutex<HashMap<u64, Failures>>,
@@ -90,15 +90,15 @@ impl Context {
     }
 
     /// How long to wait before the next attempt to connect, after `failures` failed ones. The pause starts at `first`
-    /// and doubles up to an election timeout. Up to half of it is taken off at random, so that members that have lost
-    /// each other do not retry at the same moments.
+    /// and doubles up to an election timeout. A random part, up to half, is subtracted from the pause, so that two
+    /// members do not retry at the same moments.
     pub(crate) fn pause(&self, first: Duration, failures: u32) -> Duration {
         let whole = first.saturating_mul(1 << failures.min(16)).min(self.shared.election);
         whole / 2 + runtime::random_part(whole / 2)
     }
 
     /// Records a failed attempt to connect to `target`, and logs the reason if it is new. If `target` has answered that
-    /// this member was removed from the cluster, this makes raft stop.
+    /// this member was removed from the cluster, this method makes the Raft node stop.
     pub(crate) fn note_failure(&self, target: u64, error: &OpenError) {
         if let OpenError::Refused { refusal: Refusal::Removed, member_id, cluster_id, .. } = error
             && (*member_id, *cluster_id) == (target, self.identity.cluster_id)
@@ -146,8 +146,8 @@ impl Context {
         failures.iter().map(unreachable).collect()
     }
 
-    /// Records that this member has refused a connection from `sender`, and returns whether to log it. A refused member
-    /// may retry several times a second, so the same refusal is logged only once in ten minutes.
+    /// Records that this member has refused a connection from `sender`, and returns whether to log the refusal. A
+    /// refused member may retry several times a second, so the same refusal is logged only once in ten minutes.
     pub(crate) fn is_new_refusal(&self, sender: u64, refusal: Refusal) -> bool {
         let (mut refused, now) = (self.refused.lock(), runtime::now());
         refused.retain(|_, logged| now.saturating_duration_since(*logged) < REFUSAL_REMINDER);
@@ -158,8 +158,8 @@ impl Context {
         is_new
     }
 
-    /// Counts a new connection to `target` in that member's `stats`. Logs it if no other connection to `target` is
-    /// open.
+    /// Counts a new connection to `target` in that member's `stats`. Logs a message if no other connection to `target`
+    /// is open.
     pub(crate) fn note_open(&self, target: u64, stats: &PeerStats) {
         let is_first = {
             let mut traffic = stats.lock();
@@ -172,7 +172,8 @@ impl Context {
         }
     }
 
-    /// Counts the end of a connection to `target` in that member's `stats`, and logs `why` unless raft is stopping.
+    /// Counts the end of a connection to `target` in that member's `stats`, and logs `why` unless the Raft node is
+    /// stopping.
     pub(crate) fn note_lost(&self, target: u64, kind: Kind, stats: &PeerStats, why: &str) {
         {
             let mut traffic = stats.lock();

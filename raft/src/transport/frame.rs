@@ -15,8 +15,8 @@ use crate::batch::BATCH_BYTES_MAX;
 use crate::entry::READ_CHUNK_BYTES;
 use crate::runtime;
 
-/// Largest payload of a frame: an append request with `READ_CHUNK_BYTES` of entries, one more entry of the maximum
-/// size, and 1 MiB to spare for their headers.
+/// Largest payload of a frame: a leader's append request with `READ_CHUNK_BYTES` of log entries, one more entry of the
+/// maximum size, and 1 MiB to spare for the headers of the entries.
 pub(crate) const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + READ_CHUNK_BYTES as usize + (1 << 20);
 
 /// Size of the length, the checksum and the tag in front of a payload. It is part of the wire format.
@@ -75,7 +75,8 @@ fn put_header(out: &mut BytesMut, tag: u8, parts: &[Bytes]) {
     out.put_u8(tag);
 }
 
-/// Encodes a whole frame, for writing it without an [`Outbox`]. Copies `payload`, so it is meant for small ones.
+/// Encodes a whole frame, for writing it without an [`Outbox`]. This function copies `payload`, so use it only for
+/// small payloads.
 pub(crate) fn encode(tag: u8, payload: &[u8]) -> Bytes {
     let parts = [Bytes::copy_from_slice(payload)];
     let mut out = BytesMut::with_capacity(HEADER_BYTES + payload.len());
@@ -97,7 +98,8 @@ impl FrameReader {
         Self { stream, buffer: BytesMut::new(), payload_bytes_max }
     }
 
-    /// Changes the maximum size of a payload. Connections start with a small one and raise it after the handshake.
+    /// Changes the maximum size of a payload. A connection begins with a handshake, during which the maximum is small.
+    /// The maximum is raised afterwards.
     pub(crate) fn set_payload_bytes_max(&mut self, payload_bytes_max: usize) {
         self.payload_bytes_max = payload_bytes_max;
     }
@@ -114,8 +116,9 @@ impl FrameReader {
         }
     }
 
-    /// Joins the reader with `writer`, the other half of its stream, and returns the whole stream. A snapshot
-    /// connection does this after the handshake, because it has its own framing. Fails if unread bytes are buffered.
+    /// Joins the reader with `writer`, the other half of its stream, and returns the whole stream. A connection that
+    /// carries a snapshot does this after the handshake, because snapshots have their own framing. Fails if unread
+    /// bytes are buffered.
     pub(crate) fn into_stream(self, writer: WriteHalf<PeerStream>) -> Result<PeerStream, FrameError> {
         if !self.buffer.is_empty() {
             return Err(FrameError::Malformed("something was sent before the hello was answered"));

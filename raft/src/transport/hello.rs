@@ -1,7 +1,7 @@
 //! The handshake at the start of every connection between members. The member that connects sends a [`Hello`] with the
 //! ids of both members and the purpose of the connection. The other member sends an [`Answer`], which may contain a
-//! [`Refusal`]. This file has both messages and the connecting side; `accept` has the other side.
-//! `docs/formats/peer.md` describes the encoding.
+//! [`Refusal`]. This file defines both messages and implements the connecting side. The module `accept` implements the
+//! other side. `docs/formats/peer.md` describes the encoding.
 
 use std::fmt;
 use std::io;
@@ -36,9 +36,9 @@ pub(crate) enum Kind {
     Control = 2,
     /// One snapshot from the leader.
     Snapshot = 3,
-    /// Command batches and requests for a read index, from a follower to the leader.
+    /// From a follower to the leader: batches of commands to propose, and requests for a read index.
     Forward = 4,
-    /// Requests between the servers of two members that are not Raft messages.
+    /// Requests that are not Raft messages, from the server of one member to the server of another.
     Call = 5,
     /// Requests of a process that is not a member yet, and so knows no cluster id.
     Ask = 6,
@@ -64,12 +64,12 @@ impl Kind {
     }
 }
 
-/// The first frame of the member that opens a connection.
+/// The first message on a connection, sent by the member that connects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     /// The sender's [`PROTOCOL`].
     pub(crate) protocol: u16,
-    /// The purpose of the connection, or `Err` with its number if this version does not know it.
+    /// The purpose of the connection, or `Err` with the number from the wire if that number is not a known `Kind`.
     pub(crate) kind: Result<Kind, u8>,
     /// The sender's cluster. This and the two member ids are 0 for [`Kind::Ask`].
     pub(crate) cluster_id: u64,
@@ -94,7 +94,7 @@ pub(crate) enum Refusal {
     Protocol = 4,
     /// The receiver does not know the [`Kind`] of connection.
     Kind = 5,
-    /// The receiver has too many connections, or its raft is not running.
+    /// The receiver has too many connections, or its Raft node is not running.
     Busy = 6,
 }
 
@@ -150,7 +150,7 @@ pub(crate) struct Answer {
 }
 
 impl Hello {
-    /// Encodes the hello as a whole frame.
+    /// Encodes the hello as a whole frame: a header with length, checksum and message type, and then the payload.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         out.put_slice(&MAGIC);
@@ -163,7 +163,7 @@ impl Hello {
         frame::encode(TAG_HELLO, &out)
     }
 
-    /// Decodes a hello. Ignores bytes after the field `version`, which belong to a later protocol.
+    /// Decodes a hello. Ignores bytes after the field `version`, because a later protocol may add fields there.
     pub(crate) fn decode(frame: &Frame) -> Result<Self, FrameError> {
         let mut rest = check(frame, TAG_HELLO, 35)?;
         let protocol = rest.get_u16_le();

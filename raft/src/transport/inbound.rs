@@ -1,9 +1,9 @@
 //! The receiving side of the protocol between members. When another member has connected and finished the handshake,
 //! the module `accept` calls [`serve`], which reads that member's requests and writes the answers.
 //!
-//! Each connection carries one [`Kind`] of traffic. Appends, heartbeats, votes and forwarded command batches go to
-//! openraft, requests for a read index to `read_barrier`, and all other requests ("calls") to the server's callbacks.
-//! Snapshots are received elsewhere.
+//! Each connection carries one [`Kind`] of traffic. Appends, heartbeats and votes go to openraft, and so do the batches
+//! of commands that followers forward. Requests for a read index go to the module `read_barrier`. Requests that are not
+//! part of Raft ("calls") go to the server's callbacks. The module `snapshot` receives snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;

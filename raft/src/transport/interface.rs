@@ -1,6 +1,6 @@
-//! What the server has to provide so that raft can talk to other members. It passes two trait objects in
-//! [`PeerOptions`]: a [`Dialer`] opens byte streams, which keeps addresses and TLS out of this crate, and [`Calls`]
-//! answers the requests between members that are not Raft messages.
+//! Defines what the server has to provide so that this crate can talk to other members. The server passes two trait
+//! objects in [`PeerOptions`]. A [`Dialer`] opens byte streams, so this crate handles neither addresses nor TLS.
+//! [`Calls`] answers calls. A call is a request from another member, and is not a Raft message.
 
 use std::io;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ pub type PeerStream = Box<dyn PeerIo>;
 
 /// Opens streams to members. Implemented by the server, which knows their URLs.
 pub trait Dialer: Send + Sync + 'static {
-    /// Opens a stream to a member. The future runs on the thread "raft", whose runtime has sockets and timers, and must
-    /// not block. It is dropped if it takes too long.
+    /// Opens a stream to a member. The future must not block, because it runs on the thread "raft" together with
+    /// openraft. That thread's runtime has sockets and timers. The future is dropped if it takes too long.
     fn dial(&self, member_id: u64) -> BoxFuture<io::Result<PeerStream>>;
     /// The ids of the members whose URLs are known. A member that joins a cluster knows some URLs before its log
     /// contains a membership.
@@ -39,8 +39,8 @@ pub struct Unreachable {
     pub is_of_other_cluster: bool,
 }
 
-/// The server's callbacks. They answer calls, which are requests of other members that are not Raft messages, and they
-/// tell raft facts that only the server knows. They run on the thread "raft", so no method may block.
+/// The server's callbacks. They answer calls, and they give this crate facts that only the server knows. The callbacks
+/// run on the thread "raft", so no method may block.
 pub trait Calls: Send + Sync + 'static {
     /// Handles a request that the member `_from` has sent with [`Handle::call`](crate::Handle::call). The answer goes
     /// to `_reply`, now or later.
@@ -49,7 +49,8 @@ pub trait Calls: Send + Sync + 'static {
     /// Answers a request of a process that is not a member yet and knows no cluster id; see [`ask`](crate::ask).
     fn ask(&self, _request: Bytes, _reply: CallReply) {}
 
-    /// Whether a member was removed from the cluster. Its connections are refused with that reason.
+    /// Whether a member was removed from the cluster. This member refuses the connections of a removed member, and
+    /// gives the removal as the reason.
     fn is_removed(&self, _member_id: u64) -> bool {
         false
     }
@@ -59,8 +60,8 @@ pub trait Calls: Send + Sync + 'static {
         None
     }
 
-    /// On a leader: whether its disk has space for the commands of a batch that a follower has forwarded. The follower
-    /// has checked only its own disk.
+    /// On a leader: whether its disk has space for a batch of commands that a follower has forwarded. The follower has
+    /// checked only its own disk.
     fn has_disk_space_for(&self, _commands: Bytes) -> bool {
         true
     }
@@ -71,7 +72,7 @@ pub trait Calls: Send + Sync + 'static {
 pub struct PeerOptions {
     /// Opens streams to other members.
     pub dialer: Arc<dyn Dialer>,
-    /// Answers the requests of other members that are not Raft messages.
+    /// Answers the calls of other members.
     pub calls: Arc<dyn Calls>,
     /// Daymark's version, for the log messages of other members.
     pub version: String,
@@ -98,7 +99,7 @@ impl Dialer for NoPeers {
     }
 }
 
-/// Sends the answer to a call. If it is dropped, the caller gets [`CallError::NotServed`].
+/// Sends the answer to a call. If the `CallReply` is dropped unused, the caller gets [`CallError::NotServed`].
 #[derive(Debug)]
 pub struct CallReply(oneshot::Sender<Bytes>);
 
@@ -117,7 +118,7 @@ impl CallReply {
 }
 
 /// Why a call has no answer. Only [`Unreachable`](Self::Unreachable), [`Busy`](Self::Busy) and
-/// [`NotServed`](Self::NotServed) prove that the other member has not acted on it.
+/// [`NotServed`](Self::NotServed) prove that the other member has not acted on the call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// There is no connection, so nothing was sent. `member_id` is 0 for [`ask`](crate::ask), which knows no ids.
