@@ -18,8 +18,8 @@ use daymark_storage::wal::Vote;
 use crate::batch::{ProposeError, RefusalHandler, SealedBatch};
 use crate::runtime::Runtime;
 
-/// The types that openraft works with. Leader ids are of the standard kind, with at most one leader in each term, so
-/// that term and index identify an entry.
+/// The types that openraft works with. Leader ids follow standard Raft, which allows at most one leader in each term.
+/// So term and index identify an entry.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig;
 
@@ -49,7 +49,7 @@ impl RaftTypeConfig for TypeConfig {
 pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub(crate) type RaftLogId = openraft::alias::LogIdOf<TypeConfig>;
 /// openraft's vote: a term and a candidate, and the flag `committed`, which says that the candidate has won. A
-/// committed vote thus identifies a leader. Appends and heartbeats carry it in place of Raft's term.
+/// committed vote thus identifies a leader. Appends and heartbeats carry such a vote in place of Raft's term.
 pub type RaftVote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type RaftMembership = openraft::Membership<u64, MemberNode>;
@@ -62,14 +62,16 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub struct MemberNode {
     /// The URLs at which other members connect to this member.
     pub peer_urls: Vec<String>,
-    /// Whether the member was added as a voter. Such a member starts as a learner and is promoted as soon as it has
-    /// caught up. The flag stays set after that, because openraft does not allow a member's data to change.
+    /// Whether the request that added the member asked for a voter. Such a member still starts as a learner and is
+    /// promoted as soon as it has caught up. The flag stays set after that, because openraft does not allow a member's
+    /// data to change.
     pub joins_as_voter: bool,
 }
 
-/// Receives openraft's result for one proposed command batch, and reports a refusal to the batch's origin: this
-/// member's table of pending batches, or the connection of the follower that forwarded it. Success is ignored here,
-/// because the server answers its clients when it applies the entry.
+/// Receives openraft's result for one command batch, that is, for commands that were proposed as one log entry. If
+/// openraft refuses the batch, the responder tells the batch's origin. The origin is this member's table of pending
+/// batches, or the connection of the follower that forwarded the batch. Success is ignored here, because the server
+/// answers its clients when it applies the entry.
 pub struct BatchResponder<T> {
     origin: Arc<dyn RefusalHandler>,
     sequence: u64,
@@ -79,8 +81,8 @@ pub struct BatchResponder<T> {
 }
 
 impl<T> BatchResponder<T> {
-    /// Creates the responder for the batch with the sequence number `sequence`. If `refusal_of` returns an error for
-    /// openraft's result, that error is passed to `origin`.
+    /// Creates the responder for the batch that `origin` knows by the number `sequence`. If `refusal_of` returns an
+    /// error for openraft's result, that error is passed to `origin`.
     pub(crate) fn new(
         origin: Arc<dyn RefusalHandler>,
         sequence: u64,
@@ -100,18 +102,18 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for BatchResponder<T> {
     }
 }
 
-/// Converts a log id of the storage crate to openraft's.
+/// Converts a log id of the write-ahead log to openraft's.
 pub(crate) fn raft_log_id(id: LogId) -> RaftLogId {
     RaftLogId::new(openraft::alias::CommittedLeaderIdOf::<TypeConfig>::new(id.term), id.index)
 }
 
-/// Converts openraft's log id to that of the storage crate.
+/// Converts openraft's log id to that of the write-ahead log.
 pub(crate) fn log_id(id: &RaftLogId) -> LogId {
     LogId { term: **id.committed_leader_id(), index: id.index }
 }
 
-/// Converts a stored vote to openraft's. Fails if it names no candidate: openraft's votes always name one, so no
-/// version of Daymark has stored such a vote.
+/// Converts a stored vote to openraft's. Fails if the stored vote names no candidate. Daymark never stores such a vote,
+/// because openraft's votes always name a candidate.
 pub(crate) fn raft_vote(vote: Vote) -> io::Result<RaftVote> {
     let voted_for = vote.voted_for.ok_or_else(|| io::Error::other("the log's vote names no member"))?;
     let leader_id = LeaderId { term: vote.term, voted_for };

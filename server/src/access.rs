@@ -1,9 +1,10 @@
-//! Authenticates and authorizes the calls of clients. The front end, which every request passes, asks [`Access`] before
-//! it hands a request to a service. `Access` identifies the user by token or client certificate, and applies the rules
-//! of [`authorize`] to this member's current table of users and roles. The result is the caller's [`Identity`] or
-//! etcd's error.
+//! Authenticates and authorizes the calls of clients. Every request passes through the server's front end, which asks
+//! [`Access`] before it hands the request to a service such as KV or Lease. `Access` identifies the user by token or
+//! client certificate, and applies the rules of [`authorize`] to this member's current table of users and roles. The
+//! result is the caller's [`Identity`] or etcd's error.
 //!
-//! While authentication is disabled, a check costs one atomic load. The caller is then `None` in all functions here.
+//! While authentication is disabled, a check costs one atomic load. The caller's identity is then `None` in all
+//! functions here.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -38,7 +39,7 @@ pub enum Refusal {
     /// The caller may not read the range. The text is the `cancel_reason` of the response.
     Denied(String),
     /// The caller cannot be identified at the moment, for example because there is no leader. The error ends the whole
-    /// watch stream, and clients then retry. They would not retry after `Denied`.
+    /// watch stream, and the client then retries. A client would not retry after `Denied`.
     Unidentified(Error),
 }
 
@@ -57,7 +58,7 @@ impl From<Error> for Refusal {
     }
 }
 
-/// Identifies and authorizes callers. Each net thread (a thread that serves client connections) has its own.
+/// Identifies and authorizes callers. Each thread that serves client connections has its own `Access`.
 pub struct Access {
     reader: Rc<Reader>,
     /// Bounds the callers that wait for an unknown token.
@@ -70,10 +71,11 @@ impl Access {
         Self { reader, token_waits: Semaphore::new(limits::TOKEN_WAITS_MAX) }
     }
 
-    /// Authorizes a unary request and returns the caller's identity, which a write stores in its Raft command. Returns
-    /// `None` while authentication is disabled, and for a request that needs no identity.
+    /// Authorizes a unary request and returns the caller's identity. For a write, the identity becomes part of the Raft
+    /// command. Returns `None` while authentication is disabled, and for a request that needs no identity.
     ///
-    /// A write that is certain to be refused when it is applied is refused here already, so it takes no log entry.
+    /// Permissions are checked again when a write is applied. If that check is certain to fail, this function refuses
+    /// the write, so that the write takes no log entry.
     pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
         if !self.auth_enabled() || !authorize::needs_identity(request) {
             return Ok(None);
@@ -102,7 +104,7 @@ impl Access {
         refused.map(|()| caller)
     }
 
-    /// Authorizes a stream, or a message on it. Returns the caller's identity; None if none is needed.
+    /// Authorizes a stream, or a message on it. Returns the caller's identity, or `None` if no identity is needed.
     pub async fn admit_stream(&self, context: &Context, stream: Streaming<'_>) -> Result<Option<Identity>, Error> {
         if !self.auth_enabled() || !stream.needs_identity() {
             return Ok(None);
@@ -113,14 +115,14 @@ impl Access {
     }
 
     /// Like [`Access::admit_stream`], for a request that creates a watch. The error says whether only this watch is
-    /// refused or the whole stream ends. As in etcd, an existing watch continues if its permissions are revoked.
+    /// refused or the whole stream ends. As in etcd, an existing watch continues even if its user loses the permission.
     pub async fn admit_watch(&self, context: &Context, create: &pb::WatchCreateRequest) -> Result<(), Refusal> {
         self.admit_stream(context, Streaming::Watch(create)).await?;
         Ok(())
     }
 
     /// Fails with [`Error::OldAuthRevision`] if users or permissions have changed since the caller was authorized. Call
-    /// it after a read, because the data may be newer than the permissions that allowed the read.
+    /// this function after a read, because the data may be newer than the permissions that allowed the read.
     pub fn confirm(&self, caller: Option<&Identity>) -> Result<(), Error> {
         match caller {
             Some(_) => authorize::confirm(&self.reader.published.auth.load(), caller),
@@ -134,10 +136,10 @@ impl Access {
     }
 
     /// Checks that the caller may write every key that is attached to lease `id`. Renewing or revoking a lease requires
-    /// this permission, because both decide when the keys are deleted.
+    /// this permission, because both operations decide when the keys are deleted.
     ///
-    /// The keys are read on the calling thread, however many there are. On the thread pool, the lease could expire
-    /// while the check waits behind a long read.
+    /// The keys are read on the calling thread, however many there are. In the thread pool, the check could wait
+    /// behind a long read, and the lease could expire meanwhile.
     pub async fn permit_renewal(&self, caller: Option<&Identity>, id: i64) -> Result<(), Error> {
         if caller.is_none() || authorize::is_root(&self.reader.published.auth.load(), caller) {
             return Ok(());
@@ -198,7 +200,8 @@ impl Access {
         Ok(keys)
     }
 
-    /// Checks that the caller may list all leases, which requires read permission for every key that has a lease.
+    /// Checks that the caller may list all leases. Listing them requires read permission for every key that has a
+    /// lease.
     pub async fn permit_list_of_leases(&self, caller: Option<&Identity>) -> Result<(), Error> {
         if caller.is_none() {
             return Ok(());
@@ -253,9 +256,10 @@ impl Access {
         Err(Error::InvalidAuthToken)
     }
 
-    /// Sleeps for a moment if the caller's token names a log index that this member has not applied. The front end
-    /// calls this before it returns [`Error::InvalidAuthToken`]. etcd waits for such an index until the caller gives
-    /// up. Daymark bounds the time and the number of waiting callers, because anybody can make up such a token.
+    /// Sleeps for a moment if the caller's token names a log index that this member has not applied. (A simple token,
+    /// etcd's default kind, contains the index of the log entry that assigned it.) The front end calls this before it
+    /// returns [`Error::InvalidAuthToken`]. etcd waits for such an index until the caller gives up. Daymark bounds the
+    /// time and the number of waiting callers, because anybody can make up such a token.
     pub async fn delay_refusal(&self, context: &Context) {
         if let Ok(Identified::NotYet) = self.identify_now(context)
             && let Ok(_place) = self.token_waits.try_acquire()
@@ -264,8 +268,9 @@ impl Access {
         }
     }
 
-    /// Awaits `waiting`, and meanwhile uses the caller's simple token regularly so that it does not expire as idle.
-    /// With an expired token, the caller's next request would fail, for example the one that releases a lock.
+    /// Awaits `waiting`, and meanwhile keeps the caller's simple token alive. Such a token expires when it is not used
+    /// for a while, so this function uses it regularly. With an expired token, the caller's next request would fail,
+    /// for example the one that releases a lock.
     pub async fn with_token_in_use<T>(&self, context: &Context, waiting: impl Future<Output = T>) -> T {
         let life = self.reader.published.tokens.idle_life().filter(|_| context.token.is_some());
         let Some(life) = life else { return waiting.await };
@@ -299,9 +304,9 @@ impl Access {
     }
 }
 
-/// Returns a context for the later steps of a call whose `caller` was identified at its start. The context names the
-/// user as a client certificate does, and has no token that could expire. Each step is still authorized with the
-/// permissions that the user has at that time. Use it only for steps that return no data to the client.
+/// Returns a context for the later steps of a call whose `caller` was identified at its start. The new context carries
+/// the user's name in `certificate_name`, and has no token that could expire. Each step is still authorized with the
+/// permissions that the user has at that time. Use this context only for steps that return no data to the client.
 pub fn context_of_user(context: &Context, caller: Option<&Identity>) -> Context {
     match caller.and_then(|caller| std::str::from_utf8(&caller.user).ok()) {
         Some(user) => Context { token: None, certificate_name: Some(user.into()), ..context.clone() },

@@ -21,7 +21,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// timeout divided by this number.
 const LOST_BATCH_SHARE: u32 = 8;
 
-/// Manages the connection to one member for one kind of traffic. It has three states:
+/// Manages the connection to one member for one kind of traffic. A link has three states:
 ///
 /// ```text
 ///  Down --- connection() after the pause ---> Opening --- handshake ---> Up
@@ -56,7 +56,7 @@ impl Link {
     }
 
     /// Returns the open connection. If there is none, connects and waits for at most two election timeouts. During the
-    /// pause after a failure it fails at once. The error is the reason of the last failure.
+    /// pause after a failure, the call fails at once. The error is the reason for the last failure.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<Arc<Connection>, String> {
         let mut has_waited = false;
         loop {
@@ -97,7 +97,8 @@ impl Link {
         }
     }
 
-    /// Ends the pause after a failure. Called when the other member has opened a connection itself.
+    /// Ends the pause after a failure. Called when the other member has connected to this one, and so is probably
+    /// reachable again.
     pub(crate) fn end_pause(&self) {
         if let LinkState::Down { until, .. } = &mut *self.state.lock() {
             *until = runtime::now();

@@ -1,7 +1,7 @@
 //! Encodes and decodes the payloads of the frames that members exchange after the handshake: openraft's requests and
-//! responses, read indexes, and refusals of forwarded batches. Most types implement [`Wire`]. Snapshots have their own
-//! messages, in the module `snapshot`. Members of different versions must understand each other, so the encoding must
-//! not change (`docs/formats/peer.md`).
+//! responses, read indexes, and refusals of forwarded batches. Most of these messages implement [`Wire`]. Snapshots
+//! have their own messages, in the module `snapshot`. Members of different versions must understand each other, so the
+//! encoding must not change (`docs/formats/peer.md`).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,8 +19,8 @@ use crate::batch::ProposeError;
 use crate::entry::{raft_entry, wal_entry};
 use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id, raft_log_id};
 
-/// The tags of frames, which give the type of the message. No tag has two meanings, so that a frame on the wrong kind
-/// of connection is noticed.
+/// The tags of frames, which give the type of the message. Members use a separate connection for each kind of traffic.
+/// Tags are unique across all kinds, so the receiver notices a frame on the wrong connection.
 pub(crate) mod tag {
     /// Checks that the other member is alive. Allowed on every connection.
     pub(crate) const PING: u8 = 8;
@@ -37,7 +37,7 @@ pub(crate) mod tag {
     pub(crate) const TRANSFER: u8 = 35;
     /// The answer to `VOTE`, `PRE_VOTE`, `HEARTBEAT` or `TRANSFER`.
     pub(crate) const CONTROL_ANSWER: u8 = 36;
-    /// A command batch that a follower forwards to the leader. It gets an answer only if it is refused.
+    /// A command batch that a follower forwards to the leader. The leader answers only if it refuses the batch.
     pub(crate) const PROPOSE: u8 = 64;
     /// The answer to `PROPOSE` if the batch was not proposed.
     pub(crate) const REFUSED: u8 = 65;
@@ -45,7 +45,7 @@ pub(crate) mod tag {
     pub(crate) const READ: u8 = 66;
     /// The answer to `READ`.
     pub(crate) const READ_AT: u8 = 67;
-    /// A request between the servers of two members that is not a Raft message.
+    /// A call: a request from one member's server to another's, for example to renew a lease. Raft does not read it.
     pub(crate) const CALL: u8 = 80;
     /// The answer to `CALL`.
     pub(crate) const CALLED: u8 = 81;
@@ -64,7 +64,7 @@ pub(crate) mod call_outcome {
 /// Size of term, index, kind and length of an entry.
 const ENTRY_HEAD_BYTES: usize = 21;
 
-/// Size of an encoded vote: term, member id, and whether it is committed.
+/// Size of an encoded vote: term, candidate id, and openraft's flag `committed` (the candidate has won).
 pub(crate) const VOTE_BYTES: usize = 17;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -303,7 +303,8 @@ impl Wire for Result<u64, ProposeError> {
     }
 }
 
-/// Encodes an append request. Returns the parts of the frame's payload, so that the entries need not be copied here.
+/// Encodes an append request. Returns the frame's payload in several parts, so that the entries need not be copied
+/// here.
 ///
 /// openraft sends appends in streams, without waiting for each answer. `session` identifies the stream within the
 /// connection, and `number` is the position of this append in the stream.
@@ -405,7 +406,8 @@ fn why_of(number: u8) -> Result<ProposeError, FrameError> {
     })
 }
 
-/// Encodes the leader's refusal of a forwarded batch. `sequence` is the sequence number in the batch's id.
+/// Encodes the leader's refusal of a forwarded batch. `sequence` is the number by which the forwarding member
+/// identifies the batch.
 pub(crate) fn encode_refused(sequence: u64, why: ProposeError) -> Bytes {
     let mut out = BytesMut::with_capacity(9);
     sequence.put(&mut out);
@@ -413,8 +415,8 @@ pub(crate) fn encode_refused(sequence: u64, why: ProposeError) -> Bytes {
     out.freeze()
 }
 
-/// Decodes the result of [`encode_refused`] into the sequence number and the reason. Fails for a reason that does not
-/// prove that the batch was not proposed.
+/// Decodes the result of [`encode_refused`] into the sequence number and the reason. A refusal must guarantee that the
+/// batch was not proposed. Decoding fails if the reason leaves that open, as a timeout does.
 pub(crate) fn decode_refused(mut payload: Bytes) -> Result<(u64, ProposeError), FrameError> {
     let sequence = u64::take(&mut payload)?;
     match why_of(u8::decode(payload)?)? {

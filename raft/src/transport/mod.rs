@@ -1,6 +1,7 @@
 //! The protocol between members. It carries openraft's messages, the writes and reads that followers forward to the
-//! leader, and requests between servers. The server resolves addresses, does TLS and supplies plain byte streams (see
-//! `interface`); this module defines what is sent over them (`docs/formats/peer.md`).
+//! leader, and calls. A call is a request from one member's server to another's; the server is the layer above this
+//! crate. The server also resolves addresses, does TLS and supplies plain byte streams (see `interface`). This module
+//! defines what is sent over those streams (`docs/formats/peer.md`).
 //!
 //! ```text
 //!  openraft -- network ------+                                      +-- inbound --> openraft, server
@@ -8,8 +9,8 @@
 //!  server -- call -----------+                                      +-- snapshot -> openraft
 //! ```
 //!
-//! Each member opens one connection for each purpose to every other member: for log entries, for votes and heartbeats,
-//! for forwarded batches, for calls of the server, and for each snapshot. So a heartbeat never waits behind a large
+//! A member opens separate connections to each other member: one for log entries, one for votes and heartbeats, one for
+//! forwarded writes and reads, one for calls, and one for each snapshot. So a heartbeat never waits behind a large
 //! message.
 
 pub(crate) mod interface;

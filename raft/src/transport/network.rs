@@ -1,10 +1,10 @@
 //! Implements openraft's network traits, that is, the sending side of Raft's RPCs. openraft gets a [`Network`] for each
-//! other member from the [`Factory`], and calls it to send entries, heartbeats, vote requests and snapshots. The module
-//! `inbound` is the receiving side.
+//! other member from the [`Factory`], and uses that client to send entries, heartbeats, vote requests and snapshots.
+//! The module `inbound` is the receiving side.
 //!
 //! Appends (AppendEntries requests) are pipelined on a connection of their own, and each snapshot gets a new
-//! connection. Heartbeats, votes and leader transfers share the control connection, so they never wait behind large
-//! messages.
+//! connection. Heartbeats, votes and leader transfers share one more connection, the control connection, so they never
+//! wait behind large messages.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -43,8 +43,8 @@ type AppendResult = StreamAppendResult<TypeConfig>;
 /// Pause of a replication stream after a failure; doubles up to half an election timeout.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 
-/// The maximum number of unanswered appends to one follower. openraft's buffer for appends on the follower has the same
-/// size.
+/// The maximum number of unanswered appends to one follower. On the follower, openraft's buffer holds the same number
+/// of appends.
 pub(crate) const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 /// Bytes of appends to one follower that may be unanswered. One append may exceed this.
@@ -65,7 +65,8 @@ const SNAPSHOT_RETRY_PAUSE_ATTEMPTS: u32 = 10;
 /// Creates a [`Network`] client whenever openraft needs one for another member.
 pub(crate) struct Factory(pub(crate) Arc<Peers>);
 
-/// Sends openraft's messages to one member. All clients for a member share its connections.
+/// Sends openraft's messages to one member. openraft may hold several such clients for that member, and they all use
+/// the same connections.
 pub(crate) struct Network {
     peers: Arc<Peers>,
     peer: Arc<Peer>,
@@ -191,7 +192,7 @@ impl Network {
 impl RaftNetworkV2<TypeConfig> for Network {
     type SnapshotData = StateAsSnapshot;
 
-    /// openraft only uses streams.
+    /// Always fails. openraft sends all appends through `stream_append` instead.
     async fn append_entries(
         &mut self,
         _request: Append,
@@ -243,8 +244,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         Ok(answer)
     }
 
-    /// openraft's default implementation would count a member that does not answer as a granted vote. It would also
-    /// begin the next election while slow disks still save their votes, and so end each election before it is decided.
+    /// Replaces openraft's default implementation, which would count a missing answer as a granted vote. The default
+    /// would also let a new election begin while members with slow disks are still saving their votes. Each election
+    /// would then end before it is decided.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,

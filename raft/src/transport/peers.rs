@@ -1,5 +1,6 @@
-//! [`Peers`], the table of the other members. Each [`Peer`] has this member's outgoing connections to one of them, and
-//! the statistics of their traffic. Whoever sends to another member looks it up here by its id.
+//! [`Peers`], the table of the other members. A [`Peer`] holds this member's outgoing connections to one other member,
+//! and the statistics of the traffic with that member. Code that sends a message looks up the receiver here by member
+//! id.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,19 +23,19 @@ use crate::state_machine::DaymarkRaft;
 /// traffic, and may have older ones that are about to end.
 const INCOMING_MAX: usize = 256;
 
-/// The other members by id, and what the tasks that talk to them need. One instance exists per member.
+/// The table of the other members by id, and the state that all connections share. Each member has one `Peers`.
 pub(crate) struct Peers {
-    /// Opens connections, and gives access to the state of this member's raft.
+    /// Opens connections, and gives access to the state of this member's Raft node.
     pub(crate) context: Arc<Context>,
     peers: Mutex<HashMap<u64, Arc<Peer>>>,
-    /// Limits incoming connections. Each one holds a permit.
+    /// Limits incoming connections. Each such connection holds a permit.
     pub(crate) incoming: Semaphore,
     /// None before raft is open and after it was closed. Closing has to clear it, because openraft and the connections
     /// refer to each other.
     raft: Mutex<Option<DaymarkRaft>>,
 }
 
-/// One other member. Each [`Link`] maintains one connection to it, and opens that connection on demand.
+/// One other member. Each [`Link`] field maintains one connection to that member, and opens that connection on demand.
 pub(crate) struct Peer {
     context: Arc<Context>,
     pub(crate) id: u64,
@@ -43,9 +44,9 @@ pub(crate) struct Peer {
     pub(crate) append: Arc<Link>,
     /// For votes, heartbeats and leader transfers.
     pub(crate) control: Arc<Link>,
-    /// For command batches and read index requests, while the peer leads.
+    /// For the writes and read index requests that this member forwards while the peer leads.
     pub(crate) forward: Arc<Link>,
-    /// For the server's own requests, which are not Raft messages.
+    /// For requests that the server (the layer above Raft) sends to the peer's server, such as lease renewals.
     pub(crate) call: Arc<Link>,
     /// The term of a leader, and one past the last of its entries that this peer has acknowledged.
     acknowledged: Mutex<(u64, u64)>,
@@ -70,8 +71,8 @@ impl Peer {
     }
 
     /// Called when the peer tells this member, the leader of `term`, that it lacks the entry at `index`. Logs an error
-    /// if the peer had acknowledged that entry, because it has then lost a part of its log. Raft sends the entries
-    /// again, but cannot restore lost votes.
+    /// if the peer had acknowledged that entry, because the peer has then lost a part of its log. Raft sends the
+    /// entries again, but cannot restore a vote that the peer may have lost with them.
     pub(crate) fn note_missing(&self, term: u64, index: u64) {
         let mut known = self.acknowledged.lock();
         if known.0 != term || index >= known.1 {
@@ -116,8 +117,8 @@ impl Peers {
         }
     }
 
-    /// Called when the member `id` has connected to this one. It is probably reachable again, so the next attempt to
-    /// connect to it does not wait for the backoff.
+    /// Called when the member `id` has connected to this one. Member `id` is then probably reachable, so the next
+    /// attempt to connect to it skips the backoff that follows a failed attempt.
     pub(crate) fn note_incoming(&self, id: u64) {
         let known = self.peers.lock().get(&id).cloned();
         if let Some(peer) = known {

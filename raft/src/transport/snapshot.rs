@@ -1,14 +1,15 @@
 //! Both ends of a snapshot transfer. A leader calls [`send`] when a member needs entries that were already dropped from
 //! the log, and that member calls [`receive`]. A snapshot is a set of files, listed in a manifest. Each transfer has
-//! its own connection, and is resumed where it stopped if that connection is lost.
+//! its own connection. If that connection is lost, the next transfer of the same snapshot resumes where the last one
+//! stopped. A "vote" below is openraft's: a term and its leader or candidate.
 //!
 //! ```text
 //!  leader                                      receiver
 //!    Offer: vote, manifest               ->      looks for an earlier, incomplete transfer of this snapshot
 //!                                        <-    Have: file, offset      where to continue
-//!                                              or Done: vote           it is past the snapshot, or has a newer vote
+//!                                              or Done: vote           needs no snapshot, or has a newer vote
 //!                                              or Busy                 a snapshot is being checked or installed
-//!    Data: file, offset, bytes           ->      writes them
+//!    Data: file, offset, bytes           ->      writes the bytes
 //!    End                                 ->      syncs, checks and installs the snapshot
 //!                                        <-    Busy                    repeated meanwhile
 //!                                        <-    Done: vote              or Refused: why
@@ -48,8 +49,8 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a transfer may make no progress.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// The snapshot data as openraft sees it. On the sender it is empty, because the state on disk serves as the snapshot,
-/// and the files are made only when it is sent. On the receiver it holds the received files.
+/// The snapshot data as openraft sees it. On the sender this value is empty, because the database on disk serves as the
+/// snapshot, and `send` makes the files only when it needs them. On the receiver this value holds the received files.
 #[derive(Default)]
 pub struct StateAsSnapshot(Option<(Received, Offload)>);
 
@@ -69,7 +70,7 @@ impl Drop for StateAsSnapshot {
     }
 }
 
-/// This member's snapshot files, and the means to work on them without blocking the thread "raft".
+/// This member's snapshot files, and the means to work on them without blocking the thread that runs openraft.
 #[derive(Clone)]
 pub struct Snapshots {
     /// Makes outgoing snapshots and stores incoming ones.
@@ -132,12 +133,12 @@ enum Failure {
     Protocol(&'static str),
 }
 
-/// Sends a snapshot that is at least as new as `snapshot` over `stream`, on which the handshake is done. Returns the
-/// receiver's response, which contains its vote.
+/// Sends a snapshot that is at least as new as `snapshot` over `stream`, on which the handshake is done. Returns a
+/// response that contains the receiver's vote.
 ///
-/// `vote` is this leader's vote, and `peer` names the receiver in log lines. The transfer slows down while the syncs of
-/// `log`, this member's write-ahead log, are slow; only tests pass `None`. It ends early when `cancel` completes; the
-/// receiver then keeps its partial files for a while.
+/// `vote` is this leader's vote, and `peer` names the receiver in log lines. `log` is this member's write-ahead log;
+/// only tests pass `None`. The transfer slows down while that log syncs slowly. The transfer ends early when `cancel`
+/// completes; the receiver then keeps its partial files for a while.
 pub async fn send(
     mut stream: PeerStream,
     snapshots: &Snapshots,
@@ -245,8 +246,8 @@ async fn send_files(
     Ok(())
 }
 
-/// Receives a snapshot over `stream` and installs it through `member`. `peer` names the sender in log lines. Returns
-/// whether this member's state is now at least as new as the snapshot. Errors are logged.
+/// Receives a snapshot over `stream` and installs it through the callbacks in `member`. `peer` names the sender in log
+/// lines. Returns whether this member's state is now at least as new as the snapshot. Errors are logged.
 pub async fn receive<P, I, F>(mut stream: PeerStream, snapshots: &Snapshots, peer: &str, member: Receiver<P, I>) -> bool
 where
     P: FnOnce() -> Option<(Option<u64>, RaftVote)>,
@@ -269,11 +270,12 @@ where
     false
 }
 
-/// The two callbacks through which [`receive`] reaches this member's raft.
+/// The two callbacks through which [`receive`] reaches this member's Raft node.
 pub struct Receiver<P, I> {
-    /// Returns the last committed index of this member, if it has one, and its vote. Returns `None` while a snapshot is
-    /// being installed, because its last entry counts as committed long before the state has reached it. This is a
-    /// callback because it is needed when the offer arrives, which may be minutes after the connection was opened.
+    /// Returns this member's last committed index, if any, and this member's vote. Returns `None` while a snapshot is
+    /// being installed, because the snapshot's last entry counts as committed long before the installation ends. This
+    /// is a callback because the values must be current when the offer arrives. The offer may arrive minutes after the
+    /// connection was opened.
     pub position: P,
     /// Passes the sender's vote and the received snapshot to openraft, and returns the vote that openraft answers with.
     pub install: I,

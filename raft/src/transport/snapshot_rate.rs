@@ -35,10 +35,10 @@ const SLOW_SYNC_MIN: Duration = Duration::from_millis(1);
 /// How often progress is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The rate limiter of one transfer. Five times a second it adjusts the rate. It halves the rate if the syncs of the
-/// leader's write-ahead log have become slow or the thread "raft" wakes up late, because client requests wait for both.
-/// Otherwise it raises the rate by an eighth. The rate stays between `BYTES_PER_SEC_MIN` and `BYTES_PER_SEC_MAX`. Both
-/// bounds are raised for a large snapshot, which would otherwise take too long.
+/// The rate limiter of one transfer. It adjusts the rate five times a second. It halves the rate if the leader's
+/// write-ahead log syncs more slowly than usual, or if the thread that runs Raft wakes late from a sleep. Both delay
+/// client requests. Otherwise the limiter raises the rate by an eighth. The rate stays between `BYTES_PER_SEC_MIN` and
+/// `BYTES_PER_SEC_MAX`. Both bounds are raised for a large snapshot, which would otherwise take too long.
 pub(super) struct Pace<'a> {
     log: Option<&'a Wal>,
     peer: &'a str,
@@ -71,8 +71,8 @@ struct Rate {
 }
 
 impl<'a> Pace<'a> {
-    /// Creates the limiter for a snapshot of `total` bytes. `peer` names the receiver in log lines. `log` is the
-    /// write-ahead log whose sync times are watched; it is `None` only in tests.
+    /// Creates the limiter for a snapshot of `total` bytes. `peer` names the receiver in log lines. The limiter watches
+    /// the sync times of `log`, the write-ahead log. Only tests pass `None`.
     pub(super) fn new(total: u64, peer: &'a str, log: Option<&'a Wal>) -> Self {
         let now = runtime::now();
         let syncs = log.map(|log| Syncs::of(&log.stats())).unwrap_or_default();

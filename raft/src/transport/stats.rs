@@ -1,5 +1,6 @@
-//! Statistics of the traffic with one other member: bytes, failures, round trips and snapshots. The connections update
-//! them. The server gets copies from `Handle::peer_traffic` and exports them as metrics.
+//! Statistics of the traffic with one other member: bytes, failures, round trips and snapshots. The connections to and
+//! from that member update the statistics. The server gets copies from `Handle::peer_traffic` and exports them as
+//! metrics.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,13 +12,14 @@ use crate::runtime::{self, Instant};
 const FIRST_ROUND_TRIP_BUCKET: Duration = Duration::from_micros(100);
 const FIRST_SNAPSHOT_BUCKET: Duration = Duration::from_millis(100);
 
-/// Number of histogram buckets for round trips, not counting the last one, which has no bound.
+/// Number of bounded histogram buckets for round trips. One more bucket counts all longer times.
 pub const ROUND_TRIP_BUCKETS: usize = 16;
 
-/// Number of histogram buckets for the duration of snapshots, not counting the last one, which has no bound.
+/// Number of bounded histogram buckets for the duration of snapshot transfers. One more bucket counts all longer times.
 pub const SNAPSHOT_BUCKETS: usize = 10;
 
-/// The [`PeerTraffic`] of one member behind a lock. The thread "raft" writes it, and any thread may read it.
+/// The [`PeerTraffic`] of one member behind a lock. The thread that runs Raft writes the statistics, and any thread may
+/// read them.
 #[derive(Debug, Default)]
 pub(crate) struct PeerStats(Mutex<PeerTraffic>);
 
@@ -75,7 +77,7 @@ impl Drop for Transfer<'_> {
     }
 }
 
-/// The traffic with one other member since this one started.
+/// The traffic with one other member since the local member started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerTraffic {
     /// The other member.
@@ -86,11 +88,11 @@ pub struct PeerTraffic {
     pub sent_failures: u64,
     /// Connections that the other member has opened and that ended with an error.
     pub received_failures: u64,
-    /// Heartbeats that this member, as leader, has sent more than an interval too late.
+    /// Heartbeats that this member, as leader, has sent more than one heartbeat interval late.
     pub late_heartbeats: u64,
     /// Number of connections that this member currently has open to the other member.
     pub open: u64,
-    /// How often the last open connection to the other member was lost.
+    /// How often a lost connection left this member with no open connection to the other member.
     pub losses: u64,
     /// Histogram of the round-trip times of pings: a count for each bucket of [`round_trip_bounds`], and one for longer
     /// times. The counts are not cumulative.

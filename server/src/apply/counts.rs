@@ -1,5 +1,6 @@
-//! Metrics of applied commands. For each command, the apply thread calls [`operation`] to get its label in the metrics,
-//! and [`count`] to count the puts, deletes, ranges and transactions that it has executed.
+//! Metrics of applied commands. The apply thread executes the commands of committed Raft entries. For each command, the
+//! thread calls [`operation`] to get the command's label in the metrics. After a command has succeeded, [`count`]
+//! counts its puts, deletes, ranges and transactions.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::response_op::Response;
@@ -38,9 +39,9 @@ pub(super) fn operation(command: &Command) -> Operation {
     }
 }
 
-/// Adds the operations of an applied command to `counters`. They are read from the command's reply, which shows the
-/// branch that a transaction took. As in etcd, the counter of transactions grows only for one that executed more than
-/// one operation.
+/// Adds the puts, deletes and ranges of an applied command to `counters`. The numbers come from the command's reply,
+/// because the reply shows which branch a transaction took. As in etcd, the transaction counter counts only
+/// transactions that executed more than one put, delete or range.
 pub(super) fn count(counters: &AppliedCounters, reply: &Reply) {
     match reply {
         Reply::Put(_) => counters.puts.add(1),

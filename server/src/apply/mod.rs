@@ -1,10 +1,10 @@
 //! Applies committed Raft entries to the member's state. Raft queues the entries for the thread "apply", which runs the
-//! [`Applier`]. The applier executes their commands and writes the changes to the database as one atomic write batch.
-//! It then publishes the new state, that is, makes it visible to other threads through [`Published`]. Last, it sends
-//! events and replies to the net threads, which serve the connections of clients.
+//! [`Applier`]. The applier executes the commands in these entries and writes the changes to the database as one atomic
+//! write batch. The applier then publishes the new state, that is, makes it visible to other threads through
+//! [`Published`]. Last, it sends watch events and replies to the net threads, which serve the connections of clients.
 //!
-//! Every member must reach the same state, so this code reads the clock only for logs and metrics. It never proposes a
-//! command and never waits for a client.
+//! Every member must reach the same state, so this code reads the clock only for logs and metrics. The applier never
+//! proposes a command and never waits for a client.
 
 mod counts;
 mod reply_memory;
@@ -45,7 +45,8 @@ const WRITE_BATCH_BYTES_MAX: usize = 8 << 20;
 /// may look at all changes, so a larger batch would make them slow.
 const COUNTED_CHANGES_MAX: usize = 1 << 16;
 
-/// Applies entries in log order, each once. The module `thread` runs it; a simulation calls [`Applier::step`] itself.
+/// Applies entries in log order, each once. The module `thread` runs the applier on the thread "apply". Simulation
+/// tests call [`Applier::step`] directly.
 ///
 /// ```text
 /// committed entries --> ReplicatedState::apply, for each command
@@ -55,7 +56,8 @@ const COUNTED_CHANGES_MAX: usize = 1 << 16;
 ///                   --> wake each net thread that got something, once
 /// ```
 ///
-/// Invariant: a revision is committed before it is published, and published before a watcher or caller learns of it.
+/// Invariant: a revision is written to the database before it is published, and published before a watcher or caller
+/// learns of it.
 pub struct Applier {
     published: Arc<Published>,
     progress: AppliedProgress,
@@ -87,8 +89,8 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// Creates the applier from the keyspace's writer. Loads users, members and alarms from the database and stores
-    /// them in `published`. The applier reports its applied index to Raft through `progress`.
+    /// Creates the applier, which changes the database through `writer`. Loads users, members and alarms from the
+    /// database and stores them in `published`. The applier reports its applied index to Raft through `progress`.
     pub fn open(writer: Writer, published: Arc<Published>, progress: AppliedProgress) -> Result<Self> {
         let state = ReplicatedState::open(writer.keyspace())?;
         published.publish_auth(Arc::new(state.auth().clone()));
@@ -124,32 +126,35 @@ impl Applier {
         self.slow_after = slow_after;
     }
 
-    /// Tells the applier the last entry of the snapshot that this state was installed from, or `None` if the state does
-    /// not come from a snapshot. If nothing was applied since, the member may have crashed before its log was reset to
-    /// the snapshot. [`Applier::applied`] then tells Raft to accept a log that ends before that entry.
+    /// Called at the start. `installed` is the last entry of the snapshot that the state comes from, or `None` if the
+    /// state comes from no snapshot. After a member installs a snapshot, it resets its Raft log to continue after that
+    /// snapshot. If no entry was applied after `installed`, the member may have crashed before this reset.
+    /// [`Applier::applied`] then tells Raft to accept a log that ends before `installed`.
     pub fn set_installed_snapshot(&mut self, installed: Option<LogId>) {
         if installed.is_some() && installed == self.last {
             self.log_end = Some(0);
         }
     }
 
-    /// Gives the applier this member's Raft log. An entry that other members have committed may be applied before this
-    /// log has synced it, and the write batch then records how far the log was durable. If the log ends before the
-    /// applied entry at a restart, that record shows whether the log was only behind or is damaged. Must be called
-    /// before the first entry. Without this call, the log counts as complete.
+    /// Gives the applier this member's Raft log. Other members can commit an entry, so this member may apply the entry
+    /// before its own log has synced it. The write batch then records where the durable part of the log ends. At a
+    /// restart, the log may end before the last applied entry. The record then shows whether the log was only behind or
+    /// has lost entries. Call this function before the first entry is applied. Without this call, the applier assumes
+    /// that the log has synced every applied entry.
     pub fn follow_log(&mut self, log: Wal) {
         self.replay_end = log.durable_end();
         self.log = Some(log);
     }
 
-    /// Returns the last applied entry and the membership, from which Raft resumes. Both are durable if nothing was
-    /// applied since the start.
+    /// Returns the last applied entry and the membership. Raft resumes from these two values. Both are durable if this
+    /// applier has not applied an entry yet.
     pub fn applied(&self) -> Applied {
         Applied { id: self.last, membership: self.state.members().membership(), log_end: self.log_end }
     }
 
     /// Replaces the state by a snapshot, which is a later state of the same history. Running reads continue on the old
-    /// state. Watchers read the missing revisions from history, or learn that these are compacted.
+    /// state. Watchers get no events here for the revisions between the two states. They read those revisions from the
+    /// MVCC history, or learn that the revisions are compacted.
     pub fn install(&mut self, received: Received) -> Result<()> {
         self.commit_batch()?;
         let begun = Instant::now();
@@ -183,8 +188,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies `entries`, publishes the result, and sends events and replies. Uses as few write batches as the size
-    /// limits allow. An error stops the member; then nothing of the open write batch was published.
+    /// Applies `entries`, publishes the result, and sends events and replies. Puts the entries into one write batch,
+    /// and begins another only when a batch grows too large. An error stops the member. In that case no part of the
+    /// unfinished write batch has been published.
     pub fn step(&mut self, entries: impl IntoIterator<Item = Committed>) -> Result<()> {
         for entry in entries {
             self.apply_entry(entry)?;

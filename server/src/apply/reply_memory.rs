@@ -1,6 +1,7 @@
-//! Limits the memory of large replies to writes, such as deletes with `prev_kv`. The apply thread produces replies
-//! without waiting for the threads that send them to clients, so replies could pile up. It therefore passes each one
-//! through [`reserve`], which charges it to a [`Budget`] or replaces it with an error.
+//! Limits the memory of large replies to writes, such as deletes with `prev_kv`. The apply thread executes committed
+//! writes and produces their replies. Other threads send the replies to clients. The apply thread does not wait for
+//! those threads, so replies could pile up. It therefore passes each reply through [`reserve`], which charges the reply
+//! to a [`Budget`] of bytes or replaces the reply with an error.
 
 use std::sync::Arc;
 
@@ -19,14 +20,14 @@ const REPLIES_BYTES_MAX: usize = 4 * limits::TXN_ANSWER_BYTES_MAX;
 /// A reply whose key-value pairs take at most this many bytes is not charged to the budget.
 const UNCOUNTED_REPLY_BYTES: usize = 16 << 10;
 
-/// Creates the budget that all replies of one member share.
+/// Creates the budget that all large replies to writes share on one member.
 pub(super) fn budget() -> Arc<Budget> {
     Budget::new(REPLIES_BYTES_MAX, REPLIES_BYTES_MAX)
 }
 
-/// Charges a large reply to `budget` for as long as the `share` in the returned [`Answer`] lives. Small replies and
-/// errors pass unchanged. If the budget is used up, the reply is replaced with `Error::AnswerLost`, which tells the
-/// client that its write succeeded but the reply was dropped.
+/// Charges a large reply to `budget`. The charge lasts until the field `share` of the returned [`Answer`] is dropped.
+/// Small replies and errors pass unchanged. If the budget is used up, the reply is replaced with `Error::AnswerLost`,
+/// which tells the client that its write succeeded but the reply was dropped.
 pub(super) fn reserve(result: CommandResult, budget: &Arc<Budget>) -> Answer {
     let bytes = result.as_ref().map_or(0, pairs_bytes);
     match result {

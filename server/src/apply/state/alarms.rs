@@ -1,6 +1,6 @@
 //! The replicated table of active alarms, NOSPACE and CORRUPT as in etcd. An alarm of one member restricts the whole
-//! cluster. The state machine passes each committed Alarm request to [`Alarms::apply`], and checks the table before it
-//! applies a write. Operators and background tasks decide when an alarm is raised.
+//! cluster. The state machine passes each committed Alarm request to [`Alarms::apply`], and checks the table before
+//! applying a write. Operators and background tasks decide when an alarm is raised.
 //!
 //! Each alarm is one row with an empty value in the column family `meta`:
 //!
@@ -98,7 +98,7 @@ pub fn import(import: &mut Import, alarm: &pb::AlarmMember) -> Result<()> {
     import.row(Family::Meta, &key((alarm.member_id, alarm.alarm)), &[])
 }
 
-/// Returns those of `alarms` whose type is `alarm`, or all of them if `alarm` is `AlarmType::None`.
+/// Returns the elements of `alarms` whose type equals `alarm`, or all elements if `alarm` is `AlarmType::None`.
 pub fn select(alarms: &[pb::AlarmMember], alarm: i32) -> Vec<pb::AlarmMember> {
     let all = alarm == pb::AlarmType::None as i32;
     alarms.iter().filter(|member| all || member.alarm == alarm).cloned().collect()

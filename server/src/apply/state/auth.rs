@@ -1,5 +1,6 @@
 //! Applies the committed commands that change users, roles and tokens. [`AuthTable`] has the rules for these changes.
-//! This module calls it, builds the reply, and stores the changed users and roles as rows in the column family `meta`:
+//! This module calls the table, builds the reply, and stores the changed users and roles as rows in the column family
+//! `meta`:
 //!
 //! ```text
 //! family meta:  "auth/config"      -> format u8 = 1 | enabled u8 | auth revision u64 BE
@@ -33,8 +34,8 @@ const ROLES: [&[u8]; 2] = [b"auth/role/", b"auth/role0"];
 const USERS: [&[u8]; 2] = [b"auth/user/", b"auth/user0"];
 const FORMAT: u8 = 1;
 
-/// A change of etcd's "simple" auth tokens. Tokens are not stored in the backend: every member keeps them in memory,
-/// and the apply thread updates them with these changes.
+/// A change of etcd's "simple" auth tokens. Tokens are not stored in the database; every member keeps them in memory.
+/// The apply thread, which executes committed commands, applies each `TokenChange` to the tokens in memory.
 #[derive(Clone, PartialEq, Eq)]
 pub enum TokenChange {
     /// A user has logged in and received a token.
@@ -52,7 +53,7 @@ pub enum TokenChange {
     AllDropped,
 }
 
-/// The apply thread's own copy of the users and roles. Other threads get immutable copies of it, see
+/// The table of users and roles that the apply thread owns and changes. Other threads get immutable copies from
 /// [`Auth::take_changed`].
 #[derive(Default)]
 pub struct Auth {
@@ -79,8 +80,9 @@ impl Auth {
         std::mem::take(&mut self.is_changed).then(|| Arc::new(self.table.clone()))
     }
 
-    /// Applies `command`, which is part of the log entry `index`, and returns the reply. Appends any change of simple
-    /// tokens to `tokens`. The client's permission must have been checked before. A refused command changes nothing.
+    /// Applies `command`, which is part of the log entry at `index`, and returns the reply. Appends any change of
+    /// simple tokens to `tokens`. The caller must first check that the client may run the command. A refused command
+    /// changes nothing.
     pub fn apply(
         &mut self,
         writer: &mut Writer,

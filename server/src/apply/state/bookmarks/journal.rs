@@ -1,8 +1,10 @@
-//! Writes to one journal. A journal is a stored copy of the events in one key range, and no compaction touches it. It
-//! serves the bookmarks of that range: named positions from which clients resume a watch.
+//! Writes to one journal. A journal is a stored copy of the events in one key range, and no compaction touches it. The
+//! journal serves the bookmarks of that range. A bookmark is a named position from which a client resumes a watch. The
+//! client advances its bookmark by acknowledging a revision. The database holds one row for each event, and one row,
+//! the record, that describes the journal.
 //!
-//! The table of bookmarks in the parent module owns the journals. It calls this module to append new events, and to
-//! delete (trim) the events that all bookmarks of the journal have acknowledged.
+//! The table of bookmarks in the parent module owns the journals. That table calls this module to append new events,
+//! and to delete (trim) the events that all bookmarks of a journal have acknowledged.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,23 +17,24 @@ use prost::Message;
 use super::rows::{self, EventRow, JournalRecord, Totals};
 use crate::query;
 
-/// One command deletes at most about this many bytes of events, because all other writes wait for it. The rest is
-/// deleted by tick commands, which the leader proposes periodically.
+/// One command deletes at most about this many bytes of events, because all other writes wait for that command. The
+/// leader periodically proposes tick commands, which delete the remaining acknowledged events.
 pub(super) const TRIM_BYTES_MAX: usize = 4 << 20;
 /// The fixed cost of deleting one row, in bytes. It counts toward `TRIM_BYTES_MAX` in addition to the row's event.
 const ROW_BYTES: usize = 1 << 10;
 
 /// A journal in memory: its stored record, and what is derived from its bookmarks.
 pub(super) struct Journal {
-    /// The journal's own row, which [`Journal::store`] writes.
+    /// The journal's record, which [`Journal::store`] writes.
     pub record: JournalRecord,
     /// The keys whose events the journal receives.
     pub range: KeyRange,
-    /// The acknowledged revision and the name of each bookmark that uses this journal, the slowest first.
+    /// The acknowledged revision and the name of each bookmark that uses this journal. The slowest bookmark, the one
+    /// with the lowest revision, comes first.
     pub readers: BTreeSet<(i64, String)>,
-    /// Limits for `record.totals`, the revisions and bytes that the journal has received so far. While the totals stay
-    /// within them, no bookmark has more unacknowledged events than it allows, so the bookmarks need not be checked one
-    /// by one. The limits may be lower than necessary.
+    /// Thresholds for `record.totals`, which counts the revisions and bytes that the journal has received so far. Each
+    /// bookmark has a limit on its unacknowledged events. While the totals stay within the thresholds, no bookmark
+    /// exceeds its limit, so the bookmarks need not be checked one by one. The thresholds may be lower than necessary.
     pub totals_max: Totals,
     /// The encoded size of the events that were appended for the newest revision so far.
     pub revision_bytes: i64,
@@ -58,8 +61,8 @@ impl Journal {
         self.revision_bytes += encoded.len() as i64;
     }
 
-    /// Returns how many revisions and bytes the journal had received up to and including `revision`. That revision must
-    /// not be below the one that the slowest bookmark has acknowledged, because earlier events may have been deleted.
+    /// Returns how many revisions and bytes the journal had received up to and including `revision`. `revision` must be
+    /// at least the acknowledged revision of the slowest bookmark, because earlier events may have been deleted.
     pub fn totals_at(&self, writer: &Writer, revision: i64) -> Result<Totals> {
         let mut totals = self.record.totals;
         self.visit(writer, (revision + 1, 0), self.record.last_revision, &mut |row| {
@@ -69,8 +72,8 @@ impl Journal {
         Ok(totals)
     }
 
-    /// Deletes the events that all bookmarks have acknowledged, the oldest first. Subtracts their cost in bytes from
-    /// `budget`, and stops when that reaches 0.
+    /// Deletes the events that all bookmarks have acknowledged, the oldest first. Each event costs its size plus
+    /// `ROW_BYTES`. Subtracts that cost from `budget`, and stops when `budget` reaches 0.
     pub fn trim(&mut self, writer: &mut Writer, budget: &mut usize) -> Result<()> {
         let last = self.released().min(self.record.last_revision);
         let first = (self.record.first_revision, self.record.first_sub);
