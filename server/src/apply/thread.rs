@@ -1,6 +1,6 @@
 //! The thread "apply", which executes committed Raft entries. A member calls [`start`] once, and gives the returned
 //! [`ApplyQueue`] to Raft. Raft puts committed entries and received snapshots into the queue, and the thread passes
-//! them to the [`Applier`] in order.
+//! them in order to the [`Applier`], which changes the member's database.
 
 use std::any::Any;
 use std::iter;
@@ -19,9 +19,9 @@ enum Task {
     Install(Received, Installed),
 }
 
-/// The sending end of the apply thread's queue, which Raft uses as its state machine. The queue needs no bound, because
-/// Raft limits the proposals in flight and pauses a replay of the log when the apply thread falls behind. When this
-/// value is dropped, the thread applies what is queued and ends.
+/// The sending end of the apply thread's queue. Raft uses this value as its state machine. The queue needs no bound,
+/// because Raft limits the proposals in flight. Raft also pauses a replay of the log when the apply thread falls
+/// behind. When this value is dropped, the thread applies what is queued and ends.
 pub struct ApplyQueue {
     queue: UnboundedSender<Task>,
     applied: Applied,
@@ -43,7 +43,7 @@ impl Apply for ApplyQueue {
 }
 
 /// Starts the thread, and returns its queue and its join handle. If the applier fails or panics, the thread calls
-/// `on_fatal` with the message and ends.
+/// `on_fatal` with the error or panic message, and ends.
 pub fn start(
     applier: Applier,
     on_fatal: Box<dyn FnOnce(String) + Send>,

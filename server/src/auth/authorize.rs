@@ -1,11 +1,17 @@
-//! The authorization rules: which user may make which request. The front end checks each incoming call with [`request`]
-//! or [`stream`], and every member checks a write again with [`command`] when it applies it. Each function takes the
-//! [`AuthTable`] of users and roles and the caller's identity, and returns `Ok` or etcd's error. A caller of `None` has
-//! not authenticated. The matches are exhaustive, so a new request does not compile until it has a rule.
+//! The authorization rules: which user may make which request. The member that receives a call checks it with
+//! [`request`] or [`stream`]. A write request then becomes a command in the Raft log, and every member checks it again
+//! with [`command`] before applying it. Each function takes the [`AuthTable`] of users and roles and the caller's
+//! identity, and returns `Ok` or etcd's error. The identity is `None` if the caller has not authenticated. The `match`
+//! expressions are exhaustive, so a new kind of request does not compile until it has a rule.
 //!
-//! Three checks need more than the message, so the code that serves a request makes them with other functions of this
-//! file: whether the caller may access the keys attached to a lease ([`leases_of`], [`write_key`], [`read_key`]),
-//! whether it may use a [`bookmark`], and whether the auth revision is still the same after a read ([`confirm`]).
+//! Each change of users or roles raises the table's auth revision. An identity holds a user name and the auth revision
+//! at which the caller was authenticated.
+//!
+//! Three checks need data that the request does not contain. The code that serves the request runs these checks itself:
+//!
+//! - May the caller access the keys that are attached to a lease? See [`leases_of`], [`write_key`] and [`read_key`].
+//! - May the caller use a bookmark, a named position from which a watch resumes? See [`bookmark`].
+//! - Is the auth revision still the same after a read? See [`confirm`].
 
 use daymark_api::daymark::v1::Bookmark;
 use daymark_api::etcdserverpb as pb;
@@ -30,14 +36,15 @@ pub enum Streaming<'a> {
 }
 
 impl Streaming<'_> {
-    /// Whether the stream needs the caller's identity before it is served, like [`needs_identity`] for requests.
+    /// Whether the member must identify the caller before it serves the stream. [`needs_identity`] answers the same
+    /// question for unary requests.
     pub fn needs_identity(self) -> bool {
         !matches!(self, Self::Call(StreamRequest::Observe(_)))
     }
 }
 
-/// Checks that the caller may send a unary request. Replicated requests are checked again with [`command`] when they
-/// are applied, because the permissions may have changed by then.
+/// Checks that the caller may send a unary request. A write request is checked again with [`command`] when it is
+/// applied, because the permissions may have changed by then.
 pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) -> Result<(), Error> {
     if !table.is_enabled() {
         return Ok(());
@@ -92,7 +99,7 @@ pub fn stream(table: &AuthTable, caller: Option<&Identity>, stream: Streaming<'_
     }
 }
 
-/// Checks a committed command before it is applied. The applying code must also check the keys of the leases that
+/// Checks a committed command before it is applied. The state machine must also check the keys of the leases that
 /// [`leases_of`] returns. Commands that members propose by themselves need no identity.
 pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) -> Result<(), Error> {
     if !table.is_enabled() {
@@ -118,10 +125,10 @@ pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) 
     }
 }
 
-/// Checks that the caller may see, watch, change or delete a bookmark (a named position from which a watch resumes).
-/// The caller must be root, or own the bookmark and have read permission for its range. Otherwise another user could
-/// advance the bookmark and make its owner miss events. A bookmark that was created without authentication belongs to
-/// every user who may read its range.
+/// Checks that the caller may see, watch, change or delete a bookmark. Root always may. Any other caller must own the
+/// bookmark and have read permission for its range. Without the check of the owner, another user could advance the
+/// bookmark and make its owner miss events. A bookmark that was created without authentication belongs to every user
+/// who may read its range.
 pub fn bookmark(table: &AuthTable, caller: Option<&Identity>, bookmark: &Bookmark) -> Result<(), Error> {
     if is_root(table, caller) {
         return Ok(());
@@ -138,8 +145,8 @@ pub fn change_of_members(table: &AuthTable, caller: Option<&Identity>) -> Result
     if table.is_enabled() { Rules { table, caller }.root() } else { Ok(()) }
 }
 
-/// Returns the ids of the leases that a command revokes or attaches something to. The command takes effect only if the
-/// caller may write all keys that are attached to these leases.
+/// Returns the ids of the leases that a command revokes, or to which it attaches a key or a bookmark. The command takes
+/// effect only if the caller may write all keys that are attached to these leases.
 pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
     let mut leases = SmallVec::new();
     match command {
@@ -168,8 +175,8 @@ fn leases_in(txn: &pb::TxnRequest, leases: &mut SmallVec<[i64; 2]>) {
     }
 }
 
-/// Whether a request needs an identity before it is served. A login has no identity yet. Locks and elections need none:
-/// they make other requests, and each of those is checked.
+/// Whether the member must identify the caller before it serves `request`. A login has no identity yet. Lock and
+/// election requests need no identity: the member serves them by making other requests, and checks each of those.
 pub fn needs_identity(request: &Request) -> bool {
     !matches!(
         request,
@@ -183,8 +190,8 @@ pub fn needs_identity(request: &Request) -> bool {
     )
 }
 
-/// Whether the caller has the root role, or authentication is disabled. As in etcd, root may access every key even if
-/// its identity has an old auth revision.
+/// Whether the caller has the root role, or authentication is disabled. As in etcd, this check accepts an identity with
+/// an old auth revision.
 pub fn is_root(table: &AuthTable, caller: Option<&Identity>) -> bool {
     !table.is_enabled() || Rules { table, caller }.root().is_ok()
 }
@@ -199,8 +206,8 @@ pub fn read_key(table: &AuthTable, caller: Option<&Identity>, key: &[u8]) -> Res
     Rules { table, caller }.read(key, &[])
 }
 
-/// Checks after a read that the auth revision has not changed. Otherwise the data may be newer than the permissions
-/// that allowed the read.
+/// Checks after a read that the table still has the auth revision of the caller's identity. If the revisions differ,
+/// the data may be newer than the permissions that allowed the read.
 pub fn confirm(table: &AuthTable, caller: Option<&Identity>) -> Result<(), Error> {
     match caller {
         Some(caller) if caller.auth_revision != table.revision() => Err(Error::OldAuthRevision),

@@ -1,9 +1,9 @@
-//! A set of keys, stored as sorted intervals. Each user in the auth table has two such sets, the keys that it may read
-//! and those that it may write, built from the permissions of its roles. Authorizing a request then takes one binary
-//! search for each key range, with [`Intervals::covers`].
+//! A set of keys, stored as sorted intervals. Each user has two such sets: the keys that the user may read, and the
+//! keys that the user may write. Both sets are built from the permissions of the user's roles. Authorizing a request
+//! then takes one binary search for each key range, with [`Intervals::covers`].
 //!
-//! Ranges are given in etcd's notation: an empty `range_end` means the single key, and a `range_end` of one zero byte
-//! means all keys from the key on.
+//! Callers give a range in etcd's notation, as `key` and `range_end`. An empty `range_end` means `key` alone. A
+//! `range_end` of one zero byte means `key` and all greater keys. The set converts each range to a half-open interval.
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ struct Interval {
 
 /// A set of keys.
 ///
-/// Invariant: the intervals are sorted and not empty, and `merged[i].end < merged[i + 1].start`.
+/// Invariant: the intervals are sorted, none of them is empty, and `merged[i].end < merged[i + 1].start`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Intervals {
     merged: Vec<Interval>,
@@ -69,8 +69,8 @@ impl Intervals {
         Self { merged }
     }
 
-    /// Whether the set contains all keys of a range. A range whose end is not after its key is empty; as in etcd, the
-    /// set must still contain `key`. Does not allocate.
+    /// Whether the set contains all keys of a range. If `range_end` is an ordinary key that is not greater than `key`,
+    /// the range is empty. As in etcd, the result is then true only if the set contains `key`. Does not allocate.
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let behind = self.merged.partition_point(|interval| interval.start[..] <= *key);
         let Some(interval) = behind.checked_sub(1).map(|place| &self.merged[place]) else { return false };

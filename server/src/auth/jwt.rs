@@ -20,7 +20,7 @@ const TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// Larger tokens are refused. Ordinary ones have some 300 bytes.
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
 
-/// Signs and verifies tokens by the options of `--auth-token=jwt`.
+/// Signs and verifies tokens according to the options of `--auth-token=jwt`.
 pub struct Jwt {
     /// The options as given. They contain the names of the key files, but no secret.
     options: String,
@@ -34,9 +34,10 @@ pub struct Jwt {
 pub struct Claims {
     /// The name of the user.
     pub user: Bytes,
-    /// The revision of the users and roles at the time of the login.
+    /// The auth revision at the time of the login. Each change of users or roles raises that revision.
     pub auth_revision: u64,
-    /// Seconds since 1970. `None` means that the token never expires. Only other signers create such tokens.
+    /// The time of expiry, in seconds since 1970. `None` means that the token never expires. Daymark issues no such
+    /// tokens, but another program with the signing key can.
     expires_at_secs: Option<u64>,
 }
 
@@ -60,8 +61,8 @@ impl PartialEq for Jwt {
 }
 
 impl Jwt {
-    /// Reads options like `sign-method=RS256,pub-key=<file>,priv-key=<file>,ttl=5m`, and the key files. As in
-    /// etcd, an unknown option causes a warning and is ignored.
+    /// Reads options like `sign-method=RS256,pub-key=<file>,priv-key=<file>,ttl=5m`, and loads the key files that they
+    /// name. As in etcd, an unknown option causes a warning and is ignored.
     pub fn parse(options: &str) -> Result<Self, TokenSpecError> {
         let (mut method, mut public, mut private, mut ttl) = (None, None, None, None);
         let mut known = Vec::new();
@@ -90,7 +91,7 @@ impl Jwt {
         Ok(Self { options: known.join(","), method, keys, ttl })
     }
 
-    /// HS256 with this secret, for tests.
+    /// Makes a `Jwt` for tests, which uses HS256 with this secret.
     #[cfg(test)]
     pub fn with_secret(secret: &[u8], ttl: Duration) -> Self {
         let method = Method::by_name("HS256").expect("known");
@@ -102,7 +103,7 @@ impl Jwt {
         &self.options
     }
 
-    /// Signs a token for a user, valid from `now` for the configured time.
+    /// Signs a token for a user. The token expires at `now` plus the duration of the option `ttl`.
     pub fn sign(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         let header = json!({ "alg": self.method.name(), "typ": "JWT" });
         let expires_at = unix_secs(now + self.ttl);
@@ -115,7 +116,7 @@ impl Jwt {
         Ok(token)
     }
 
-    /// The claims of a token, if its signature is valid and it has not expired at `now`.
+    /// Returns the claims of a token if the signature is valid and the token is in force at the time `now`.
     pub fn verify(&self, token: &[u8], now: SystemTime) -> Option<Claims> {
         if token.len() > TOKEN_BYTES_MAX {
             return None;

@@ -1,6 +1,6 @@
-//! The cryptography of JSON web tokens. [`Keys`] reads the key files that `--auth-token=jwt` names, and signs and
-//! verifies bytes with any [`Method`] that etcd supports: RSA, RSA-PSS, ECDSA, Ed25519 or HMAC. [`super::jwt`] builds
-//! and parses the tokens themselves.
+//! The cryptography of JSON web tokens. [`Keys`] reads the key files that are named in the options of
+//! `--auth-token=jwt`. It then signs and verifies bytes with any [`Method`] that etcd supports: RSA, RSA-PSS, ECDSA,
+//! Ed25519 or HMAC. [`super::jwt`] builds and parses the tokens themselves.
 
 use std::fs;
 
@@ -51,7 +51,8 @@ const METHODS: [Method; 13] = [
 ];
 
 impl Method {
-    /// Finds the method that the option `sign-method` names. The error lists the known names.
+    /// Finds the method for `name`, the value of the option `sign-method`. If the name is unknown, the error lists the
+    /// known names.
     pub fn by_name(name: &str) -> Result<Self, TokenSpecError> {
         METHODS.iter().find(|method| method.name == name).copied().ok_or_else(|| {
             let known: Vec<_> = METHODS.iter().map(|method| method.name).collect();
@@ -77,8 +78,8 @@ pub enum Keys {
 
 impl Keys {
     /// Reads the files at the paths `public` and `private` (the options `pub-key` and `priv-key`), and checks that the
-    /// keys suit `method` and each other. For an HMAC method, `private` holds the secret. With only a public key, the
-    /// member can verify tokens but not issue them.
+    /// keys suit `method`. If both keys are given, they must form a pair. For an HMAC method, the file at `private`
+    /// holds the secret. With only a public key, the member can verify tokens but not issue them.
     pub fn read(method: Method, public: Option<&str>, private: Option<&str>) -> Result<Self, TokenSpecError> {
         let Scheme::Key(algorithm) = method.scheme else {
             let path = private.ok_or_else(|| {

@@ -3,11 +3,12 @@
 //!
 //! A flood of logins must neither slow down other requests nor keep other users from logging in:
 //!
-//! - Few passwords are checked at a time, on threads of low priority. The others wait in order.
-//! - Only one password of each user is checked at a time. So a flood of guesses for one user delays another user by
-//!   one check.
-//! - Clients that share a user and log in together, as thousands may after a restart, share the result of one check.
-//!   If the password is wrong, each of them is refused after a random delay, so they do not all retry at once.
+//! - Only a few passwords are checked at a time, on threads of low priority. Further logins wait in order.
+//! - Only one password of each user is checked at a time. So a flood of guesses at one user's password delays the login
+//!   of another user by only one check.
+//! - After a restart, thousands of clients may log in at once with the same user and password. One check serves all of
+//!   these logins. If the password is wrong, the waiting clients are refused after random delays, so that they do not
+//!   all retry at once.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -45,7 +46,7 @@ const LOGINS_PER_USER_MAX: usize = 16_384;
 /// users from logging in.
 const UNKNOWN_USERS_MAX: u64 = 16;
 
-/// Hashes and checks passwords. A clone shares the limits.
+/// Hashes and checks passwords. The limits on concurrent checks apply to a value and all of its clones together.
 #[derive(Clone)]
 pub struct Passwords(Arc<Shared>);
 
@@ -84,7 +85,8 @@ impl Passwords {
     /// Returns the bcrypt hash of a password. A `cost` that bcrypt does not accept is replaced by the default, 10.
     ///
     /// # Errors
-    /// [`Error::PasswordTooLong`] above 72 bytes, and [`Error::TooManyRequests`] if no thread becomes free in time.
+    /// [`Error::PasswordTooLong`] if the password has more than 72 bytes, and [`Error::TooManyRequests`] if no thread
+    /// becomes free in time.
     pub async fn hash(&self, password: String, cost: u32) -> Result<String, Error> {
         let is_too_long = password.len() > PASSWORD_BYTES_MAX;
         let password = Secret::from(password);
@@ -97,10 +99,11 @@ impl Passwords {
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
 
-    /// Whether `hash` was made from this password. The result is false if `hash` is no bcrypt hash.
+    /// Whether `hash` was made from this password. The result is false if `hash` is not a bcrypt hash.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] after a long wait, or if too many clients log in as this user.
+    /// [`Error::TooManyRequests`] if the check cannot start in time, or if too many logins of the same user are in
+    /// progress. `hash` identifies the user.
     pub async fn verify(&self, password: Secret, hash: String) -> Result<bool, Error> {
         let user = self.user(&hash);
         if Arc::strong_count(&user) > LOGINS_PER_USER_MAX {
@@ -128,8 +131,8 @@ impl Passwords {
         .await
     }
 
-    /// Returns a dummy hash to pass to [`Passwords::verify`] when no user has this name. No password matches it, but
-    /// the check takes as long as for a real user. So the response time does not reveal which users exist.
+    /// Returns a dummy hash to pass to [`Passwords::verify`] when no user has this name. No password matches the dummy
+    /// hash, but the check takes as long as for a real user. So the response time does not reveal which users exist.
     pub fn hash_of_unknown(&self, name: &str, cost: u32) -> String {
         const REST: &str = "....................................................";
         let place = b'a' + (self.0.unknown.hash_one(name) % UNKNOWN_USERS_MAX) as u8;
@@ -179,8 +182,8 @@ pub fn effective_cost(cost: u32) -> u32 {
     if COSTS.contains(&cost) { cost } else { COST_DEFAULT }
 }
 
-/// The first 72 bytes of a password. bcrypt ignores the rest, so a waiting login need not keep it. The bytes are erased
-/// when this is dropped.
+/// The first 72 bytes of a password. bcrypt ignores any further bytes, so a waiting login need not keep them. The
+/// stored bytes are erased when the `Secret` is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<Vec<u8>>);
 

@@ -1,10 +1,10 @@
 //! The replicated lease table: the leases with their TTLs, and the keys that are attached to them. The state machine
-//! changes it through [`LeaseTable`]. The free functions serve other threads, which read the rows that are committed to
-//! the backend, and the import of an etcd snapshot file.
+//! changes the table through [`LeaseTable`] on the apply thread. Other threads use the free functions to read the rows
+//! that are committed to the backend (the database). Two more functions import leases from an etcd snapshot file.
 //!
-//! The table has no deadlines. The lessor, a task on the leader, keeps them and proposes a command when a lease has
-//! expired. Each grant gets a serial number, the grant number, so that such a command cannot hit a later lease with the
-//! same id. A checkpoint stores the remaining time of a lease, as in etcd.
+//! The table has no deadlines. A task on the leader, the lessor, keeps the deadlines and proposes an expiry command
+//! when one has passed. Each new lease gets a serial number, its grant number. The expiry command names this number, so
+//! it cannot end a later lease with the same id. A checkpoint stores the remaining time of a lease, as in etcd.
 //!
 //! ```text
 //! family lease:  0 | id u64 BE              -> format u8 = 2 | granted TTL in seconds i64 BE |
@@ -14,7 +14,8 @@
 //!                1 | id u64 BE | user key   -> ()
 //!                2                          -> last grant number u64 BE
 //! ```
-//! The format is frozen, see `docs/formats/tables.md`. An id is any number but 0.
+//! The format is frozen, see `docs/formats/tables.md`. A lease id is any number but 0. A row that begins with 1 is an
+//! attachment: it attaches one key to a lease.
 
 use std::ops::ControlFlow;
 
@@ -43,8 +44,8 @@ const EXPIRED: i64 = -1;
 /// Length of an attachment's row before the user key.
 const ATTACHMENT_BYTES: usize = 9;
 
-/// A key that moves from one lease to another. A command collects its moves, and [`LeaseTable::move_keys`] stores them
-/// once the command has succeeded.
+/// A key that moves from one lease to another. The state machine collects the moves of a command, and
+/// [`LeaseTable::move_keys`] stores them once the command has succeeded.
 #[derive(Debug)]
 pub struct LeaseMove {
     pub key: Bytes,
@@ -55,7 +56,7 @@ pub struct LeaseMove {
 }
 
 /// The lease table as the apply thread sees it, including changes that are not committed to the backend yet. To save
-/// memory, it holds only the ids. TTLs and attachments are rows in the backend.
+/// memory, this struct holds only the ids of the leases. TTLs and attachments are rows in the backend.
 ///
 /// Invariants: a key is attached to at most one lease; every attachment belongs to a lease in the table; no two grants
 /// have the same number.
@@ -85,8 +86,9 @@ impl LeaseTable {
         self.ids.contains(&id)
     }
 
-    /// Adds a lease and returns its record. The proposing member has already chosen an id if the client gave none, and
-    /// has raised a short TTL to the minimum. Fails if the id is 0 or in use, or if the TTL is too large.
+    /// Adds a lease and returns its record. The member that proposed the grant has already chosen an id if the client
+    /// gave none. That member has also raised the TTL to the minimum, if necessary. Fails if the id is 0 or in use, or
+    /// if the TTL is too large.
     pub fn grant(&mut self, writer: &mut Writer, id: i64, ttl_secs: i64) -> std::result::Result<LeaseRecord, Error> {
         if id == 0 {
             // etcd's lessor returns the same error.
@@ -128,9 +130,9 @@ impl LeaseTable {
         write_record(writer, lease);
     }
 
-    /// Removes an existing lease, and returns its keys in order. The caller must delete these keys, which detaches
-    /// them. If the lease has more than `keys_max` keys, this returns only the first `keys_max`, and the lease stays in
-    /// the table, marked as expired.
+    /// Removes an existing lease, and returns its keys in order. The caller must delete these keys and detach them with
+    /// `move_keys`. If the lease has more than `keys_max` keys, this returns only the first `keys_max`, and the lease
+    /// stays in the table, marked as expired.
     pub fn revoke(&mut self, writer: &mut Writer, id: i64, keys_max: usize) -> Result<Vec<Bytes>> {
         assert!(self.contains(id), "lease {id} exists");
         let (mut keys, mut has_more) = (Vec::new(), false);
@@ -203,22 +205,22 @@ fn encode_record(lease: &LeaseRecord) -> [u8; RECORD_BYTES] {
 }
 
 /// Adds a lease to the state that is being imported. Leases must be added in the order of their grant numbers, because
-/// each call stores its lease's number as that of the last grant.
+/// each call stores `lease.grant` as the last grant number.
 pub fn import(import: &mut Import, lease: LeaseRecord) -> Result<()> {
     import.row(Family::Lease, &row(RECORD, lease.id), &encode_record(&lease))?;
     import.row(Family::Lease, &[LAST_GRANT], &lease.grant.to_be_bytes())
 }
 
-/// Attaches a key to an imported lease. The newest record of the key must name that lease.
+/// Attaches a key to an imported lease. The newest version of the key must name that lease.
 pub fn import_attachment(import: &mut Import, id: i64, key: &[u8]) -> Result<()> {
     let mut row = Vec::new();
     attachment(id, key, &mut row);
     import.row(Family::Lease, &row, &[])
 }
 
-/// Reads one page of the keys that are attached to the lease `id`, in key order from `first` on. Returns the keys, and
-/// the `first` of the next page if there are more. The keys take at most `bytes_max` bytes of memory, unless a single
-/// key is larger.
+/// Reads one page of the keys that are attached to the lease `id`, in key order from `first` on. Returns the keys. If
+/// more keys follow, also returns the key to pass as `first` for the next page. The keys take at most `bytes_max` bytes
+/// of memory, unless a single key is larger.
 pub fn attached_keys_from(
     keyspace: &Keyspace,
     id: i64,

@@ -1,6 +1,6 @@
-//! Checks whether a user may attach keys to a lease, or revoke it. Both actions influence when the keys of
-//! the lease are deleted, so the user needs write permission for every key that is already attached. While
-//! authentication is enabled, the state machine runs this check before it applies a command.
+//! Checks whether a user may attach keys to a lease, or revoke the lease. Both actions influence when the keys of the
+//! lease are deleted, so the user needs write permission for every key that is already attached. While authentication
+//! is enabled, the state machine runs this check before it applies a command.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,11 +17,11 @@ use crate::command::{Command, Identity};
 /// The last successful check is remembered for at most this many leases, some 100 bytes each.
 const REMEMBERED_MAX: usize = 65_536;
 
-/// A cache of the user who passed the last check of each lease, by lease id. Without it, attaching n keys to a lease
-/// would take n² checks. The cache is only in memory.
+/// A cache that remembers, for each lease, the user who last passed the check. Without the cache, attaching n keys to a
+/// lease would take n² checks. The cache is only in memory.
 ///
-/// Invariant: according to the auth table that the check used, the remembered user may write every key of the lease.
-/// All keys that were attached since the check were attached by this user.
+/// Invariant: the remembered user may write every key of the lease, according to the users and roles at the time of the
+/// check. All keys that were attached since the check were attached by this user.
 #[derive(Default)]
 pub struct LeasePermissions(BTreeMap<i64, Checked>);
 
@@ -32,9 +32,9 @@ struct Checked {
 }
 
 impl LeasePermissions {
-    /// Checks that the user `who` may write all keys of the leases that `command` revokes or attaches keys to. Returns
-    /// the error for the client otherwise. `table` has the users and roles. `who` is `None` if the request carried no
-    /// identity; such a caller passes only if the leases have no keys.
+    /// Finds the leases that `command` revokes, or to which it attaches something. Checks that the user `who` may write
+    /// all keys of these leases. If not, returns the error for the client. `table` has the users and roles. `who` is
+    /// `None` if the request carried no identity; such a caller passes only if the leases have no keys.
     pub fn check(
         &mut self,
         writer: &Writer,

@@ -1,9 +1,10 @@
 //! The replicated table of cluster members, from which the replies to MemberList are made.
 //!
-//! Ids, roles and peer URLs come from raft's membership, which the state machine passes in when it applies a membership
-//! entry. Members are added and removed only in this way, so the table always has the same members as raft. Each member
-//! announces its own name and client URLs with a command. Until then, the list shows its name from the initial cluster
-//! configuration. The rows are in the column family `meta`:
+//! Raft's membership gives the id and the peer URLs of each member, and says which members are learners. The state
+//! machine passes the membership to this table when it applies a membership entry of the log. Members are added and
+//! removed only in this way, so the table always has the same members as raft. Each member announces its own name and
+//! client URLs with a command. Until a member has done so, MemberList shows the name that the initial cluster
+//! configuration gives that member. The rows are in the column family `meta`:
 //!
 //! ```text
 //! family meta:  "raft/membership"                -> the latest membership, encoded by raft
@@ -74,7 +75,8 @@ impl Members {
         self.membership.clone()
     }
 
-    /// Stores a new membership, as raft has encoded it. Members that are no longer in it are recorded as removed.
+    /// Stores a new membership, as raft has encoded it. A member that only the previous membership contains is recorded
+    /// as removed.
     pub fn set_membership(&mut self, writer: &mut Writer, bytes: Bytes) -> Result<()> {
         let MembershipInfo { id, members } = decode_membership(&bytes)?;
         let remaining: BTreeSet<u64> = members.iter().map(|info| info.id).collect();
@@ -101,9 +103,9 @@ impl Members {
         }
     }
 
-    /// Stores the name and client URLs that a member has announced, unless it was removed meanwhile.
-    /// `attributes.founders` has the names from the initial cluster configuration. These are stored for the members
-    /// that have no attributes yet.
+    /// Stores the name and client URLs that a member has announced, unless that member has been removed.
+    /// `attributes.founders` lists the names of the other members in the initial cluster configuration. Each of these
+    /// names is stored if the table has no name for that member yet.
     pub fn set_attributes(&mut self, writer: &mut Writer, mut attributes: MemberAttributes) {
         if self.removed.contains(&attributes.id) {
             return;
@@ -162,8 +164,8 @@ impl Members {
     }
 }
 
-/// Adds the members of the new cluster to the state that is being imported from an etcd snapshot file. `at` is the log
-/// id that their membership gets. The members announce their client URLs when they start.
+/// Stores `members` during the import of an etcd snapshot file, which creates a new cluster with these members. `at`
+/// becomes the log id of the cluster's first membership. The members announce their client URLs when they start.
 pub fn import(import: &mut Import, at: LogId, members: &[MemberInfo]) -> Result<()> {
     import.row(Family::Meta, MEMBERSHIP, &daymark_raft::encode_members(at, members))?;
     for info in members {

@@ -1,10 +1,10 @@
 //! The replicated state machine: what each command does to the keys, leases, alarms, members, users and bookmarks. A
-//! command is a client's write request, or an internal one, as it stands in the raft log. The apply thread passes each
-//! committed command to [`ReplicatedState::apply`], which adds the changes to the open write batch of the backend and
-//! returns the reply.
+//! command is a write request in the raft log. It comes from a client or from a member. The apply thread passes each
+//! committed command to [`ReplicatedState::apply`], which returns the reply and adds the changes to the open write
+//! batch of the backend (the database). A bookmark is a named position from which a watch can resume.
 //!
-//! The same commands in the same order must give the same state and the same replies on every member, no matter how
-//! they are grouped into write batches. So this module uses no clock, no random numbers and no configuration.
+//! The same commands in the same order must give the same state and the same replies on every member, no matter how the
+//! commands are grouped into write batches. So this module uses no clock, no random numbers and no configuration.
 //!
 //! Reading order: this file, `txn`, then the tables [`lease`], [`alarms`], [`members`], [`auth`] and [`bookmarks`].
 
@@ -78,18 +78,18 @@ pub struct Effects {
     pub auth: Option<Arc<AuthTable>>,
     /// Changes of etcd's "simple" auth tokens, in order.
     pub tokens: Vec<TokenChange>,
-    /// Whether a bookmark (a named position from which a watch can resume) was deleted, or was lost because it lagged
-    /// too far.
+    /// Whether a bookmark was deleted, or became unusable ("lost") because it lagged too far.
     pub has_bookmark_ended: bool,
-    /// The key ranges whose events are copied for bookmarks, if they may have changed.
+    /// The key ranges of the journals, if these ranges may have changed. A journal stores a copy of the events of one
+    /// range for bookmarks.
     pub journals: Option<Arc<JournalRanges>>,
 }
 
-/// The state machine. It owns the replicated tables (leases, alarms, members, auth, bookmarks), and changes them and
-/// the keyspace through the [`Writer`] that each call gets.
+/// The state machine. It owns the replicated tables (leases, alarms, members, auth, bookmarks). Its methods change
+/// these tables and the keyspace through a [`Writer`] that the caller passes in.
 ///
-/// Invariants: the tables in memory equal those in the backend plus the open write batch; a key is attached to the
-/// lease that its newest record names, and to no other.
+/// Invariants: the tables in memory equal those in the backend plus the open write batch; the newest version of a key
+/// names its lease, and the lease table attaches the key to that lease only.
 pub struct ReplicatedState {
     leases: LeaseTable,
     alarms: Alarms,
@@ -157,7 +157,7 @@ impl ReplicatedState {
         &self.members
     }
 
-    /// Returns the key ranges whose events are copied for bookmarks.
+    /// Returns the key ranges of the journals, which store copies of events for bookmarks.
     pub fn journal_ranges(&self) -> Arc<JournalRanges> {
         Arc::new(self.bookmarks.journal_ranges())
     }
@@ -172,7 +172,8 @@ impl ReplicatedState {
     /// Applies one command on behalf of the user `identity`, which is `None` if the request carried no identity.
     ///
     /// The outer error is a failure of storage, which stops the member. The inner result goes to the client: either the
-    /// reply, in whose header only the revision is set, or the reason for a refusal. A refused command changes nothing.
+    /// reply or the reason for a refusal. The header of the reply contains only the revision. A refused command changes
+    /// nothing.
     pub fn apply(
         &mut self,
         writer: &mut Writer,

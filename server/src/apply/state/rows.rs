@@ -1,7 +1,7 @@
 //! Helpers that read and decode the rows of the replicated tables: leases, alarms, members, auth and bookmarks. These
-//! rows are stored in the backend beside the keys of clients, and have no history. The module of each table reads them
-//! through [`Tables`], so that the same code works on the live [`Keyspace`] and on [`PinnedTables`], a point-in-time
-//! view.
+//! rows are stored in the backend (the database) beside the keys of clients, but the rows have no history. Each table
+//! has its own module, which reads the rows through [`Tables`]. So the same code works on the live [`Keyspace`] and on
+//! [`PinnedTables`], a point-in-time view.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use daymark_storage::backend::{Family, VisitRow};
 use daymark_storage::mvcc::{Keyspace, PinnedTables};
 use daymark_storage::{Result, StorageError};
 
-/// Read access to the rows of the replicated tables, as far as they are committed to the backend.
+/// Read access to the rows of the replicated tables. It sees only changes that are committed to the backend.
 pub trait Tables {
     /// Returns the value of the row `key` in the column family `meta`; `None` if there is no such row.
     fn meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
@@ -53,7 +53,7 @@ pub trait Tables {
     }
 }
 
-/// Makes the error for the row `key` if that row cannot be decoded.
+/// Returns the error which reports that the row `key` cannot be decoded.
 pub fn undecodable(key: &[u8]) -> StorageError {
     StorageError::Invariant { what: format!("the table row \"{}\" cannot be decoded", key.escape_ascii()) }
 }

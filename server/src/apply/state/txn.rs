@@ -1,8 +1,8 @@
-//! Applies a committed Txn request for the state machine, in three passes. The first evaluates the compares, including
-//! those of nested transactions, and so selects the branches. The second checks the selected operations, and the third
-//! runs them in order. The first two passes see the state before the transaction, so nothing needs to be undone if a
-//! check fails. The third pass can still fail, for example if the reply becomes too large; the caller then discards the
-//! changes.
+//! Applies a committed Txn request in three passes. The state machine calls this module. The first pass evaluates the
+//! compares, including those of nested transactions, and so selects the branches. The second checks the selected
+//! operations, and the third runs them in order. The first two passes see the state before the transaction, so nothing
+//! needs to be undone if a check fails. The third pass can still fail, for example if the reply becomes too large; the
+//! caller then discards the changes.
 
 use std::vec;
 
@@ -18,9 +18,9 @@ use super::{Outcome, header};
 use crate::error::Error;
 use crate::query::{self, InTxn, Meter};
 
-/// Runs `request` in the keyspace transaction `txn` and returns the response, without its header. A put must name a
-/// lease in `leases` or none, and a range must not read below `compact_revision`. Keys whose lease changes are appended
-/// to `moves`. After a failure the caller must drop `txn`, which discards its changes.
+/// Runs `request` in the keyspace transaction `txn` and returns the response, without its header. The call fails if a
+/// put names a lease that is not in `leases`, or if a range reads at a revision below `compact_revision`. Each change
+/// of a key's lease is appended to `moves`. After a failure the caller must drop `txn` to discard the changes.
 pub(super) fn execute(
     txn: &mut WriteTxn<'_>,
     request: pb::TxnRequest,

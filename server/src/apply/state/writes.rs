@@ -1,8 +1,8 @@
 //! Applies Put and DeleteRange requests to a write transaction of the keyspace. The state machine calls these functions
 //! for single requests, for the operations of a Txn, and to delete the keys of a revoked lease.
 //!
-//! The functions do not change the lease table. They append each key whose lease changes to `moves`, and the caller
-//! updates the table once the whole command has succeeded.
+//! The functions do not change the lease table. If the lease of a key changes, they record the change in their
+//! parameter `moves`. The state machine updates the table from `moves` once the whole request has succeeded.
 
 use bytes::Bytes;
 use daymark_storage::StorageError;
@@ -65,8 +65,8 @@ pub(super) fn put(
     Ok(previous)
 }
 
-/// Deletes a key or a range, and returns the response without its header. Fails if the previous key-value pairs that
-/// the client asked for exceed the limit of `meter`.
+/// Deletes a key or a range, and returns the response without its header. If the client asked for the previous
+/// key-value pairs, the call fails when their size exceeds the limit of `meter`.
 pub(super) fn delete(
     txn: &mut WriteTxn<'_>,
     delete: &pb::DeleteRangeRequest,
@@ -94,8 +94,8 @@ pub(super) fn delete(
     Ok(response)
 }
 
-/// Deletes `keys`, which the lease table lists for the lease `id`. A key that is missing or names another lease is a
-/// broken invariant, which stops the member.
+/// Deletes `keys`, which the lease table lists for the lease `id`. If a key is missing or has another lease, an
+/// invariant is broken. The call then returns an error that stops the member.
 pub(super) fn delete_attached(
     txn: &mut WriteTxn<'_>,
     keys: &[Bytes],
@@ -122,8 +122,8 @@ fn detach(deleted: KeyValue, moves: &mut Vec<LeaseMove>) {
     }
 }
 
-/// Limits the total size of the key-value pairs in the reply to one command. The limit is a constant and not a setting,
-/// because all members must accept the same commands.
+/// Limits the total size of the key-value pairs in the reply to one request. The limit is a constant and not a setting,
+/// because all members must accept the same requests.
 pub(super) struct ReplyMeter {
     bytes_left: usize,
 }

@@ -1,13 +1,14 @@
 //! The replicated table of bookmarks, and what each bookmark command does to it.
 //!
 //! Bookmarks are Daymark's addition to etcd's API, see `docs/bookmarks.md`. A bookmark is a named position in the
-//! events of a key range. Its client, the consumer, acknowledges the events that it has handled, and can resume from
-//! there even after a compaction. For that purpose the events are copied into a journal, one for each range. What a
-//! consumer has not acknowledged is its lag. A bookmark that exceeds its maximum lag becomes *lost*: it keeps no events
-//! any more and cannot be resumed.
+//! events of a key range. The client that uses a bookmark is its consumer. The consumer acknowledges the events that it
+//! has handled, which moves the bookmark forward. A watch can resume from the bookmark even after a compaction, because
+//! a journal stores a copy of the range's events. The lag of a bookmark measures its unacknowledged events, in
+//! revisions, bytes and seconds. A bookmark that exceeds its maximum lag becomes *lost*: it keeps no events, and no
+//! watch can resume from it.
 //!
 //! The state machine passes bookmark commands and all changes of keys to [`Bookmarks`]. This module reads no clock.
-//! Instead the leader proposes tick commands that carry the time.
+//! Instead, the leader proposes tick commands that carry the time.
 //!
 //! Reading order: [`rows`] (what is stored), `journal`, this file.
 
@@ -39,8 +40,8 @@ use rows::{JournalRecord, Listing, Record, Totals};
 const BOOKMARKS_MAX: usize = 10_000;
 /// Maximum number of journals whose ranges contain the same key. A write of that key adds a row to each of them.
 const JOURNALS_OF_KEY_MAX: usize = 8;
-/// If one revision adds more bytes than this to a journal, the journal's bookmarks become lost. All events of a
-/// revision have to be in memory at once, in the write batch and in each response.
+/// If one revision adds more bytes than this to a journal, the journal's bookmarks become lost. The limit bounds memory
+/// use, because neither a write batch nor a watch response splits the events of a revision.
 pub const REVISION_BYTES_MAX: i64 = 64 << 20;
 
 /// The bookmarks, and the journals that hold their events.
@@ -51,12 +52,12 @@ pub const REVISION_BYTES_MAX: i64 = 64 << 20;
 ///   bookmarks              audit       scheduler
 /// ```
 ///
-/// Each event is copied into the journals whose range contains its key, in the same write batch as the change itself.
-/// So a journal does not depend on the history of the keyspace, and a consumer reads only its own events. Bookmarks
-/// with the same range and the same `prev_kv` option share a journal.
+/// Each change of a key is an event. The write batch that stores the change also copies the event into every journal
+/// whose range contains the key. So a journal does not depend on the history of the keyspace, and a consumer reads only
+/// its own events. Bookmarks with the same range and the same `prev_kv` option share a journal.
 ///
-/// Invariants: a bookmark is listed in the `readers` of its journal unless it is lost; a journal is in `matcher` while
-/// it has readers.
+/// Invariants: each journal lists the bookmarks that use it in its field `readers`; a lost bookmark uses no journal; a
+/// journal is in `matcher` while it has readers.
 #[derive(Default)]
 pub struct Bookmarks {
     /// The bookmarks by name.
@@ -92,7 +93,7 @@ impl Bookmarks {
         Ok(table)
     }
 
-    /// Whether there is a journal, so that changes of keys have to be passed to [`Bookmarks::append`].
+    /// Whether any journal exists. If so, the caller must pass all changes of keys to [`Bookmarks::append`].
     pub fn wants_events(&self) -> bool {
         !self.journals.is_empty()
     }
@@ -107,8 +108,8 @@ impl Bookmarks {
         mem::take(&mut self.has_new_journal)
     }
 
-    /// Returns the ranges of the journals that receive events. They change only when a journal is created, or when a
-    /// bookmark is lost or deleted.
+    /// Returns the ranges of the journals that receive events. These ranges change only when a journal is created, or
+    /// when a bookmark is lost or deleted.
     pub fn journal_ranges(&self) -> JournalRanges {
         let in_use = self.journals.iter().filter(|(_, journal)| !journal.readers.is_empty());
         let in_use = in_use.map(|(&id, journal)| (&journal.range, JournalRef { id, prev_kv: journal.record.prev_kv }));
@@ -125,14 +126,15 @@ impl Bookmarks {
         live(self.records.get(name), 0).is_ok()
     }
 
-    /// Returns the bookmarks that are attached to the lease with the id `lease`. They are deleted when it ends.
+    /// Returns the bookmarks that are attached to the lease with the id `lease`. The state machine deletes them when
+    /// the lease ends.
     pub fn of_lease(&self, lease: i64) -> impl Iterator<Item = &Bookmark> {
         let attached = self.leased.range((lease, String::new())..).take_while(move |(of, _)| *of == lease);
         attached.filter_map(|(_, name)| self.get(name))
     }
 
-    /// Appends the events of one revision to the journals whose range contains their key. Bookmarks that now exceed
-    /// their maximum lag become lost.
+    /// Appends each event of one revision to every journal whose range contains the event's key. Bookmarks that now
+    /// exceed their maximum lag become lost.
     pub fn append(&mut self, writer: &mut Writer, events: &[Event]) {
         let mut touched = BTreeSet::new();
         for event in events {
@@ -158,10 +160,10 @@ impl Bookmarks {
         touched.into_iter().for_each(|id| self.store_journal(writer, id));
     }
 
-    /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced. Any other
-    /// existing one keeps its position and gets the new lease and maximum lag; its range and `prev_kv` must match the
-    /// request. `user` is the caller's name, or empty if there is none; it becomes the owner unless the bookmark has
-    /// one.
+    /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced. A live
+    /// bookmark with that name keeps its position, and takes its lease and maximum lag from the request. The call fails
+    /// if that bookmark has another range or `prev_kv` than the request. `user` is the name of the authenticated user,
+    /// or empty. This user becomes the owner of the bookmark, unless it already has an owner.
     ///
     /// The request was validated, and its defaults were filled in, before it was proposed.
     pub(super) fn create(&mut self, writer: &mut Writer, request: pb::CreateRequest, user: &[u8]) -> Outcome<Bookmark> {
@@ -260,7 +262,8 @@ impl Bookmarks {
         Ok(self.shown(name))
     }
 
-    /// Deletes a bookmark, and returns whether it existed. Later calls of [`Bookmarks::tick`] delete its events.
+    /// Deletes a bookmark, and returns whether it existed. Later calls of [`Bookmarks::tick`] delete the events that
+    /// only this bookmark needed.
     pub fn delete(&mut self, writer: &mut Writer, name: &str) -> bool {
         let Some(record) = self.unindex(name) else { return false };
         writer.table_delete(Family::Meta, &rows::name_key(name));
@@ -269,8 +272,9 @@ impl Bookmarks {
         true
     }
 
-    /// Applies a tick command, which carries the leader's time in seconds since 1970. Records when a consumer was first
-    /// found lagging, marks bookmarks as lost that have lagged for too long, and deletes events that no bookmark needs.
+    /// Applies a tick command, which carries the leader's time in seconds since 1970. If a bookmark has begun to lag,
+    /// the tick stores this time as the start of the lag. If a bookmark has lagged for too long, the tick marks it as
+    /// lost. The tick also deletes events that no bookmark needs.
     pub fn tick(&mut self, writer: &mut Writer, unix_secs: i64) -> Result<()> {
         let is_due = |record: &&Record| {
             let due = self.journals.get(&record.journal).and_then(|journal| record.tick_due(&journal.record));
@@ -385,9 +389,10 @@ impl Bookmarks {
     }
 }
 
-/// Returns `record`, the result of a lookup by name, if a consumer can resume from it. `id` is the bookmark id that the
-/// client expects, or 0 for any; a bookmark that is created again under the same name gets a new id. Fails with
-/// `BookmarkNotFound` if there is no record or it has another id. Fails with `BookmarkLost` if the bookmark is lost.
+/// Returns `record` if a consumer can resume from it. The caller has looked `record` up by the bookmark's name. `id` is
+/// the bookmark id that the client expects, or 0 for any; a bookmark that is created again under the same name gets a
+/// new id. Fails with `BookmarkNotFound` if there is no record or it has another id. Fails with `BookmarkLost` if the
+/// bookmark is lost.
 pub fn live(record: Option<&Record>, id: i64) -> std::result::Result<&Record, Error> {
     let record = record.filter(|record| id == 0 || id == record.bookmark.id).ok_or(Error::BookmarkNotFound)?;
     if record.is_lost() { Err(Error::BookmarkLost) } else { Ok(record) }

@@ -1,10 +1,12 @@
 //! The stored rows of bookmarks and their journals, and functions that read them. The apply thread writes the rows.
-//! Other threads read them to list bookmarks, to send events to consumers, and to decide when a tick is needed.
+//! Other threads read the rows, for example to list bookmarks and to send events to clients.
 //!
-//! A bookmark is a named position from which a client, its consumer, resumes a watch. A journal is a copy of the events
-//! of one key range, kept until the bookmarks of that range have acknowledged them. A bookmark that lags too far behind
-//! becomes *lost* and cannot be resumed. A tick is a command that carries the leader's time, so that the lag can be
-//! limited in seconds. The format of the rows is frozen, see `docs/formats/tables.md`.
+//! A bookmark is a named position from which a client resumes a watch. That client is the bookmark's consumer. It
+//! acknowledges events, which moves the bookmark forward. A journal is a copy of the events of one key range. It keeps
+//! each event until all of its bookmarks have moved past that event. The lag of a bookmark measures its unacknowledged
+//! events. A bookmark that lags too far becomes *lost*, and no watch can resume from it. A tick is a command that
+//! carries the leader's time, so that the lag can be limited in seconds. The format of the rows is frozen, see
+//! `docs/formats/tables.md`.
 //!
 //! ```text
 //! family meta:  "bookmark/last-id"                              -> the last id of a bookmark or journal
@@ -50,14 +52,14 @@ pub struct Record {
     /// The id of the bookmark's journal; 0 if the bookmark is lost.
     #[prost(int64, tag = "2")]
     pub journal: i64,
-    /// The totals of the journal at the revision that the bookmark has acknowledged.
+    /// The totals of the journal at the revision that the consumer has acknowledged.
     #[prost(message, required, tag = "3")]
     pub acknowledged: Totals,
-    /// The newest revision of the journal when a tick found the consumer lagging. It is 0 before that, and again once
-    /// the consumer has acknowledged this revision.
+    /// A tick that finds unacknowledged events sets this field to the journal's newest revision, if the field is 0. The
+    /// field returns to 0 when the consumer acknowledges that revision.
     #[prost(int64, tag = "4")]
     pub behind_revision: i64,
-    /// The time of that tick, in seconds since 1970. The lag in seconds counts from then.
+    /// The time of the tick that set `behind_revision`, in seconds since 1970. The lag in seconds counts from then.
     #[prost(int64, tag = "5")]
     pub behind_unix_secs: i64,
 }
@@ -84,14 +86,14 @@ pub struct JournalRecord {
     /// The revision of the newest event, or the revision at which the journal was created if it has had no event.
     #[prost(int64, tag = "6")]
     pub last_revision: i64,
-    /// All bookmarks of the journal have acknowledged this revision; `i64::MAX` if no bookmark is left.
+    /// The newest revision that all consumers of the journal have acknowledged; `i64::MAX` if no bookmark is left.
     #[prost(int64, tag = "7")]
     pub released: i64,
-    /// The rows before this revision and `first_sub` have been deleted. A scan starts here, so that it need not step
-    /// over RocksDB's tombstones.
+    /// The event rows before the position (`first_revision`, `first_sub`) have been deleted. A scan starts here, so
+    /// that it need not step over RocksDB's tombstones.
     #[prost(int64, tag = "8")]
     pub first_revision: i64,
-    /// The sub-revision that belongs to `first_revision`.
+    /// The sub-revision of that position. A sub-revision numbers the events within one revision.
     #[prost(int64, tag = "9")]
     pub first_sub: i64,
 }
@@ -107,8 +109,8 @@ impl Record {
         self.bookmark.state() == State::Lost
     }
 
-    /// Returns the bookmark with its lag (what it has not acknowledged) at the time `unix_secs`, as clients see it.
-    /// `journal` is the bookmark's journal, or `None` for a lost bookmark.
+    /// Returns the bookmark as clients see it, with its lag at the time `unix_secs`. `journal` is the bookmark's
+    /// journal, or `None` for a lost bookmark.
     pub fn with_lag(&self, journal: Option<&JournalRecord>, unix_secs: i64) -> Bookmark {
         let lag = journal.map_or_else(Lag::default, |journal| Lag {
             revisions: journal.totals.revisions - self.acknowledged.revisions,
@@ -118,9 +120,9 @@ impl Record {
         Bookmark { lag: Some(lag), ..self.bookmark.clone() }
     }
 
-    /// Returns the earliest time, in seconds since 1970, at which a tick would change this bookmark. That is 0 (at
-    /// once) if the consumer lags and no tick has recorded it yet, and otherwise the time when the bookmark becomes
-    /// lost. `None` if no tick would change it.
+    /// Returns the earliest time, in seconds since 1970, at which a tick would change this bookmark. The result is 0
+    /// (at once) if the bookmark lags and no tick has recorded the lag yet. After such a tick, the result is the time
+    /// when the bookmark becomes lost. Returns `None` if no tick would change the bookmark.
     pub fn tick_due(&self, journal: &JournalRecord) -> Option<i64> {
         let seconds_max = self.max_lag().seconds;
         match self.behind_revision {
@@ -171,7 +173,7 @@ pub(super) fn name_key(name: &str) -> Vec<u8> {
     [NAMES[0], name.as_bytes()].concat()
 }
 
-/// The key of a journal's own row.
+/// The key of the row that holds a `JournalRecord`.
 pub(super) fn journal_key(id: i64) -> Vec<u8> {
     [JOURNALS[0], &id.to_be_bytes()].concat()
 }
@@ -215,12 +217,12 @@ impl Listing {
         self.journals.binary_search_by_key(&record.journal, |journal| journal.id).ok().map(|at| &self.journals[at])
     }
 
-    /// Returns the bookmarks with their lag at the time `unix_secs`, as clients see them.
+    /// Returns the bookmarks as clients see them, with their lag at the time `unix_secs`.
     pub fn bookmarks(&self, unix_secs: i64) -> impl Iterator<Item = Bookmark> {
         self.records.iter().map(move |record| record.with_lag(self.journal_of(record), unix_secs))
     }
 
-    /// Returns the total size of the events that some bookmark has not acknowledged. An event counts once for each
+    /// Returns the total size of the events that some consumer has not acknowledged. An event counts once for each
     /// journal that holds it, however many bookmarks share the journal.
     pub fn held_bytes(&self) -> i64 {
         let mut positions: Vec<_> =
