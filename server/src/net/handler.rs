@@ -1,6 +1,6 @@
 //! The interface between the network layer and the rest of the member. The network layer decodes each request, whether
-//! it came over gRPC or the JSON gateway, and calls a method of [`Handler`]. The member implements the trait with its
-//! `Frontend`, which checks and authorizes the request and passes it to a service such as KV or Watch.
+//! it came over gRPC or the JSON gateway, and calls a method of [`Handler`]. The member's implementation of this trait
+//! is the type `Frontend`. It checks and authorizes the request, and then calls a service such as KV or Watch.
 
 use std::rc::Rc;
 
@@ -30,8 +30,8 @@ pub trait Handler: 'static {
         sink: Sink,
     ) -> impl Future<Output = ()>;
 
-    /// Serves a stream that watches from a bookmark: a named position in the events of a key range, from which a client
-    /// can resume. The arguments are as for [`Handler::watch`].
+    /// Serves a watch stream that starts at a bookmark. A bookmark is a named position in the event history of a key
+    /// range, so that a client can resume there. The arguments are as for [`Handler::watch`].
     fn watch_bookmark(
         self: &Rc<Self>,
         context: Context,

@@ -50,8 +50,8 @@ impl Refusal {
 }
 
 impl CallHead {
-    /// Parses the headers of a request from `caller`. Fails if the request is not a gRPC POST, if its method or
-    /// compression is unknown, or if its timeout is malformed.
+    /// Parses the headers of a request from `caller`. Fails if the request is not a gRPC POST, if the gRPC method or
+    /// the compression is unknown, or if the timeout is malformed.
     pub fn read(head: &Head, caller: &Caller) -> Result<Self, Refusal> {
         let (method, path) = (String::from_utf8_lossy(head.method()), String::from_utf8_lossy(head.path()));
         Self::parse(&method, &path, head.fields(), caller)

@@ -1,8 +1,9 @@
-//! The standard gRPC health service, `grpc.health.v1.Health`. The gRPC layer answers its methods with the functions
-//! here, instead of passing them on to the member's services.
+//! The standard gRPC health service, `grpc.health.v1.Health`. The gRPC server answers health calls itself, with the
+//! functions in this file.
 //!
-//! A member reports `SERVING` as long as its port is open. On a learner, the gRPC layer refuses the calls before they
-//! get here. The only known service name is the empty one, which stands for the whole server.
+//! A member reports `SERVING` as long as its port is open. A learner is the exception: its gRPC server refuses health
+//! calls before they get here. A `Check` or `Watch` request names the service that it asks about. The only known name
+//! is the empty one, which stands for the whole server.
 
 use bytes::Bytes;
 use daymark_api::grpc::health::v1 as pb;

@@ -1,5 +1,6 @@
-//! Converts between the protobuf messages of a call and the types of the [`Handler`]. A unary call uses [`decode`] for
-//! its request and [`encode`] for the reply. A streaming call is dispatched by [`serve_stream`].
+//! Converts between the protobuf messages of a call and the request and reply types of the [`Handler`], which serves
+//! the call. A unary call uses [`decode`] for its request and [`encode`] for the reply. A streaming call is dispatched
+//! by [`serve_stream`].
 //!
 //! gRPC and the JSON gateway share this code. A new unary method only has to be listed in [`crate::rpc`]; a new
 //! streaming method also needs an arm in [`serve_stream`].
@@ -41,7 +42,8 @@ pub(super) fn decode(rpc: Rpc, message: Bytes) -> Result<Request, Error> {
 }
 
 /// Encodes a reply as protobuf, with gRPC's five-byte message prefix. A large reply is encoded and freed on Tokio's
-/// blocking pool, because both take long. Meanwhile its memory counts against `answers`, the budget for all replies.
+/// blocking pool, because both steps are slow. Meanwhile the reply's memory counts against `answers`, the budget for
+/// all replies.
 pub(super) async fn encode(reply: Reply, answers: &Arc<Budget>) -> Result<Bytes, Error> {
     let memory = memory(&reply);
     if memory <= limits::ANSWER_MEMORY_INLINE {
@@ -82,7 +84,7 @@ fn memory_of_txn(txn: &pb::TxnResponse) -> usize {
 }
 
 /// Returns the future that serves a call of the streaming method `rpc`. The future decodes the client's `messages` and
-/// sends the responses through `sink`. Returns `None` if `rpc` is not a streaming method that is served.
+/// sends the replies through `sink`. Returns `None` if `rpc` is not a streaming method that is served.
 pub(super) fn serve_stream<D: Handler>(
     handler: &Rc<D>,
     rpc: Rpc,

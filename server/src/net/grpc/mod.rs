@@ -2,9 +2,9 @@
 //! the headers, has the [`Handler`] serve the call, and produces the response. Daymark implements gRPC itself, because
 //! a general gRPC library takes more CPU time for a call than the store does.
 //!
-//! Reading order: this file begins a call. [`headers`] and [`framing`] read it, [`call`] serves it on any transport,
-//! [`methods`] decodes and encodes its messages, and [`status`] encodes its status. [`stream`] sends the messages of
-//! streaming calls.
+//! Reading order: this file begins a call. [`headers`] and [`framing`] read the request. [`call`] serves the call, for
+//! both gRPC and the JSON gateway. [`methods`] decodes and encodes the messages, and [`status`] encodes the final
+//! status. [`stream`] sends the messages of streaming calls.
 
 pub(crate) mod call;
 pub(crate) mod compression;
@@ -46,8 +46,8 @@ const REFLECTION_REQUEST_BYTES_MAX: usize = 1024;
 /// the headers.
 type UnaryMessage = Either<Ready<Result<Received, Error>>, LocalBoxFuture<'static, Result<Received, Error>>>;
 
-/// Begins the call of a new HTTP/2 stream. `head` holds the request headers, and the call's timeout counts from
-/// `received_at`.
+/// Begins the gRPC call that a new HTTP/2 stream carries. `head` holds the request headers. The call's timeout starts
+/// at `received_at`.
 ///
 /// For a unary call, returns the future of the response, which the connection polls. Returns `None` if the connection
 /// has nothing to poll: the request was refused, or it is a streaming call, which runs as a task of its own.

@@ -1,6 +1,6 @@
 //! The standard gRPC reflection service, from which clients such as grpcurl learn the services and messages of the API.
-//! etcd does not offer it. The gRPC layer calls [`serve`] for both versions of the service, `v1` and `v1alpha`. All
-//! answers come from the protobuf descriptors that are compiled into the program (module `schema`).
+//! etcd does not offer reflection. The gRPC server calls [`serve`] for both versions of the service, `v1` and
+//! `v1alpha`. All responses come from the protobuf descriptors that are compiled into the program (module `schema`).
 
 use std::sync::LazyLock;
 

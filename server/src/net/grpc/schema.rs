@@ -1,6 +1,6 @@
-//! The protobuf descriptors of the API's messages and services. They are compiled into the program and decoded on first
-//! use. The JSON gateway needs them to convert between JSON and protobuf, and gRPC's reflection service sends them to
-//! clients.
+//! The protobuf descriptors of the API's messages and services. The descriptors are compiled into the program and
+//! decoded on first use. The JSON gateway needs them to convert between JSON and protobuf, and gRPC's reflection
+//! service sends them to clients.
 
 use std::sync::LazyLock;
 
@@ -17,8 +17,8 @@ pub(crate) fn pool() -> &'static DescriptorPool {
     &POOL
 }
 
-/// Returns the descriptor of a method, which has the types of its request and response. `None` if the `.proto` files do
-/// not declare the method.
+/// Returns the descriptor of the method `rpc`. The descriptor gives the request and response types. Returns `None` if
+/// the `.proto` files do not declare the method.
 pub(crate) fn method(rpc: Rpc) -> Option<MethodDescriptor> {
     pool().get_service_by_name(rpc.service())?.methods().find(|method| method.name() == rpc.method())
 }

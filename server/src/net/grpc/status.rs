@@ -1,6 +1,6 @@
-//! The status with which a gRPC call ends, and the response headers and trailers that carry it. The gRPC layer converts
-//! each [`Error`] to a [`Status`], and passes the header blocks from here, encoded with HPACK, to the HTTP/2 server.
-//! The JSON gateway uses the same [`Status`], but prints it as JSON.
+//! The status with which a gRPC call ends, and the response headers and trailers that carry it. The gRPC server
+//! converts each [`Error`] to a [`Status`]. The functions in this file encode the headers and trailers with HPACK,
+//! ready for the HTTP/2 server to send. The JSON gateway uses the same [`Status`], but prints it as JSON.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -17,7 +17,7 @@ pub(crate) const REPEATED_TEXT_BYTES_MAX: usize = 256;
 /// In `grpc-message`, the percent sign and everything except printable ASCII is percent-encoded.
 const MESSAGE_ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// A gRPC status. It can express every [`Error`], and also the errors that only a transport has, such as a malformed
+/// A gRPC status. It can express every [`Error`], and also errors in the gRPC or HTTP protocol, such as a malformed
 /// header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Status {

@@ -1,6 +1,7 @@
 //! Sends the responses of a streaming gRPC call over HTTP/2. The gRPC server spawns a task with [`serve`] for each such
-//! call. The task polls the service, takes the messages that the service has queued, adds gRPC's length prefix, and
-//! writes them to the HTTP/2 stream as fast as flow control allows. At the end, it sends the status in the trailers.
+//! call. The task polls the future that implements the method, and that future queues response messages. The task adds
+//! gRPC's length prefix to each queued message and writes the message to the HTTP/2 stream as soon as flow control
+//! allows. At the end, the task sends the status in the trailers.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,8 +23,8 @@ pub(crate) const GATHER_BYTES: usize = 16 * 1024;
 /// Smaller parts of messages are copied into one chunk. Larger ones are sent without a copy.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// Serves a streaming call until it ends or the client cancels it. `messages` are the client's requests, and `send`
-/// takes the response. With `is_gzip`, responses may be compressed.
+/// Serves a streaming call until it ends or the client cancels it. `messages` are the client's requests. The responses
+/// are written to `send`. With `is_gzip`, responses may be compressed.
 pub(super) async fn serve<D: Handler>(call: Call<D>, messages: MessageStream, is_gzip: bool, mut send: SendStream) {
     let call = match call.stream(messages) {
         Ok(call) => call,

@@ -1,7 +1,7 @@
-//! Refuses an oversized `Txn` request before it is decoded. A compare or operation of two bytes on the wire can take a
-//! hundred times as much memory once decoded, so each `Txn` call first runs [`check_size`], which counts the compares
-//! and operations in the encoded message. All other faults of the request are left to the decoder and to the later
-//! checks.
+//! Refuses an oversized `Txn` request before it is decoded. A compare or an operation can be as small as two bytes on
+//! the wire, but take a hundred times as much memory once decoded. Each `Txn` call therefore first runs [`check_size`],
+//! which counts the compares and operations in the encoded message. All other faults of the request are left to the
+//! decoder and to the validation that follows decoding.
 
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -18,9 +18,10 @@ const NESTED: u32 = 4;
 /// How deep messages may nest in prost.
 const DEPTH_MAX: usize = 100;
 
-/// Checks `message`, an encoded `TxnRequest`. Fails with [`Error::TooManyOps`] if its compares and operations,
-/// including those of nested transactions, exceed a total that is derived from `ops_max` (`--max-txn-ops`), or if
-/// transactions are nested too deeply. A malformed message passes.
+/// Checks `message`, an encoded `TxnRequest`. Fails with [`Error::TooManyOps`] if the request has too many compares and
+/// operations, including those of nested transactions. The limit is derived from `ops_max` (`--max-txn-ops`). The same
+/// error results if the count reaches a transaction that is nested too deeply. A malformed message is left for the
+/// decoder to refuse.
 pub(super) fn check_size(message: &[u8], ops_max: usize) -> Result<(), Error> {
     let parts_max = limits::txn_parts_max(ops_max);
     // Each part has at least two bytes, so most messages are too short to have too many.

@@ -1,6 +1,6 @@
 //! The request and response bodies of all HTTP traffic other than gRPC: health checks, metrics, the JSON gateway and
-//! the web console. The code that answers these requests reads a [`RequestBody`] and returns a [`ResponseBody`], so it
-//! works for both HTTP/1 and HTTP/2.
+//! the web console. The code that answers these requests reads a [`RequestBody`] and returns a [`ResponseBody`], so the
+//! same code serves both HTTP/1 and HTTP/2.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -33,13 +33,14 @@ const PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// The body of a response.
 pub(crate) enum ResponseBody {
-    /// A short body, such as an error message. Its memory counts against no budget.
+    /// A short body, such as an error message. Its memory is not counted against any limit.
     Whole(Bytes),
-    /// The JSON response to a unary call, which may be large. `share` reserves the memory of `text` in the member's
-    /// memory budget for responses until the body is dropped. If the client stops reading, the response is aborted.
+    /// The JSON response to a unary call, which may be large. The member has one memory budget for all responses.
+    /// `share` counts `text` against that budget until the body is dropped. If the client stops reading, the response
+    /// is aborted.
     Answer { text: Bytes, share: Share },
-    /// The response to a streaming call, one message a line. `lines` produces the next line only when the client reads,
-    /// and `line` is the unsent rest of the current one.
+    /// The response to a streaming call, with one message on each line. `lines` produces the next line only when the
+    /// client reads. `line` is the unsent rest of the current line.
     Lines { line: Bytes, lines: LocalBoxStream<'static, Bytes> },
 }
 

@@ -1,6 +1,7 @@
-//! Builds the JSON page that client ports serve at `/debug/vars`, in the format of Go's `expvar` package, as etcd does.
-//! It shows the command line without passwords, the limit of open files, the memory in use and the Raft status. Most of
-//! Go's memory statistics describe its garbage collector and are omitted.
+//! Builds the JSON page that a member serves at `/debug/vars` on its client ports. As in etcd, the page has the format
+//! of Go's `expvar` package. The page shows the command line (with passwords hidden), the limit on open files, the
+//! memory in use and the Raft status. Daymark omits Go's other memory statistics, which mostly describe the garbage
+//! collector.
 
 use std::fmt::Write;
 

@@ -1,5 +1,6 @@
-//! The static files of the web console: its HTML, CSS, icon and JavaScript. They are compiled into the program from the
-//! directory `page/` as they are, without a bundler. The console answers each GET request with the result of [`find`].
+//! The static files of the web console: its HTML, CSS, icon and JavaScript. The files in the directory `page/` are
+//! compiled into the program unchanged, without a bundler. The console answers each GET request with the result of
+//! [`find`].
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };

@@ -1,5 +1,6 @@
 //! Protects the web console from other web sites. While authentication is disabled, anybody who can reach the console's
-//! port can read all keys, and any page that an operator visits can make the browser send requests to that port.
+//! port can read all keys. Any web site that an operator visits can make the operator's browser send requests to that
+//! port.
 //!
 //! The console therefore checks requests with [`is_own_host`] (against DNS rebinding) and [`is_from_own_page`] (against
 //! cross-site requests), and passes every response through [`restrict`].
@@ -15,15 +16,15 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// Whether `host`, the host name in a request, is an IP address, `localhost` or one of the configured `names`. Any
-/// other name could belong to a site that has pointed it at this member's address (DNS rebinding), so that the browser
-/// treats that site and the console as the same origin.
+/// other name could belong to a hostile site that makes the name resolve to this member's address (DNS rebinding). The
+/// browser would then treat that site and the console as the same origin.
 pub(super) fn is_own_host(host: &str, names: &[String]) -> bool {
     let is_address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
     is_address || names.iter().map(String::as_str).chain(["localhost"]).any(|name| name.eq_ignore_ascii_case(host))
 }
 
-/// Whether a request is a POST with JSON that comes from the console's own page, or from a program other than a
-/// browser.
+/// Whether a request is a POST with a JSON body and has an allowed sender. The allowed senders are the console's own
+/// page and any program other than a browser.
 pub(super) fn is_from_own_page<B>(request: &Request<B>) -> bool {
     let field = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
     let host = field("host").or(request.uri().authority().map(|authority| authority.as_str()));

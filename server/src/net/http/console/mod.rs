@@ -1,7 +1,7 @@
 //! The HTTP server of the web console, a page on which operators inspect the cluster and its keys. Every request to a
-//! `--listen-console-urls` port arrives at `respond`. It serves the files of the page, the methods of the JSON gateway
-//! that the page needs (`/v3/...`), and the console's own endpoints (`/api/...`). The member supplies the data for
-//! those through a [`ConsoleSource`].
+//! `--listen-console-urls` port arrives at `respond`. That function serves the files of the page, the methods of the
+//! JSON gateway that the page needs (`/v3/...`), and the console's own endpoints (`/api/...`). The member supplies the
+//! data for the `/api/` endpoints through a [`ConsoleSource`].
 //!
 //! ```text
 //! GET  /, /NAME.js, ...     the page; it holds no data
@@ -51,10 +51,11 @@ const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
 /// Time between two progress responses of a watch.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Supplies the data that the console shows and that etcd's API does not provide, as JSON for the page. The member
-/// implements this trait. The console authorizes the user before it calls a method.
+/// Supplies the page with JSON data that etcd's API does not provide. The member implements this trait. The console
+/// authorizes the user before it calls a method of this trait.
 pub trait ConsoleSource: Send + Sync {
-    /// Whether the member has begun to serve clients. Until then, it may not have applied the latest users and rights.
+    /// Whether the member has begun to serve clients. Until then, the member's copy of the users and their permissions
+    /// may be out of date.
     fn is_ready(&self) -> bool;
 
     /// Returns the members of the cluster with the state of each, and the active alarms. Serves `/api/cluster`.
@@ -63,8 +64,8 @@ pub trait ConsoleSource: Send + Sync {
     /// Returns this member's measurements of the last hour, which the page plots. Serves `/api/samples`.
     fn samples(&self) -> Value;
 
-    /// Measures the space that the keys with `prefix` take, beginning at the key `from`. One call reads only a limited
-    /// part of the keys, so the page calls repeatedly and adds up the results. Serves `/api/space`.
+    /// Measures how much space is used by the keys that begin with `prefix`. The scan starts at the key `from`. One
+    /// call reads only some of the keys, so the page calls repeatedly and adds up the results. Serves `/api/space`.
     fn space(&self, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
 }
 
@@ -85,7 +86,7 @@ impl fmt::Debug for ConsoleOptions {
 }
 
 /// Answers one request to a port of the console. `http1` is the state of the HTTP/1 connection, or `None` for HTTP/2.
-/// This function records in it whether the call may run indefinitely, as a watch does.
+/// This function records in `http1` whether the call may run indefinitely, as a watch does.
 pub(super) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,
