@@ -1,6 +1,6 @@
 //! Serves a client connection that speaks HTTP/1: health checks, metrics, the JSON gateway and the web console. The
-//! library `hyper` implements the protocol, and the module `routes` answers each request. This file adds the timeouts
-//! for idle clients and for clients that stop reading, the upgrade to a WebSocket, and the orderly close.
+//! library `hyper` implements the protocol, and the module `routes` answers each request. This file adds the upgrade to
+//! a WebSocket and the orderly close of the connection. It also disconnects clients that stay idle or stop reading.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -38,19 +38,20 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may take to read the end of its last response.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lets the code that answers an HTTP/1 request report a WebSocket upgrade or an indefinite call to the connection.
-/// Each connection has one exchange, which it passes along with every request.
+/// The state that an HTTP/1 connection shares with the module `routes`. Each connection has one `Http1Exchange` and
+/// passes it to `routes` with every request. The code that answers the request sets the fields, and the connection
+/// reads them.
 #[derive(Default)]
 pub(crate) struct Http1Exchange {
     /// Set if the connection becomes a WebSocket after the current response.
     pub upgrade: Cell<Option<Upgrade>>,
     /// Whether the current call may run indefinitely, like a watch or a call that waits for a lock. Such a call is
-    /// cancelled when the client closes its sending side.
+    /// cancelled when the client closes its sending side of the socket.
     pub waits: Cell<bool>,
 }
 
-/// Serves the connection of `caller` until it closes or the member stops. `received` holds the bytes that were already
-/// read from `socket` to detect the protocol.
+/// Serves one connection until it closes or the member stops. `caller` describes the client. `received` holds the bytes
+/// that were already read from `socket` to detect the protocol.
 pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, received: Bytes, caller: Rc<Caller>) {
     let socket = Http1Socket::new(socket, received);
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());

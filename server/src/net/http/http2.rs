@@ -1,6 +1,7 @@
-//! Serves HTTP/2 requests other than gRPC: health checks, metrics, the JSON gateway and the web console. The connection
-//! calls [`begin`] for each such stream. This file converts the stream to a request of the `http` crate, has the module
-//! `routes` answer it, and sends the response as fast as flow control allows.
+//! Serves HTTP/2 requests other than gRPC: health checks, metrics, the JSON gateway and the web console. The HTTP/2
+//! connection calls [`begin`] for each stream that carries such a request. This file converts the stream to a `Request`
+//! of the `http` crate and passes that to the module `routes`. When `routes` has answered, this file sends the response
+//! as fast as flow control allows.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -1,8 +1,8 @@
-//! Everything that a member serves over HTTP other than gRPC, called "plain HTTP" here whether it is encrypted or not:
-//! health checks, version, metrics, the JSON gateway and the web console.
+//! Serves all HTTP requests other than gRPC: health checks, version, metrics, the JSON gateway and the web console.
+//! Daymark calls these requests "plain HTTP", whether they are encrypted or not.
 //!
-//! A connection enters through `http1` or `http2`. Both pass each request to `routes`, which answers it or hands it on
-//! to `gateway` or `console`. `body` has the types of the request and response bodies.
+//! A request enters through the module `http1` or `http2`. Both pass each request to `routes`, which answers it or
+//! passes it to `gateway` or `console`. `body` has the types of the request and response bodies.
 
 pub(crate) mod body;
 pub(crate) mod console;

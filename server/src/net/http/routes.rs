@@ -1,8 +1,9 @@
 //! The router for all HTTP requests other than gRPC. The HTTP/1 and HTTP/2 servers call [`respond`] for each request.
 //!
 //! This file answers `/health`, `/livez`, `/readyz`, `/version`, `/metrics` and `/debug/vars` with etcd's bodies and
-//! status codes, and passes paths below `/v3/` to the JSON gateway. It also applies `--host-whitelist` and `--cors`.
-//! Requests to a port of the web console go straight to the module `console`, which has its own checks.
+//! status codes, and passes paths below `/v3/` to the JSON gateway. The router also applies the flags
+//! `--host-whitelist` and `--cors`. Requests to a port of the web console go straight to the module `console`, which
+//! does its own access checks.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -53,8 +54,8 @@ const PATH: &AsciiSet = &CONTROLS
     .add(b'}');
 
 /// Answers one request. Which paths exist depends on `caller.role`, the kind of port that the client has connected to.
-/// `http1` serves to tell an HTTP/1 connection about a WebSocket upgrade or a call that may run indefinitely; it is
-/// `None` if the request came over HTTP/2.
+/// `http1` is state that an HTTP/1 connection shares with this function. The function records there whether the request
+/// is a WebSocket upgrade or may run indefinitely. `http1` is `None` if the request came over HTTP/2.
 pub(crate) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
     caller: &Caller,

@@ -1,9 +1,10 @@
 //! The I/O loop of one HTTP/2 connection. [`serve`] reads frames from the socket, passes each request to a [`Service`],
-//! and writes the responses. It polls the futures of unary calls itself, so that one system call writes all responses
-//! that are ready. Other requests, such as streaming calls, run as tasks of their own.
+//! and writes the responses. The loop polls the futures of unary calls itself, so that one system call writes all
+//! responses that are ready. Other requests, such as streaming calls, run as tasks of their own.
 //!
-//! Many connections share one single-threaded runtime, the *net thread*. So each poll of a connection, called a *turn*,
-//! does a bounded amount of work and then yields to the others.
+//! Many connections share one thread, the *net thread*, which runs a single-threaded runtime. One poll of a connection
+//! is called a *turn*. In each turn, the connection does a bounded amount of work and then yields to the other
+//! connections.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -54,9 +55,9 @@ pub(crate) struct ThreadContext {
     answers: Arc<Budget>,
     /// Turns true when the member stops.
     stopping: watch::Receiver<bool>,
-    /// The time between two checks for responses that their clients do not read.
+    /// How often a connection checks whether its client is reading the responses that wait to be sent.
     pub(super) answer_check_interval: Duration,
-    /// The request bytes that the thread's connections have received and no service has read yet.
+    /// The number of request bytes that the thread's connections have received but that no `Service` has read yet.
     pub(super) unread_bytes: Cell<usize>,
     started: Instant,
     /// Buffers for the connection whose turn it is. An idle connection has none.
@@ -91,15 +92,15 @@ impl ThreadContext {
 
 /// Why a connection ends.
 pub(super) enum End {
-    /// The client has closed the connection or does not answer a PING, or the socket has failed.
+    /// The client has closed the connection, the client has not answered a PING, or the socket has failed.
     Lost,
     /// The server closes the connection, after a graceful shutdown or an error of the client. The last frames may still
     /// have to be written.
     Closed,
 }
 
-/// Serves a connection until it ends. `received` holds the bytes that the caller has already read from `socket`, which
-/// include at least the HTTP/2 preface. `pings` limits how often the client may ping; `None` means no limit.
+/// Serves a connection until it ends. `received` holds the bytes that the caller has already read from `socket`. These
+/// bytes include at least the HTTP/2 preface. `pings` limits how often the client may ping; `None` means no limit.
 pub(crate) async fn serve<S: Service>(
     service: S,
     thread: Rc<ThreadContext>,
@@ -199,7 +200,8 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Runs one turn: polls the unary calls, reads requests and writes responses. Is ready when the connection ends.
+    /// Runs one turn: polls the unary calls, reads requests and writes responses. Returns `Ready` when the connection
+    /// ends.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         self.handle.task.borrow_mut().clone_from(cx.waker());
         self.turn = Turn::start();
@@ -525,8 +527,8 @@ impl<S: Service> Connection<S> {
 }
 
 /// Runs concurrently with the I/O loop of a connection. Begins the graceful shutdown when the member stops, aborts
-/// responses that the client does not read, and sends keepalive PINGs. Returns only if the client does not answer such
-/// a PING.
+/// responses that the client does not read, and sends keepalive PINGs. Returns only if the client does not answer a
+/// keepalive PING.
 pub(super) async fn supervise<S: Service>(handle: &ConnectionHandle, thread: &ThreadContext) -> End {
     let mut stopping = thread.stopping.clone();
     let drain = async {

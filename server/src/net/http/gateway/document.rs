@@ -1,7 +1,7 @@
 //! Splits the body of a request to the JSON gateway into documents, that is, top-level JSON objects. A unary call has
 //! one document, and a streaming call may have many. The gateway's `reader` pushes the bytes into [`Documents`] as they
-//! arrive and takes out each complete document. This file only finds where an object ends; the module `parse` validates
-//! it.
+//! arrive and takes out each complete document. This file only finds where a document ends. The module `parse`
+//! validates the JSON.
 
 use bytes::{Buf, Bytes, BytesMut};
 

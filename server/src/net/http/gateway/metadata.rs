@@ -24,9 +24,9 @@ pub(crate) struct Metadata {
 }
 
 impl Metadata {
-    /// Reads `headers` and fills their values into `context`, which describes the connection. The name from the
-    /// client's certificate is removed, because it identifies no user in the gateway. Fails if `Grpc-Timeout` is
-    /// malformed.
+    /// Adds the metadata in `headers` to `context`, which describes the connection. Removes the common name of the
+    /// client's certificate from `context`, because the gateway does not identify users by certificates. Fails if
+    /// `Grpc-Timeout` is malformed.
     pub fn read(headers: &HeaderMap, context: Context) -> Result<Self, Status> {
         // Only printable ASCII is metadata.
         let metadata = |key: &str| {

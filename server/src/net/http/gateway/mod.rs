@@ -1,8 +1,9 @@
 //! The JSON gateway: etcd's API as JSON over HTTP, with the paths, field names and errors of etcd's gRPC gateway. The
-//! HTTP router passes each request below `/v3/` to [`serve`]. That function converts the JSON body to protobuf, runs
-//! the same [`Call`] as a gRPC request would, and converts the result back to JSON.
+//! HTTP router passes each request below `/v3/` to [`serve`]. That function converts the JSON body to protobuf, runs a
+//! [`Call`] (the same code that executes a gRPC request), and converts the result back to JSON.
 //!
-//! A unary request is one JSON object (a "document"), and so is its response. A stream has one document on each line.
+//! A unary request is one JSON object (a "document"), and so is its response. A streaming response has one document on
+//! each line.
 //!
 //! Reading order: this file, `routes`, `metadata` (headers), `document` and `reader` (bodies), `parse` and `print`
 //! (messages), `websocket` and `pieces`.
@@ -60,16 +61,16 @@ pub(crate) struct GatewayRequest<'a> {
     /// The percent-decoded path, which begins with [`PREFIX`].
     pub path: &'a str,
     pub headers: &'a HeaderMap,
-    /// What the connection tells about the caller. [`serve`] adds the token and the other metadata from `headers`.
+    /// What the connection knows about the caller. [`serve`] adds the auth token and the other metadata from `headers`.
     pub context: Context,
     /// Whether the request body stays open until the response has ended, as on a WebSocket. If so, a call with one
     /// request message begins without waiting for the end of the body.
     pub is_duplex: bool,
 }
 
-/// Serves one request on `thread`, the thread of its connection, and returns the HTTP response. Errors become
-/// responses, too. For a streaming method, this returns as soon as the first message is ready, and the response body
-/// yields the others.
+/// Serves one request and returns the HTTP response. `thread` is the state of the thread that serves the connection.
+/// Errors become responses, too. For a streaming method, this function returns as soon as the first response message is
+/// ready. The response body then yields that message and all later ones.
 pub(crate) async fn serve<D: Handler>(
     thread: &Rc<NetThread<D>>,
     request: GatewayRequest<'_>,

@@ -1,10 +1,10 @@
 //! Converts a request of the JSON gateway to protobuf in one pass, by the JSON mapping of proto3. The gateway calls
-//! [`parse()`] for each JSON object in a request body. Like Go's decoder, it accepts both names of a field (`range_end`
-//! and `rangeEnd`), numbers as strings, enums by name or number, unknown fields, `null` for absent fields, and line
-//! breaks in base64.
+//! [`parse()`] for each JSON object in a request body. Like the decoder of etcd's gateway, that function accepts both
+//! names of a field (`range_end` and `rangeEnd`), numbers as strings, enums by name or number, unknown fields, `null`
+//! for absent fields, and line breaks in base64.
 //!
-//! The library `prost-reflect` is not used, because it reads JSON into a tree that takes many times the memory of the
-//! document.
+//! This file does not use the JSON decoder of the library `prost-reflect`. That decoder builds a tree that takes many
+//! times the memory of the JSON text.
 
 use std::fmt;
 
@@ -19,8 +19,9 @@ use serde_json::Number;
 use crate::error::{Code, Error};
 use crate::net::grpc::status::{Status, truncate_for_error};
 
-/// Converts `document`, one JSON object, to an encoded protobuf message of the type `message`. Fails with the status
-/// for the client if the JSON is invalid or does not fit the type, or if the result is larger than `bytes_max`.
+/// Converts `document`, one JSON object, to an encoded protobuf message of the type `message`. Fails if the JSON is
+/// invalid or does not fit the type, or if the result is larger than `bytes_max`. The error is the gRPC status to send
+/// to the client.
 pub(crate) fn parse(document: &[u8], message: &MessageDescriptor, bytes_max: usize) -> Result<Vec<u8>, Status> {
     let refused = |error: &dyn fmt::Display| match error.to_string() {
         // Only transactions nest.

@@ -1,9 +1,9 @@
-//! Splits the WebSocket messages of a gateway client into small pieces. The module `websocket` puts a
+//! Splits the WebSocket messages of a client of the JSON gateway into small pieces. The module `websocket` puts a
 //! [`MessageSplitter`] between the socket and the WebSocket library, tungstenite.
 //!
-//! The library returns only whole messages, and keeps a buffer as large as the largest one. That buffer would escape
-//! the member's limits on the memory of requests. The splitter rewrites only frame headers, and leaves the payload as
-//! it is.
+//! The library returns only whole messages, and keeps a buffer as large as the largest one. The member's limits on the
+//! memory of requests do not count that buffer, so the splitter keeps it small by presenting each piece as a whole
+//! message. The splitter writes new frame headers and leaves the payload as it is.
 
 use std::io::{self, Cursor};
 use std::pin::Pin;
@@ -20,8 +20,8 @@ use super::websocket::PIECE_BYTES_MAX;
 /// A client's frame that contains only a line end. Its mask is zero.
 const LINE_END: &[u8] = &[0x82, 0x81, 0, 0, 0, 0, b'\n'];
 
-/// Wraps a socket, so that each WebSocket message of the client is read as several binary messages of at most
-/// [`PIECE_BYTES_MAX`] bytes. After the last piece comes a message with only a newline, which marks the end of the
+/// Wraps a socket, so that each WebSocket message of the client is read in pieces. Each piece is a binary message of at
+/// most [`PIECE_BYTES_MAX`] bytes. After the last piece comes a message with only a newline, which marks the end of the
 /// client's message. Writes pass through unchanged.
 pub(super) struct MessageSplitter<S> {
     socket: S,
@@ -34,7 +34,7 @@ pub(super) struct MessageSplitter<S> {
 }
 
 impl<S> MessageSplitter<S> {
-    /// Wraps `socket`. `received` holds bytes that were already read from it; they are processed first.
+    /// Wraps `socket`. `received` holds bytes that were already read from the socket. They are split first.
     pub fn new(socket: S, received: &[u8]) -> Self {
         Self { socket, read: BytesMut::from(received), pieces: BytesMut::new(), frame: None }
     }

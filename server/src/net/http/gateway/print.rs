@@ -12,7 +12,8 @@ use prost_reflect::{Kind, MessageDescriptor};
 use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
 use smallvec::SmallVec;
 
-/// An encoded protobuf message that serializes as JSON. The server has encoded it itself, so it is well-formed.
+/// An encoded protobuf message that serializes as JSON. The bytes come from the server's own encoder, so they are
+/// well-formed.
 pub(crate) struct Message<'a> {
     /// The type of the message.
     pub descriptor: &'a MessageDescriptor,

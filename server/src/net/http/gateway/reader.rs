@@ -1,8 +1,9 @@
 //! Reads the body of a request to the JSON gateway and yields its JSON objects ("documents") as encoded protobuf
-//! messages. The gateway creates a [`Reader`] for each call, and takes either one message or a stream of them.
+//! messages. The gateway creates a [`Reader`] for each call, and takes from it either one message or a stream of
+//! messages.
 //!
-//! The reader limits the size of each document. It also counts the bytes that it buffers against [`PartialRequests`],
-//! the memory limit for all request bodies that are still arriving on this thread.
+//! The reader limits the size of each document. Its buffered bytes also count against a shared memory limit,
+//! [`PartialRequests`]. That limit covers all request bodies that are still arriving on the connections of one thread.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -40,8 +41,9 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Creates a reader for messages of the type `message`, each at most `message_bytes_max` bytes long as protobuf.
-    /// `all` is the memory limit that the requests of this thread share. With `waits_for_end`, [`Self::only`] reads the
-    /// body to its end, so that the connection can be reused. It is false for a WebSocket, whose body stays open.
+    /// `all` is the memory limit that the requests of this thread share. If `waits_for_end` is true, [`Self::only`]
+    /// reads the body to its end, so that the connection can be reused. `waits_for_end` is false for a WebSocket, whose
+    /// body stays open.
     pub fn new(
         body: RequestBody,
         message: MessageDescriptor,
@@ -71,8 +73,8 @@ impl Reader {
         Ok(Received { message, memory: self.request.end() })
     }
 
-    /// Returns the requests of a bidirectional stream. As in etcd's gateway, a malformed document ends the stream of
-    /// requests without an error. The only error is that the client has disconnected.
+    /// Returns the request messages of a bidirectional call as a stream. As in etcd's gateway, a malformed document
+    /// ends this stream without an error. The stream yields an error only if the client has disconnected.
     pub fn messages(self) -> impl Stream<Item = Result<Bytes, Error>> + 'static {
         stream::unfold(Some(self), |reader| async {
             let mut reader = reader?;

@@ -1,5 +1,6 @@
 //! Maps the URL paths of the JSON gateway, such as `/v3/kv/put`, to the methods of the gRPC API. The paths are those of
-//! etcd's gateway, plus `/v3/bookmark/...` for Daymark's own bookmark service. All of them take POST requests.
+//! etcd's gateway, plus `/v3/bookmark/...` for Daymark's own bookmark service. A bookmark is a named position from
+//! which a client resumes a watch. All paths take POST requests.
 
 use crate::rpc::Rpc;
 
@@ -13,7 +14,7 @@ pub(crate) fn find(path: &str) -> Option<Rpc> {
 }
 
 /// Whether the method at this path may run indefinitely, like a watch or a call that waits for a lock. An HTTP/1
-/// connection cancels such a call when the client closes its sending side.
+/// connection cancels such a call when the client closes its sending side of the socket.
 pub(crate) fn waits(path: &str) -> bool {
     matches!(find(path), Some(Rpc::Watch | Rpc::BookmarkWatch | Rpc::Observe | Rpc::Lock | Rpc::Campaign))
 }

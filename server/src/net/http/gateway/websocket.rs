@@ -33,14 +33,14 @@ use crate::net::listen::socket::drain;
 use crate::net::thread::NetThread;
 use crate::request::Context;
 
-/// The messages of a client are read in pieces of at most this size.
+/// The server reads each WebSocket message of a client in pieces of at most this many bytes.
 pub(super) const PIECE_BYTES_MAX: usize = 4096;
 /// The maximum number of pieces that wait for the call to read them.
 const QUEUE_MAX: usize = 4;
 /// How long a client may take to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An accepted upgrade request: the path, headers and caller that [`run`] needs to start the call.
+/// An accepted upgrade request: the path, the headers and the client's address. [`run`] needs them to start the call.
 pub(crate) struct Upgrade {
     path: String,
     headers: HeaderMap,
@@ -58,9 +58,9 @@ fn has_token(headers: &HeaderMap, name: header::HeaderName, wanted: &str) -> boo
     values.any(|value| value.split(',').any(|token| token.trim().eq_ignore_ascii_case(wanted)))
 }
 
-/// Answers an upgrade request for the gateway path `path` from the client that `context` describes. If the request is
-/// valid, stores an [`Upgrade`] in `slot` for the connection to pick up, and returns `101 Switching Protocols`.
-/// Otherwise returns an error response.
+/// Answers an upgrade request. `path` is the requested path of the gateway, and `context` describes the client. If the
+/// request is valid, stores an [`Upgrade`] in `slot` and returns `101 Switching Protocols`. The HTTP/1 connection later
+/// takes the `Upgrade` from `slot`. An invalid request gets an error response.
 pub(crate) fn accept(
     head: &request::Parts,
     path: String,
@@ -124,8 +124,8 @@ fn forwarded(asked: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Serves the call of `upgrade` on the socket `io`, until the call ends or either side closes the WebSocket. `received`
-/// holds bytes that were already read from `io`.
+/// Serves the call that `upgrade` describes. Uses the socket `io` until the call ends or either side closes the
+/// WebSocket. `received` holds bytes that were already read from `io`.
 pub(crate) async fn run<D: Handler>(
     thread: &Rc<NetThread<D>>,
     upgrade: Upgrade,
