@@ -1,5 +1,5 @@
-//! What the server asks the operating system: the time of day, how much memory this process may use, and which cores.
-//! The server derives its memory limits from the usable memory, see `limits.rs`.
+//! Asks the operating system for the time of day, and for the memory and the CPU cores that this process may use. The
+//! server derives its memory limits from the usable memory, see `limits.rs`.
 
 use std::fs;
 use std::path::Path;
@@ -19,8 +19,8 @@ pub fn memory_bytes() -> u64 {
     least_limit(Path::new("/")).map_or(all, |limit| limit.min(all))
 }
 
-/// Lets the calling thread use all cores of the process. A thread for long work calls this first, because it inherits
-/// the CPU affinity of the thread that has started it, which may be pinned to one core (see `member/affinity.rs`).
+/// Lets the calling thread use all cores of the process. A thread calls this before it begins long work. A new thread
+/// inherits the CPU affinity of its parent thread, and the parent may be pinned to one core (see `member/affinity.rs`).
 pub fn use_all_cores() {
     let of_process = sched_getaffinity(Some(rustix::process::getpid()));
     if let (Ok(all), Ok(own)) = (of_process, sched_getaffinity(None))

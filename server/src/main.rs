@@ -1,8 +1,9 @@
 //! The entry point of the program `daymark`.
 //!
-//! If the command line names a sub-command such as `status` or `snapshot`, the program runs that and exits. Otherwise
-//! it starts one cluster member with etcd's flags, and runs until it receives SIGTERM or SIGINT. This file also holds
-//! what concerns the whole process: the allocator, the panic hook, signals, exit codes and the notification of systemd.
+//! If the command line names a sub-command such as `status` or `snapshot`, the program runs that sub-command and exits.
+//! Otherwise the program starts one cluster member with etcd's flags, and runs until it receives SIGTERM or SIGINT.
+//! This file also handles the concerns of the whole process: the allocator, the panic hook, signals, exit codes and the
+//! notification of systemd.
 
 #![deny(clippy::unwrap_used)]
 
@@ -29,8 +30,8 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// jemalloc's own thread returns freed memory to the system within about a second.
 const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
 
-/// The symbol from which jemalloc reads its settings. It is `malloc_conf` without a prefix, because RocksDB's build
-/// compiles jemalloc with unprefixed names.
+/// The symbol from which jemalloc reads its settings. The symbol's name is `malloc_conf`, without a prefix, because
+/// RocksDB's build compiles jemalloc with unprefixed names.
 #[unsafe(export_name = "malloc_conf")]
 // SAFETY: the pointer is to the first byte of a C string that lives as long as the program.
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });

@@ -1,9 +1,9 @@
-//! An index of key ranges that answers the question "which ranges may contain this key?". For each changed key, the
-//! watch engine uses it to find the affected watchers, and the apply thread to find the affected bookmarks (stored
-//! positions in the events of a range).
+//! An index of key ranges that answers the question "which ranges may contain this key?". The watch engine uses such an
+//! index to find the watchers of a changed key. The apply thread, which executes committed writes, uses one to find the
+//! bookmarks of a changed key. A bookmark stores how far a client has processed the events of a key range.
 //!
-//! The index stores only ids and hashes, not the ranges. So it can return false positives, and the caller must check
-//! each candidate against the real range.
+//! The index stores an id and a hash for each range, but not the range itself. So a search can return false positives,
+//! and the caller must check each candidate against the real range.
 
 use std::hash::BuildHasher;
 
@@ -13,8 +13,8 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 /// An index from keys to the ids of the ranges that may contain them. The caller chooses the ids.
 ///
 /// A range of one key is indexed under the hash of that key. Any other range is indexed under the hash of a prefix that
-/// all of its keys have in common. So a search costs one look-up for each distinct prefix length up to the length of
-/// the key.
+/// all of its keys have in common. So a search for a key costs one look-up for the whole key, and one for each prefix
+/// length that occurs in the index and does not exceed the key's length.
 pub struct Matcher<Id> {
     entries: HashTable<(Tag, Id)>,
     /// The lengths of the tags, ascending, each with its number of entries.
@@ -67,8 +67,8 @@ impl<Id: Copy + Eq> Matcher<Id> {
         });
     }
 
-    /// Calls `candidate` once with the id of each range that contains `key`, in no particular order. It may also be
-    /// called for ranges that do not contain `key`.
+    /// Calls `candidate` once with the id of each range that contains `key`, in no particular order. `candidate` may
+    /// also be called for ranges that do not contain `key`.
     pub fn find(&self, key: &[u8], mut candidate: impl FnMut(Id)) {
         for &(length, _) in &self.lengths {
             if let Some(prefix) = if length == WHOLE_KEY { Some(key) } else { key.get(..length as usize) } {

@@ -71,13 +71,14 @@ impl Sink {
         false
     }
 
-    /// Counts a line as dropped. The caller uses this for lines that its rate limit suppresses.
+    /// Counts a line as dropped. The logger calls this for each line that exceeds the rate limit for logging.
     pub fn count_dropped(&self) {
         self.counters.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Queues the final line of an exiting process and waits until it is written. If the queue is full, waits for it to
-    /// empty first. Each of the two waits takes at most `limit`. Returns whether the line was written in time.
+    /// Queues the final line of an exiting process and waits until that line is written. If the queue is full, first
+    /// waits until the queue is empty. Each of the two waits takes at most `limit`. Returns whether the line was
+    /// written in time.
     pub fn push_last(&self, line: &str, limit: Duration) -> bool {
         let is_added = self.push(line.to_owned()) || (self.flush(limit) && self.push(line.to_owned()));
         is_added && self.flush(limit)
@@ -97,7 +98,7 @@ impl Sink {
         written.recv_timeout(end.saturating_duration_since(Instant::now())).is_ok()
     }
 
-    /// The number of lines that were dropped since the start.
+    /// The number of lines that a full queue or the rate limit has dropped since this sink was started.
     pub fn dropped(&self) -> u64 {
         self.counters.dropped.load(Ordering::Relaxed)
     }

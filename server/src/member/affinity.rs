@@ -1,20 +1,21 @@
 //! Keeps the threads that handle a request on one CPU core while the load is light.
 //!
-//! A write passes through a net thread, which serves the client's connection, and the threads `raft`, `wal` and
-//! `apply`, one after the other. Linux wakes each of them on an idle core. That takes an interrupt, the core must leave
-//! its sleep state, and its caches are cold. Under a light load these wake-ups cost latency and CPU time. On one
-//! core, a handover is only a context switch.
+//! A write arrives on a net thread, which serves the client's connection. The write then passes through the threads
+//! `raft`, `wal` and `apply`. Together these threads are the request path. Linux wakes each of them on an idle core.
+//! Such a wake-up takes an interrupt, the core must leave its sleep state, and the core's caches are cold. Under a
+//! light load these wake-ups cost latency and CPU time. On one core, a handover between threads is only a context
+//! switch.
 //!
 //! The member calls [`Affinity::step`] at each [`INTERVAL`]. A step reads from the scheduler how long these threads
-//! have run, and how long they have waited for a core. It pins them to one core while both times are short, and
-//! otherwise lets them use all cores. See `docs/decisions/0020-share-one-core-under-a-light-load.md`.
+//! have run, and how long they have waited for a core. The step pins the threads to one core while both times are
+//! short, and otherwise lets them use all cores. See `docs/decisions/0020-share-one-core-under-a-light-load.md`.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_getcpu, sched_setaffinity};
 
-/// The time between two steps. A sudden heavy load has only one core for this long.
+/// The time between two steps. When a heavy load begins, the threads may stay pinned to one core for this long.
 pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The load is light if the threads together run for at most this share of the time...
@@ -32,8 +33,8 @@ const LIGHT_STEPS_MIN: u32 = 10;
 /// second apart, and a flood of reads must not wait that long for more cores.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 
-/// Sets the CPU affinity of the threads on the request path. It must run on a thread that is not one of them: the
-/// affinity of that thread shows which cores the process may use.
+/// Sets the CPU affinity of the threads on the request path. The caller must be a thread outside that path, because the
+/// caller's own affinity is taken as the set of cores that the process may use.
 pub(super) struct Affinity {
     /// The threads on the request path.
     threads: Vec<Pid>,
@@ -47,8 +48,8 @@ pub(super) struct Affinity {
 }
 
 impl Affinity {
-    /// Finds the threads on the request path, which must be running. Returns `None` if the kernel does not report how
-    /// long threads run and wait.
+    /// Finds the threads on the request path. They must have been started. Returns `None` if the kernel does not report
+    /// how long threads run and wait.
     pub(super) fn new() -> Option<Self> {
         let is_on_path = |thread: &Pid| {
             let name = read_thread_file(*thread, "comm").unwrap_or_default();
@@ -63,7 +64,8 @@ impl Affinity {
     }
 
     /// Pins or unpins the threads, by their load since the last step. `quiet_for` is the time since the member last had
-    /// work other than reads, such as a write. The threads are also unpinned if that time is long.
+    /// work other than reads, such as a write. If `quiet_for` reaches `QUIET_MAX`, the threads are unpinned whatever
+    /// their load.
     pub(super) fn step(&mut self, quiet_for: Duration) {
         let now = (Instant::now(), CpuTimes::of(&self.threads));
         let (then, times_then) = std::mem::replace(&mut self.last, now);

@@ -1,5 +1,5 @@
-//! Keeps track of when this member's own TLS certificates expire. A background task logs those that expire soon or have
-//! expired, and metrics and the web console list them all.
+//! Keeps track of when this member's own TLS certificates expire. A background task logs the certificates that expire
+//! soon or have expired. The metrics and the web console list all certificates.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,8 +37,8 @@ impl OwnCertificates {
         }
     }
 
-    /// Logs once a day which certificates expire soon, and logs at once when one has expired. Also reloads changed
-    /// files, whose certificates are checked as they are read. Never returns.
+    /// Logs once a day which certificates expire soon, and logs at once when one has expired. Also reloads certificate
+    /// files that have changed; a reload checks the expiry of the new certificate. Never returns.
     pub async fn watch_expiry(self) {
         loop {
             let left = self.list().into_iter().map(|own| own.left() + 1).filter(|left| *left > 0).min();

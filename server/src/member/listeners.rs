@@ -1,6 +1,6 @@
-//! The ports on which a member listens for clients, metrics and the web console. A starting member binds them first, so
-//! that a port in use is noticed early. Once it can answer, it hands them to the net threads, which serve the
-//! connections. The ports for other members are served by `peers/accept.rs`.
+//! The ports on which a member listens for clients, metrics and the web console. A starting member binds these ports
+//! first, so that it notices early if one is in use. Once the member can answer requests, it hands the ports to the net
+//! threads, which serve the connections. `peers/accept.rs` serves the ports to which other members connect.
 
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
@@ -21,8 +21,8 @@ impl Listeners {
         Ok(Self(bound))
     }
 
-    /// Binds the ports of `--listen-metrics-urls` and `--listen-console-urls`. The member serves them before the ports
-    /// for clients, so that they answer while the member still waits for other members.
+    /// Binds the ports of `--listen-metrics-urls` and `--listen-console-urls`. The member opens these ports before the
+    /// client ports, so that metrics and console are available while the member still waits for other members.
     pub(super) fn of_operators(config: &Config) -> Result<Self, StartError> {
         let mut bound = bind(&config.listen_metrics, Role::Metrics, config.socket)?;
         bound.extend(bind(&config.listen_console, Role::Console, config.socket)?);
@@ -30,7 +30,7 @@ impl Listeners {
     }
 
     /// Begins to accept connections, but answers only the requests for metrics and health that `daymark status` makes.
-    /// Calling the returned function begins full service and logs the addresses.
+    /// Other connections wait. Calling the returned function begins full service and logs the addresses.
     pub(super) fn open_early(self, net: &NetThreads) -> impl FnOnce() + use<> {
         let facts =
             |bound: &BoundListener| (bound.role(), bound.address().to_owned(), bound.is_plain(), bound.is_secure());

@@ -1,6 +1,7 @@
 //! Writes the Prometheus metrics that describe the member as a whole: raft, cluster, data, disk, watchers and
-//! bookmarks. Each value is read from its owner when `/metrics` is scraped. The metrics of requests and connections are
-//! not here: the threads that serve clients count those themselves.
+//! bookmarks. A bookmark stores how far a client has processed the events of a key range. Each value is read from the
+//! component that maintains it when `/metrics` is scraped. The metrics of requests and connections are not here: the
+//! threads that serve clients count those themselves.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Starts and stops one member. `main` calls `Member::start` with the parsed settings, which opens the storage, starts
-//! all threads and connects them. [`Member::stop`] ends them in order.
+//! Starts and stops one member. `main` calls `Member::start` with the parsed settings. That function opens the storage,
+//! starts all threads and connects them. [`Member::stop`] ends the threads in the order shown below.
 //!
 //! ```text
 //! start: bind listeners -> discover the founders, if flags say so -> lock the data directory -> log -> backend
@@ -8,9 +8,10 @@
 //!        -> raft, log and apply -> flush the backend
 //! ```
 //!
-//! The founders are the initial members of a new cluster. The log is Raft's write-ahead log, and to release it is to
-//! drop the entries that are no longer needed. The backend is the database, and apply is the thread that executes
-//! committed entries in it. Timers are threads for periodic work, and net threads serve the connections of clients.
+//! The founders are the initial members of a new cluster. The log is Raft's write-ahead log. Releasing the log drops
+//! the entries whose effects are durable in the backend. The backend is the database that holds the member's state.
+//! Apply is the thread that executes committed entries against the backend. Timers are threads for periodic work, and
+//! net threads serve the connections of clients.
 
 mod affinity;
 mod certificates;
@@ -69,7 +70,8 @@ use start_log::StartLog;
 pub(crate) use storage::wal_dir;
 use storage::{Medium, Storage};
 
-/// A callback that stops the process. Its argument describes the reason. Any thread may call it, once for each cause.
+/// A callback that stops the process. Its argument describes the reason. Any thread may call the callback, and several
+/// failures may lead to several calls.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// What a member waits for while it checks `--initial-cluster`.
@@ -91,7 +93,7 @@ impl Member {
     /// Starts a member and returns after it has begun to serve clients. `find_founders` asks a discovery service or DNS
     /// for the initial members, if the flags say so. The member binds its ports and checks its flags before it calls
     /// that function or changes the data directory. `on_fatal` is called if the running member fails, and `on_removed`
-    /// if it is removed from its cluster, which is no failure.
+    /// is called if the member is removed from its cluster. A removal is not a failure.
     #[cfg(feature = "rocksdb")]
     pub fn start(
         config: &Config,
@@ -102,8 +104,8 @@ impl Member {
         Self::start_on(Medium::Disk, config, find_founders, on_fatal, on_removed)
     }
 
-    /// Starts a lone member for tests, which keeps its log and its state in memory. It has no port for other members,
-    /// and its stop does not wait for running calls.
+    /// Starts a one-member cluster for tests. The member keeps its log and its state in memory and has no port for
+    /// other members. Stopping this member does not wait for running client calls.
     pub fn start_in_memory(mut config: Config, on_fatal: StopProcess) -> Result<Self, StartError> {
         if config.discovery.is_some() || !config.cluster_is_new || config.initial_cluster.len() > 1 {
             return Err(StartError::new("a member in memory is always alone", "remove the flags of a cluster"));
@@ -271,8 +273,8 @@ impl Member {
         Ok(Self { net, timers, raft, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
     }
 
-    /// Stops the member. Running calls end, new ones are refused. The state is flushed, so that the next start has
-    /// nothing to replay.
+    /// Stops the member. Running client calls get a limited time to finish, and new ones are refused. The backend is
+    /// flushed, so that the next start has nothing to replay.
     pub fn stop(self) {
         tracing::info!("closing etcd server");
         hand_over(&self.raft);

@@ -1,9 +1,10 @@
-//! Starts the net threads of a member, which serve the connections of clients. The member calls [`start`] once its
-//! storage and Raft are running, and each thread gets its own [`Frontend`] to answer requests.
+//! Starts a member's net threads. These threads serve the connections of clients. The member calls [`start`] after its
+//! storage and Raft have started. Each net thread gets its own [`Frontend`], the object that answers the thread's
+//! requests.
 //!
-//! The first net thread also runs the tasks that exist once in a member. It announces the member's name and client URLs
-//! to the cluster, answers the requests of other members, expires leases, and runs automatic compactions and corruption
-//! checks.
+//! The first net thread also runs the tasks of which a member has only one instance. These tasks publish (replicate
+//! through Raft) the member's name and client URLs, answer the requests of other members, expire leases, and run
+//! automatic compactions and corruption checks.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -47,8 +48,8 @@ use crate::watch::gauges::WatchGauges;
 /// What the net threads need from the rest of the member.
 pub(super) struct Parts<'a> {
     pub(super) config: &'a Config,
-    /// The member's applied state, which all threads can read. One net thread is started for each of its mailboxes, the
-    /// queues in which a thread receives replies and watch events.
+    /// The member's applied state, which all threads can read. It also holds the mailboxes. A mailbox is the queue in
+    /// which one net thread receives replies and watch events. `start` starts one net thread for each mailbox.
     pub(super) published: &'a Arc<Published>,
     pub(super) raft: &'a Handle,
     /// The write-ahead log, for its metrics.
@@ -60,7 +61,8 @@ pub(super) struct Parts<'a> {
     /// Whether a shutdown gives running calls time to finish.
     pub(super) drains: bool,
     pub(super) certificates: OwnCertificates,
-    /// Requests of other members that are not raft messages. The first net thread takes the receiver and leaves `None`.
+    /// Receives the requests from other members, except Raft messages. The first net thread takes the receiver and
+    /// leaves `None`.
     pub(super) asked: Mutex<Option<mpsc::Receiver<Question>>>,
     /// The other members of the initial cluster if this member starts a new cluster; otherwise empty.
     pub(super) founders: Vec<FounderName>,
@@ -72,12 +74,12 @@ pub(super) struct Parts<'a> {
     pub(super) on_removed: StopProcess,
 }
 
-/// Receives one result: `Ok` once the name and the client URLs of this member are replicated, or the error that
-/// prevented it.
+/// Receives one result: `Ok` once the name and the client URLs of this member are published, or the error that
+/// prevented their publication.
 pub(super) type Publication = std_mpsc::Receiver<Result<(), Error>>;
 
-/// Starts the net threads. The first one announces the name and client URLs of this member through Raft as soon as
-/// there is a leader. Returns the threads, the receiver for [`wait_published`], and the web console if it is enabled.
+/// Starts the net threads. The first one publishes the name and client URLs of this member as soon as there is a
+/// leader. Returns the threads, the receiver for [`wait_published`], and the web console if it is enabled.
 pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publication, Option<Arc<Console>>)> {
     let Parts { config, published, raft, asked, peer_monitor, on_removed, certificates, .. } = parts;
     let net_threads = published.mailboxes.len();
@@ -188,8 +190,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     Ok((net, publication, console))
 }
 
-/// Waits until the name and client URLs of this member are replicated, which etcd calls publishing the member. There is
-/// no timeout, because the cluster may need other members first.
+/// Waits until the name and client URLs of this member are published. There is no timeout, because the cluster may lack
+/// a quorum until other members start.
 pub(super) fn wait_published(
     config: &Config,
     published: &Published,

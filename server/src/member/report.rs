@@ -1,6 +1,6 @@
 //! Summarizes this member's status as JSON: leader, term, revision, sizes, certificates and watchers. The web console
-//! shows one such report for each member, and fetches those of the other members over the peer connections. Numbers
-//! that may need all 64 bits are strings, because JavaScript would round them.
+//! shows one such report for each member, and this member fetches the reports of the other members over the peer
+//! connections. Numbers that may need all 64 bits are strings, because JavaScript would round them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,8 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the current status. Members of other versions read it, so a field must keep its name and meaning.
+    /// Returns the current status. Members that run other versions of Daymark read this report, so a field must keep
+    /// its name and meaning.
     pub fn report(&self) -> Value {
         let (published, raft) = (&self.shared.published, self.shared.raft.status());
         let keyspace = &published.keyspace;
@@ -51,7 +52,7 @@ impl Reporter {
         })
     }
 
-    /// Adds up, over all threads, the value of the watch statistics that `gauge` selects.
+    /// Adds up one watch statistic over all threads that serve clients. `gauge` selects the statistic.
     pub fn watch_total(&self, gauge: fn(&WatchGauges) -> &AtomicU64) -> u64 {
         self.watched.iter().map(|thread| gauge(thread).load(Ordering::Relaxed)).sum()
     }

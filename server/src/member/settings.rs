@@ -14,7 +14,8 @@ use crate::config::values::duration_text;
 use crate::config::{AutoCompaction, Config, LogOutput, LogRotation};
 
 /// Logs all settings, and warns of directories that other users may access. `is_initialized` says whether the member
-/// has data from an earlier run. Called after all flags have been checked, so that a refused start logs only its error.
+/// has data from an earlier run. The member calls this after it has checked all flags. So a start with a wrong flag
+/// logs only the error, not the settings.
 pub(super) fn log(config: &Config, is_initialized: bool) {
     log_member(config, is_initialized);
     log_service(config);

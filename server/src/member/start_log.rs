@@ -1,5 +1,6 @@
-//! Tells the operator what a slow start is waiting for. Before each step that may block, the member's start describes
-//! it to [`StartLog`]. If the start takes more than a few seconds, the current description is logged at intervals.
+//! Tells the operator what a slow start is waiting for. A member starts in several steps. Before a step that may block,
+//! the member passes a description of that step to [`StartLog`]. If the start takes more than a few seconds, the
+//! current description is logged at intervals.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,8 +14,8 @@ use crate::limits;
 /// Describes what a step waits for at this moment; `None` if another part of the member logs that.
 type Step = Box<dyn Fn() -> Option<String> + Send>;
 
-/// A thread that logs the current step of a start at intervals, until this value is dropped. The steps cannot do that
-/// themselves, because they block: in the resolver, on the disk, or on other members.
+/// A thread that logs the current step of a start at intervals, until this value is dropped. The steps cannot log this
+/// themselves, because they block: in the DNS resolver, on the disk, or on other members.
 pub(super) struct StartLog {
     step: Arc<Mutex<Step>>,
     /// The thread ends when the sender is dropped.

@@ -72,25 +72,25 @@ impl Medium {
     }
 }
 
-/// The opened write-ahead log and database. The start of the member distributes the fields to its threads.
+/// The opened write-ahead log and database. The starting member hands the fields to the threads that use them.
 pub(super) struct Storage {
     /// The keys and their history, for readers.
     pub(super) keyspace: Arc<Keyspace>,
-    /// The only writer of `keyspace`, for the apply thread.
+    /// The only writer of `keyspace`. It goes to the apply thread, which executes committed entries.
     pub(super) writer: daymark_storage::mvcc::Writer,
     /// The write-ahead log.
     pub(super) wal: Wal,
-    /// Writes and syncs the log. The caller has to run it on a thread.
+    /// Writes and syncs the log. The caller has to run this worker on a thread.
     pub(super) worker: wal::WalWorker,
     /// What was found in the log when it was opened.
     pub(super) recovered: Recovered,
-    /// If the database began as a snapshot, the last log entry that this snapshot covers; otherwise `None`.
+    /// If the database was created from a snapshot, the last log entry that this snapshot covers; otherwise `None`.
     pub(super) installed: Option<LogId>,
 }
 
 impl Storage {
     /// Opens the write-ahead log and then the database. If the log is damaged, nothing on the disk is changed.
-    /// `identity` has the ids of cluster and member, and `memory` the sizes of the caches.
+    /// `identity` has the ids of the cluster and the member. `memory` has the sizes of the caches.
     pub(super) fn open(
         config: &Config,
         medium: Medium,
@@ -172,8 +172,7 @@ fn directory(disk: &dyn Disk, path: PathBuf) -> Directory {
     Directory::on_volume(path, volume_bytes)
 }
 
-/// Creates the store of Raft snapshots, which a leader sends to members that lag too far behind to catch up from the
-/// log.
+/// Creates the store of Raft snapshots. A leader sends such a snapshot to a member that cannot catch up from the log.
 pub(super) fn state_snapshots(
     config: &Config,
     disk: &Arc<dyn Disk>,
@@ -185,8 +184,9 @@ pub(super) fn state_snapshots(
     SnapshotStore::new(disk.clone(), dir, cluster_id, keyspace.clone(), MEMBERSHIP, reserve_bytes)
 }
 
-/// Creates the service that exports snapshots to clients (`etcdctl snapshot save`). It keeps its temporary files in the
-/// data directory, and leaves enough free space on that volume that the member still accepts writes.
+/// Creates the service that exports snapshots to clients (`etcdctl snapshot save`). The service keeps its temporary
+/// files in the data directory. It leaves a reserve of free space on that volume, so that the member still accepts
+/// writes.
 pub(super) fn snapshots(config: &Config, disk: Arc<dyn Disk>) -> Snapshots {
     let dir = config.data_dir.clone();
     let reserve_bytes = directory(&*disk, dir.clone()).reserve_bytes;

@@ -1,8 +1,9 @@
-//! Three groups of counters, of which a member has one each. [`AppliedCounters`] counts the work of the apply thread,
-//! which executes the commands (the write requests) in committed Raft entries. [`FailureCounters`] counts failed
-//! proposals and read index requests, and [`PromotionCounters`] the attempts to promote a learner.
+//! Defines three groups of counters. A member has one instance of each group. [`AppliedCounters`] counts the work of
+//! the apply thread, which executes the commands (the write requests) in committed Raft entries. [`FailureCounters`]
+//! counts failed proposals and failed or slow read index requests. [`PromotionCounters`] counts the requests to promote
+//! a learner.
 //!
-//! For each request to `/metrics`, their `expose` methods write the values under etcd's metric names.
+//! For each request to `/metrics`, the `expose` method of each group writes the values under etcd's metric names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -104,7 +105,8 @@ impl PromotionCounters {
     }
 }
 
-/// What the apply thread has done since the member started. Only that thread may change these counters.
+/// What the apply thread has done since the member started. Only that thread may change these counters, because a
+/// `Counter` supports only one writer.
 #[derive(Debug)]
 pub struct AppliedCounters {
     /// Put operations, including those in transactions.
@@ -120,8 +122,8 @@ pub struct AppliedCounters {
     pub leases_revoked: Counter,
     /// The total size of the keys and values that were put.
     pub put_bytes: Counter,
-    /// Write batches (the changes that are written to the database together) that took longer than
-    /// `--warning-apply-duration`.
+    /// The number of batches that took longer than `--warning-apply-duration`. A batch is a group of commands whose
+    /// changes are written to the database together.
     pub slow: Counter,
     /// Time to live of granted leases.
     lease_ttls: Histogram,
@@ -156,12 +158,12 @@ impl Default for AppliedCounters {
 }
 
 impl AppliedCounters {
-    /// Records that applying one command of this kind took the time `took`.
+    /// Records how long it took to apply one command of the kind `operation`.
     pub fn applied(&self, operation: Operation, succeeded: bool, took: Duration) {
         self.operations[operation as usize][usize::from(succeeded)].observe_duration(took);
     }
 
-    /// Records how long it took to write one batch of changes to the database.
+    /// Records how long it took to write the changes of one batch to the database.
     pub fn committed(&self, took: Duration) {
         self.commits.observe_duration(took);
     }
@@ -178,8 +180,8 @@ impl AppliedCounters {
         self.last_compaction.store(unix_secs, Ordering::Relaxed);
     }
 
-    /// Writes the counts to `out`. The totals of ranges, transactions and slow requests also include the reads that
-    /// were served without the apply thread, which `metrics` has counted.
+    /// Writes the counts to `out`. `metrics` has the counts of the reads that bypass the apply thread. Those counts are
+    /// added to the values of `ranges`, `txns` and `slow`.
     pub fn expose(&self, metrics: &Metrics, out: &mut Exposition) {
         out.counter("etcd_mvcc_put_total", "puts", self.puts.value());
         out.counter("etcd_mvcc_delete_total", "deletes", self.deletes.value());
@@ -213,7 +215,7 @@ impl AppliedCounters {
     }
 }
 
-/// Counts failed proposals, and read index requests that failed or were slow. Any thread may count them.
+/// Counts failed proposals, and read index requests that failed or were slow. Any thread may change these counters.
 #[derive(Debug, Default)]
 pub struct FailureCounters {
     proposals: AtomicU64,
@@ -227,14 +229,14 @@ impl FailureCounters {
         self.proposals.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a read index request that no quorum confirmed. Many linearizable reads share one request, and each of
-    /// them calls this with the time `begun` at which it began to wait. The request is counted only once.
+    /// Counts a read index request that no quorum confirmed. Many linearizable reads share one request. Each read calls
+    /// this method and passes in `begun` the time at which the read began to wait. The request is counted only once.
     pub fn read_index(&self, begun: Instant) {
         self.read_indexes.count(begun);
     }
 
-    /// Counts a slow read index request, only once as in [`Self::read_index`]. Returns `true` for the first caller that
-    /// reports the request.
+    /// Counts a slow read index request. As in [`Self::read_index`], a shared request is counted only once. Returns
+    /// `true` for the first caller that reports the request.
     pub fn slow_read_index(&self, begun: Instant) -> bool {
         self.slow_read_indexes.count(begun)
     }

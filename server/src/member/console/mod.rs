@@ -1,7 +1,7 @@
 //! Supplies the web console with the data that etcd's API does not offer: the status of all members, this member's
-//! figures of the last hour, and the space used by each key prefix. [`Console`] exists only with
-//! `--listen-console-urls`. The HTTP side, in `net/http/console`, checks permissions and calls it through
-//! [`ConsoleSource`].
+//! statistics of the last hour, and the space used by each key prefix. [`Console`] exists only with
+//! `--listen-console-urls`. The HTTP handlers in `net/http/console` check permissions and then call `Console` through
+//! the trait [`ConsoleSource`].
 
 mod samples;
 mod space;
@@ -29,7 +29,7 @@ use samples::Samples;
 /// How long the page waits for the report of another member.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The data of this member's console.
+/// The source of data for this member's web console.
 pub(super) struct Console {
     reporter: Reporter,
     samples: Samples,
@@ -43,21 +43,21 @@ impl Console {
         Arc::new(Self { reporter, samples: Samples::default(), pool: Pool::default(), is_ready: false.into() })
     }
 
-    /// Returns the settings for the console's HTTP routes, with this value as their source of data.
+    /// Returns the settings for the console's HTTP routes, with `self` as their source of data.
     pub fn options(self: &Arc<Self>, config: &Config) -> ConsoleOptions {
         let advertised = config.advertise_client.iter().filter_map(|url| Some(url.host_and_port()?.0.to_owned()));
         let hosts = advertised.chain(config.host_whitelist.iter().cloned()).collect();
         ConsoleOptions { allows_writes: config.console_allows_writes, hosts, source: self.clone() }
     }
 
-    /// Called once this member serves clients. Before that, the console neither reads keys nor asks other members for
-    /// their status.
+    /// Records that this member has begun to serve clients. Before this call, the console neither reads keys nor asks
+    /// other members for their status.
     pub fn set_ready(&self) {
         self.is_ready.store(true, Ordering::Release);
     }
 
-    /// Records this member's figures every few seconds, for the charts of the last hour. Never returns. Runs on one of
-    /// the threads that serve clients.
+    /// Records this member's statistics every few seconds, for the charts of the last hour. Never returns. Runs on one
+    /// of the threads that serve clients.
     pub async fn keep_samples(self: Arc<Self>, metrics: Arc<Metrics>, wal: Wal) {
         loop {
             self.samples.push(samples::take(&self.reporter, &metrics, &wal));

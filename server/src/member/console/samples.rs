@@ -1,6 +1,6 @@
-//! This member's main figures over the last hour, for the charts of the web console. The console calls [`take`] at each
-//! [`INTERVAL`] and stores the result in [`Samples`]. Counters are stored as running totals; the web page turns them
-//! into rates.
+//! Keeps this member's main statistics of the last hour, for the charts of the web console. A sample holds the values
+//! of all these statistics at one moment. The member calls [`take`] at each [`INTERVAL`] and stores the returned sample
+//! in [`Samples`]. Counters are stored as running totals; the web page turns them into rates.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 /// Enough samples for an hour, including both ends. They take 75 KB.
 const SAMPLES_MAX: usize = 3600 / INTERVAL.as_secs() as usize + 1;
 
-/// The names of the figures in a sample, in the order of [`take`].
+/// The names of the statistics in a sample, in the order of [`take`].
 const COLUMNS: [&str; 13] = [
     "time",
     "writes",
@@ -53,13 +53,13 @@ impl Samples {
         ring.push_back(sample);
     }
 
-    /// All samples as a table: `columns` has the names of the figures, and `rows` has one array for each sample.
+    /// All samples as a table: `columns` has the names of the statistics, and `rows` has one array for each sample.
     pub fn to_json(&self) -> Value {
         json!({ "columns": COLUMNS, "rows": *self.0.lock() })
     }
 }
 
-/// Reads the current value of every figure.
+/// Takes a sample: reads the current value of every statistic.
 pub(super) fn take(reporter: &Reporter, metrics: &Metrics, wal: &Wal) -> Sample {
     let (published, log, process) = (&reporter.shared.published, wal.stats(), Process::read());
     let counters = &published.counters;

@@ -1,6 +1,6 @@
-//! Computes the web console's view of the space that keys take. It treats keys as paths, and adds up the sizes of keys
-//! and values for each folder directly below a prefix, like `du`. One call reads a bounded number of keys and says
-//! where the next call begins, so the page can show progress and stop at any time.
+//! Computes how much space keys take, for the web console. `measure` treats keys as paths, and adds up the sizes of
+//! keys and values for each folder directly below a prefix, like `du`. One call reads a bounded number of keys and says
+//! where the next call begins, so the web page can show progress and stop at any time.
 
 use std::ops::ControlFlow;
 
@@ -28,8 +28,8 @@ struct Folder {
     bytes: u64,
 }
 
-/// Measures the keys that start with `prefix`, beginning at the key `from`. Returns a JSON object, in which key names
-/// are in base64:
+/// Measures the keys that start with `prefix`, beginning at the key `from`. Returns a JSON object with the following
+/// fields. The names of keys and folders in it are in base64.
 ///
 /// - `keys`, `bytes`: the number of keys that this call has read, and their size including values.
 /// - `folders`: the same totals for each folder. A folder's name ends with the first slash after `prefix`.
