@@ -170,7 +170,8 @@ fn unix_secs(time: SystemTime) -> u64 {
 fn parse_ttl(text: &str) -> Result<Duration, TokenSpecError> {
     let wrong = || TokenSpecError(format!("jwt option ttl={text} is no duration; write one as in 5m, 90s or 1h30m"));
     let nanos = go_duration::parse_nanos(text).ok_or_else(wrong)?;
-    Duration::try_from_secs_f64(nanos / 1e9).ok().filter(|ttl| !ttl.is_zero()).ok_or_else(wrong)
+    let is_usable = |ttl: &Duration| !ttl.is_zero() && SystemTime::now().checked_add(*ttl).is_some();
+    Duration::try_from_secs_f64(nanos / 1e9).ok().filter(is_usable).ok_or_else(wrong)
 }
 
 #[cfg(test)]
@@ -268,7 +269,7 @@ mod tests {
         for (text, millis) in [("5m", 300_000), ("90s", 90_000), ("1h30m", 5_400_000), ("1.5s", 1500), ("250ms", 250)] {
             assert_eq!(parse_ttl(text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        for bad in ["5", "m", "-5m", "5 m", "1d", "0s", "1e3s", "..s", "99999999999999999999h"] {
+        for bad in ["5", "m", "-5m", "5 m", "1d", "0s", "1e3s", "..s", "3000000000000000h", "99999999999999999999h"] {
             assert!(parse_ttl(bad).is_err(), "{bad}");
         }
     }

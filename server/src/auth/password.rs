@@ -184,8 +184,15 @@ pub fn effective_cost(cost: u32) -> u32 {
 
 /// The first 72 bytes of a password. bcrypt ignores any further bytes, so a waiting login need not keep them. The
 /// stored bytes are erased when the `Secret` is dropped.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct Secret(Zeroizing<Vec<u8>>);
+
+/// The time of a comparison does not reveal how many bytes of a guessed password are right.
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        aws_lc_rs::constant_time::verify_slices_are_equal(&self.0, &other.0).is_ok()
+    }
+}
 
 impl From<String> for Secret {
     fn from(password: String) -> Self {
