@@ -1,14 +1,14 @@
 //! The network layer of a member: it serves gRPC, the JSON gateway and the other HTTP endpoints to clients. It decodes
 //! each [`Request`](crate::request::Request), passes it to a [`Handler`], and encodes the
-//! [`Reply`](crate::request::Reply) that comes back. Raft, storage and the services are reached only through the
-//! handler.
+//! [`Reply`](crate::request::Reply) that comes back. The network layer reaches Raft, storage and services such as KV
+//! and Watch only through the handler.
 //!
-//! The work is done by the net threads, one for each core, which the member starts with [`NetThreads::start`]. Each has
-//! its own single-threaded Tokio runtime, and a connection stays on one thread until it closes. So nothing here may
-//! block. Thread 0 also accepts the connections.
+//! The network layer runs on the "net threads", one for each core. The member starts them with [`NetThreads::start`].
+//! Each thread has its own single-threaded Tokio runtime, and a connection stays on one thread until it closes. So
+//! nothing here may block. Thread 0 also accepts the connections.
 //!
-//! Reading order, which follows a put: `listen` (accepts and encrypts), `connection` (detects the protocol), `http2`,
-//! `grpc`, [`handler`].
+//! Read the modules in the order in which a `Put` request passes through them: `listen` (accepts and encrypts),
+//! `connection` (detects the protocol), `http2`, `grpc`, [`handler`].
 
 mod connection;
 mod grpc;
@@ -53,8 +53,8 @@ pub struct NetThreads {
 }
 
 impl NetThreads {
-    /// Starts the threads. `build` is called once on each thread, within its runtime, with the number of the thread,
-    /// and returns the thread's handler. No connection is accepted before [`NetThreads::listen`] or
+    /// Starts the threads. Each thread calls `build` once, within the thread's runtime. `build` takes the number of the
+    /// thread and returns the handler for that thread. No connection is accepted before [`NetThreads::listen`] or
     /// [`NetThreads::listen_early`] is called.
     pub fn start<D: Handler>(
         options: NetOptions,
@@ -104,8 +104,8 @@ impl NetThreads {
         self.listen_early(listeners).send_replace(true);
     }
 
-    /// Begins to accept connections while the member is still starting. They stay unanswered until the caller sends
-    /// `true` through the returned channel. Only the command `daymark status` is answered earlier.
+    /// Begins to accept connections while the member is still starting. The connections stay unanswered until the
+    /// caller sends `true` through the returned channel. Only the command `daymark status` is answered earlier.
     pub fn listen_early(&self, listeners: Vec<BoundListener>) -> watch::Sender<bool> {
         let (serve, serving) = watch::channel(false);
         for listener in listeners {
@@ -116,14 +116,14 @@ impl NetThreads {
     }
 
     /// Returns a function that hands an accepted connection over to one of the net threads. The listener for other
-    /// members uses it for the HTTP connections that arrive on its port.
+    /// members calls that function for HTTP connections that arrive on the peer port.
     pub fn connection_handover(&self) -> impl Fn(Accepted) + Send + Sync + use<> {
         let distributor = self.distributor.clone();
         move |accepted| distributor.try_assign(accepted)
     }
 
-    /// Stops accepting connections, gives running calls [`NetOptions::grace`] to finish, and waits for the threads to
-    /// end. Returns `false` if one of the threads has panicked.
+    /// Stops accepting connections, lets running calls continue for at most the time [`NetOptions::grace`], and waits
+    /// for the threads to end. Returns `false` if one of the threads has panicked.
     pub fn stop(self) -> bool {
         self.stop.send_replace(true);
         self.threads.into_iter().map(JoinHandle::join).fold(true, |fine, result| fine & result.is_ok())

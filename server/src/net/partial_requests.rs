@@ -1,11 +1,12 @@
 //! Limits the memory of partial requests: requests whose bodies are still arriving. The body readers of gRPC and of the
-//! JSON gateway create a [`PartialRequest`] for each body and poll it while they wait for data. The limits apply to
-//! each net thread (a thread that serves client connections) separately.
+//! JSON gateway create a [`PartialRequest`] for each body. They poll the `PartialRequest` while they wait for data. The
+//! limits apply to each net thread (a thread that serves client connections) separately.
 //!
-//! Small requests are received at once. If together they exceed their limit, those that have waited longest for their
-//! clients are refused. A large request, one that exceeds the initial HTTP/2 flow-control window, must first reserve
-//! its memory. Until then its body is not read, so flow control stops the client. There is no timeout: a request whose
-//! client stops sending is refused only when other requests need its memory.
+//! A request is "large" if it exceeds the initial HTTP/2 flow-control window, and "small" otherwise. Each kind has its
+//! own memory limit. The body of a small request is read without delay. If the small requests together exceed their
+//! limit, those that have waited longest for their clients are refused. A large request must first reserve its memory.
+//! Until then its body is not read, so flow control stops the client. There is no timeout: a request whose client stops
+//! sending is refused only when other requests need its memory.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -68,8 +69,8 @@ impl PartialRequests {
 pub(crate) struct Received {
     /// The message, encoded as protobuf.
     pub message: Bytes,
-    /// The memory reserved for a large request; `None` for a small one. The caller keeps it until the request is
-    /// answered, because a write takes as much memory again on its way to the Raft log.
+    /// The memory reserved for a large request; `None` for a small one. The caller keeps the reservation until the
+    /// request is answered, because a write request needs as much memory again on its way to the Raft log.
     pub memory: Option<MemoryPermit>,
 }
 
@@ -79,7 +80,7 @@ impl From<Bytes> for Received {
     }
 }
 
-/// A reservation of memory for one large request. Dropping it releases the memory.
+/// A reservation of memory for one large request. Dropping the permit releases the memory.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit(#[expect(dead_code, reason = "held until it is dropped")] OwnedSemaphorePermit);
 
@@ -138,9 +139,9 @@ impl PartialRequest {
         Poll::Ready(Ok(()))
     }
 
-    /// Checks whether the request has to be refused because other requests need its memory. The reader calls this
-    /// whenever it waits for more data, with the `bytes` that the request occupies so far. Returns the error for the
-    /// client if the request is refused, and is pending otherwise.
+    /// Checks whether the request has to be refused because other requests need its memory. The body reader calls this
+    /// whenever it waits for more data. `bytes` is the memory that the request occupies so far. Returns the error for
+    /// the client if the request is refused, and is pending otherwise.
     pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
         if self.asks.is_some() {
             return Poll::Pending;
@@ -165,8 +166,8 @@ impl PartialRequest {
         Poll::Pending
     }
 
-    /// Records that the message has arrived completely, which ends the risk of a refusal for lack of memory. Returns
-    /// the reservation of a large request, which the caller keeps with the message.
+    /// Records that the request has arrived completely. After that, it cannot be refused for lack of memory. For a
+    /// large request, returns the reservation. The caller keeps the reservation with the received message.
     pub fn end(&mut self) -> Option<MemoryPermit> {
         self.waiter.leave();
         (self.asks, self.progress) = (None, None);

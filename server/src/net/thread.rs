@@ -1,6 +1,6 @@
-//! The options and the state of a net thread. Net threads serve the connections of clients; there is one for each core.
-//! The member fills in one [`NetOptions`] for all of them. Each thread then creates its own `NetThread`, which all its
-//! connections and calls share through an `Rc`.
+//! The options and the state of a net thread. Net threads serve the connections of clients. There is one net thread for
+//! each core. The member fills in one [`NetOptions`] for all threads. Each thread then creates its own `NetThread`. The
+//! connections and calls of a thread share that value through an `Rc`.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -50,7 +50,8 @@ pub struct NetOptions {
     pub tls: Option<Arc<Tls>>,
 }
 
-/// The state that the connections of one net thread share. `D` is the type of the handler.
+/// The state that the connections of one net thread share. `D` is the type of the handler, which serves the decoded
+/// requests.
 pub(crate) struct NetThread<D> {
     /// Serves the decoded requests of this thread.
     pub handler: Rc<D>,
@@ -67,10 +68,10 @@ pub(crate) struct NetThread<D> {
     pub inflater: Inflater,
     /// The number of streaming calls that are open on this thread.
     pub streams: Cell<usize>,
-    /// The connections of all net threads that have not begun their first request. When too many connections are open,
-    /// the one that has waited longest in this queue is closed.
+    /// The connections whose clients have not begun a request yet. All net threads share this queue. When too many
+    /// connections are open, the one that has waited longest in this queue is closed.
     pub pending: Arc<EvictionQueue>,
-    /// Limits the TLS handshakes that this thread performs at a time.
+    /// Limits the number of TLS handshakes that this thread performs at a time.
     pub handshakes: HandshakeQueue,
     /// Logs rejected connections, at a limited rate.
     pub rejections: RejectionLog,

@@ -1,10 +1,11 @@
-//! Accepts connections on `--listen-peer-urls`, performs the TLS handshake if there is one, and hands the connections
+//! Accepts connections on `--listen-peer-urls`, performs the TLS handshake on encrypted ones, and hands the connections
 //! of other members to Raft. The sockets belong to the Tokio runtime of the Raft thread, so nothing here may block. TLS
 //! handshakes run on a thread of their own, so that they do not delay Raft.
 //!
 //! An unencrypted TCP port also receives two other kinds of connections, which are recognized by their first bytes.
-//! HTTP requests, such as `/version`, go to the threads that serve clients. Connections that another member opens for
-//! this one to use go to the module `offers`.
+//! HTTP requests, such as `/version`, go to the threads that serve clients. "Offered" connections go to the module
+//! `offers`. Another member offers a connection when it requires TLS and this member has no certificate to connect
+//! with. This member then uses the offered connection as an outgoing one.
 
 use std::io;
 use std::net::SocketAddr;
@@ -91,8 +92,8 @@ impl TryFrom<AcceptedSocket> for PeerSocket {
 }
 
 impl PeerAcceptor {
-    /// Creates the acceptor of the member `own_id`. It shares the peer URLs, the TLS configuration and the offered
-    /// connections with `dialer`, which opens this member's outgoing connections.
+    /// Creates the acceptor of the member `own_id`. The acceptor shares the peer URLs, the TLS configuration and the
+    /// offered connections with `dialer`, which opens this member's outgoing connections.
     pub fn new(raft: Handle, dialer: &PeerDialer, own_id: u64, http: HttpHandover) -> Arc<Self> {
         let PeerDialer { addresses, tls, offers } = dialer;
         let (addresses, tls, offers) = (addresses.clone(), tls.clone(), offers.clone());
@@ -101,8 +102,9 @@ impl PeerAcceptor {
         Arc::new(Self { own_id, raft, tls, http, addresses, offers, pending, rejections })
     }
 
-    /// Spawns tasks on the Raft thread that accept connections on these listeners until Raft stops. Also spawns the
-    /// task that opens connections for members that cannot connect to this one (see the module `offers`).
+    /// Spawns one task for each listener in `bound`. These tasks run on the Raft thread and accept connections until
+    /// Raft stops. Also spawns the task that offers connections to members that cannot connect to this member (see the
+    /// module `offers`).
     pub fn listen(self: &Arc<Self>, bound: Vec<BoundListener>) {
         let is_secure = bound.iter().any(BoundListener::is_secure);
         let offering = offers::run(self.own_id, is_secure, self.addresses.clone(), self.raft.clone());

@@ -1,8 +1,8 @@
 //! Opens the listening sockets of a member, over TCP or unix sockets, and accepts connections on them.
 //!
-//! A starting member calls [`bind`] for its `--listen-*-urls` before it changes anything, so that a start that fails on
-//! a port in use leaves no trace. Later it moves each [`BoundListener`] to the thread that accepts its connections,
-//! where it becomes a `Listener`.
+//! A starting member calls [`bind`] for its `--listen-*-urls` before it changes anything. So if a port is in use, the
+//! failed start leaves no trace. Later the member moves each [`BoundListener`] to the thread that will accept
+//! connections. That thread turns the `BoundListener` into a `Listener`.
 
 use std::fmt;
 use std::io;
@@ -24,8 +24,8 @@ use crate::config::values::Url;
 /// begins with this byte.
 pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What a listener serves. "Plain HTTP" means all HTTP other than gRPC, encrypted or not: the JSON gateway, health
-/// checks, metrics and the version.
+/// What a listener serves. "Plain HTTP" means all HTTP other than gRPC: the JSON gateway, health checks, metrics and
+/// `/version`. Plain HTTP may be encrypted; the term is unrelated to `Security::Plain`.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     /// gRPC and plain HTTP (`--listen-client-urls`).
@@ -36,8 +36,8 @@ pub enum Role {
     ClientHttp,
     /// Only metrics and health checks (`--listen-metrics-urls`).
     Metrics,
-    /// Only metrics and health checks, on a client port of a member that is still starting. No listener has this role;
-    /// it is given to single connections of `daymark status`.
+    /// Only metrics and health checks, on a client port of a member that is still starting. No listener has this role.
+    /// Only individual connections from the command `daymark status` get it.
     Starting,
     /// The web console (`--listen-console-urls`).
     Console,
@@ -61,8 +61,8 @@ impl Role {
 pub(crate) enum Security {
     Plain,
     Tls,
-    /// The address is configured with both http and https. The first byte of a connection tells whether it is
-    /// encrypted.
+    /// The address is configured with both http and https. The first byte of a connection tells whether that connection
+    /// is encrypted.
     Either,
 }
 
@@ -95,7 +95,7 @@ impl Drop for SocketFile {
 }
 
 impl BoundListener {
-    /// The bound address; `None` for a unix socket. If port 0 was configured, it has the port that the system chose.
+    /// The bound address; `None` for a unix socket. If port 0 was configured, the system has chosen the port.
     pub fn local_address(&self) -> Option<SocketAddr> {
         match &self.socket {
             BoundSocket::Tcp(listener) => listener.local_addr().ok(),
@@ -136,7 +136,7 @@ impl BoundListener {
     }
 }
 
-/// A listener could not be opened. The text of this error contains the cause, so it has no `source`.
+/// A listener could not be opened. The error has no `source`, because its text already contains the cause.
 #[derive(Debug)]
 pub struct BindError {
     url: String,
@@ -258,8 +258,9 @@ pub(crate) enum AcceptedSocket {
 }
 
 impl AcceptedSocket {
-    /// Registers the socket with the Tokio runtime of the calling thread, and returns it together with its first byte.
-    /// If `peeks` is set, this waits for that byte and leaves it in the socket. Otherwise the returned byte is 0.
+    /// Registers the socket with the Tokio runtime of the calling thread, and returns the socket and a byte. If `peeks`
+    /// is set, that is the first byte from the other end: the call waits for the byte and leaves it in the socket.
+    /// Otherwise the returned byte is 0.
     pub async fn adopt(self, peeks: bool) -> io::Result<(super::socket::Socket, u8)> {
         let mut first = [0];
         match self {
@@ -283,8 +284,8 @@ impl AcceptedSocket {
 }
 
 impl Listener {
-    /// Accepts the next connection, and returns it with the remote address, which unix sockets lack. Errors are logged
-    /// and retried. TCP keepalive probes begin after the idle time `silence` and repeat at `interval`.
+    /// Accepts the next connection, and returns it with the remote address, which unix sockets lack. After an error,
+    /// logs it and tries again. TCP keepalive probes begin after the idle time `silence` and repeat at `interval`.
     pub async fn next(&self, silence: Duration, interval: Duration) -> (AcceptedSocket, Option<SocketAddr>) {
         loop {
             match self.accept(silence, interval).await {

@@ -1,6 +1,6 @@
 //! Logs why incoming connections were rejected, for example after a failed TLS handshake. The listeners for clients and
-//! for other members report each rejection to a [`RejectionLog`]. It limits the number of lines a second, so that a
-//! misconfigured client cannot flood the log.
+//! for other members report each rejection to a [`RejectionLog`]. The `RejectionLog` writes a limited number of lines
+//! per second, so that a misconfigured client cannot flood the member's log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,8 +25,8 @@ impl RejectionLog {
     }
 
     /// Logs that the connection from `remote` was rejected because of `error`. Above the rate limit, the rejection is
-    /// only counted, and a later call logs the count. If the other end has merely closed the connection, the line has
-    /// the level debug.
+    /// only counted, and a later call logs the count. If the other end has merely closed the connection, the rejection
+    /// is logged at debug level, without a rate limit.
     pub fn add(&self, remote: Option<SocketAddr>, error: &io::Error) {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         let (endpoint, remote) = (self.endpoint, remote.map(|remote| remote.to_string()).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! The socket type on which the HTTP/1, HTTP/2 and WebSocket servers work, and their functions for closing it
+//! Defines the socket type that the HTTP/1, HTTP/2 and WebSocket servers use, and functions that close a socket
 //! gracefully. [`Socket`] hides whether a connection uses TCP or a unix socket, and whether it is encrypted. The
 //! closing functions make sure that the client can still read the last response.
 
@@ -8,19 +8,19 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// How long a client may take to read the last bytes of a connection. It is also how long the server then waits for a
-/// silent client to close its side.
+/// How long a client may take to read the last bytes of a connection. The server then waits equally long for a silent
+/// client to close the client's side.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many bytes of a request are still read and discarded after the server has answered it early, usually with an
-/// error. This is more than the largest JSON request that is accepted, so the sender of any such request gets to read
-/// the response.
+/// The server may respond before a request has arrived completely, usually with an error. It then reads and discards up
+/// to this many further bytes. The limit exceeds the maximum size of a JSON request. So a client whose request is
+/// within that size can finish sending and then read the response.
 pub(crate) const REFUSED_BODY_BYTES_MAX: usize = 64 << 20;
 
 /// A connection over TCP or a unix socket, encrypted or not.
 pub(crate) type Socket = Box<dyn Stream>;
 
-/// A byte stream that can be read and written. It combines Tokio's two traits, so that [`Socket`] can be one trait
-/// object.
+/// A byte stream that can be read and written. It combines `AsyncRead` and `AsyncWrite`, so that [`Socket`] can be one
+/// trait object.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
@@ -32,9 +32,10 @@ pub(crate) async fn close(socket: &mut impl Stream, last: &[u8]) -> io::Result<(
     drain(socket).await
 }
 
-/// Reads and discards what the client still sends, until it closes the connection or has sent
-/// [`REFUSED_BODY_BYTES_MAX`] bytes. Fails if the client is silent for [`CLOSE_TIMEOUT`]. If the server closed a socket
-/// with unread bytes, the system would reset the connection, and the client could lose the last response.
+/// Reads and discards what the client still sends, until the client closes the connection or has sent
+/// [`REFUSED_BODY_BYTES_MAX`] bytes. Fails if the client is silent for [`CLOSE_TIMEOUT`]. Without this step, the server
+/// could close a socket that has unread bytes. The system would then reset the connection, and the client could lose
+/// the last response.
 pub(crate) async fn drain(socket: &mut impl Stream) -> io::Result<()> {
     let (mut rest, mut left) = ([0; 4096], REFUSED_BODY_BYTES_MAX);
     while left > 0 {
@@ -46,7 +47,8 @@ pub(crate) async fn drain(socket: &mut impl Stream) -> io::Result<()> {
     Ok(())
 }
 
-/// Closes a connection whose TLS handshake has failed. The client gets time to read the alert with the reason.
+/// Closes a connection whose TLS handshake has failed. The client gets time to read the TLS alert that gives the
+/// reason.
 pub(crate) async fn close_refused(mut socket: impl Stream) {
     let _ = timeout(CLOSE_TIMEOUT, close(&mut socket, &[])).await;
 }

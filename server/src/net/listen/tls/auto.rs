@@ -1,7 +1,7 @@
 //! Creates the self-signed certificate for `--auto-tls` and `--peer-auto-tls`. The TLS setup calls [`certificate`] when
-//! the member starts, and then reads the two files like configured ones. The files are stored below the data directory
-//! and reused until the certificate has expired. A client that wants to verify the member needs a copy of the
-//! certificate.
+//! the member starts, and gets the paths of two files: the certificate and its private key. The setup then reads these
+//! files as if the operator had supplied them. The files are stored below the data directory and reused until the
+//! certificate has expired. A client that wants to verify the member needs a copy of the certificate.
 
 use std::fs;
 use std::io::Write;
@@ -17,7 +17,8 @@ use super::files::TlsError;
 const REMEDY: &str = "make the data directory writable for this user, or give --cert-file and --key-file";
 
 /// Returns the paths of the certificate and of its private key in `directory`, in this order. If a file is missing or
-/// the certificate has expired, first creates a new pair that is valid for `hosts`, which are names or IP addresses.
+/// the certificate has expired, first creates a new key and a certificate for `hosts`, which are host names or IP
+/// addresses.
 pub(super) fn certificate(
     directory: &Path,
     hosts: &[String],

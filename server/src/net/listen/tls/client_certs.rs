@@ -1,6 +1,6 @@
 //! Decides which certificates this member accepts from the clients and members that connect to it. The TLS
 //! configuration of a listener gets its [`verifier`] from here. A certificate must be issued by a trusted CA, must not
-//! be revoked, and must have one of the allowed names, if any are configured.
+//! be revoked, and must have an allowed name if the operator has configured a list of allowed names.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,8 +31,8 @@ pub(super) fn verifier(options: &TlsOptions) -> Result<Option<Verifier>, TlsErro
     })))
 }
 
-/// The names of which a certificate must have at least one, from flags such as `--peer-cert-allowed-cn` and
-/// `--client-cert-allowed-hostname`. If no names are configured, every certificate is allowed.
+/// The names that flags such as `--peer-cert-allowed-cn` and `--client-cert-allowed-hostname` allow. A certificate must
+/// have at least one of these names. If no names are configured, every certificate is allowed.
 #[derive(Debug)]
 pub(crate) struct AllowedNames {
     /// Host names and IP addresses, which are compared with the subject alternative names.
@@ -46,7 +46,7 @@ impl AllowedNames {
         Self { hosts: options.allowed_hostnames.clone(), common_names: options.allowed_common_names.clone() }
     }
 
-    /// Fails unless the certificate has an allowed name, or no names are configured.
+    /// Succeeds if the certificate has an allowed name or if no names are configured. Fails otherwise.
     pub fn check(&self, shown: &Certificate<'_>) -> Result<(), rustls::Error> {
         let is_allowed = self.hosts.is_empty() && self.common_names.is_empty()
             || self.hosts.iter().any(|host| shown.is_for(host))
@@ -86,7 +86,8 @@ impl Revocations {
     }
 }
 
-/// Returns the common name of the certificate's subject; `None` if it has none or the certificate is malformed.
+/// Returns the common name of the certificate's subject; `None` if the subject has no common name or the certificate is
+/// malformed.
 pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
     Certificate::read(certificate).ok()?.common_name().map(Arc::from)
 }

@@ -1,7 +1,7 @@
 //! Rewrites the TLS errors of rustls into messages for the operator: which side refused which certificate, why, and
 //! what to do about it. The code that accepts and opens connections passes handshake errors through [`explain_client`]
-//! or [`explain_peer`] before they are logged. The same cause always yields the same text, so that repeated errors can
-//! be recognized and logged only once.
+//! or [`explain_peer`] before it logs the errors. The same cause always yields the same text, so that repeated errors
+//! can be recognized and logged only once.
 
 use std::io;
 
@@ -9,7 +9,8 @@ use daymark_tls::why_refused;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
 /// Explains why the handshake with a client has failed. Errors without a known explanation are returned unchanged. If
-/// this member's own certificate has expired, `expired` is a text with its file and the time of expiry.
+/// this member's own certificate has expired, `expired` is a text that names the certificate's file and the time of
+/// expiry.
 pub(crate) fn explain_client(error: io::Error, expired: Option<String>) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let text = match inner {

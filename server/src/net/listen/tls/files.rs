@@ -1,6 +1,6 @@
 //! Reads the certificate, key and CA files for the TLS configurations of a member, both for clients and for other
-//! members. The crate `daymark_tls` does the parsing. This file wraps its errors in a [`TlsError`], which tells the
-//! operator the flag that named the file.
+//! members. The crate `daymark_tls` does the parsing. This module wraps each error of that crate in a [`TlsError`],
+//! which tells the operator which flag named the unusable file.
 
 use std::fmt;
 use std::path::Path;
@@ -9,7 +9,8 @@ use daymark_tls::{Authorities, FileError, Identity};
 
 use crate::bootstrap::start_error::StartError;
 
-/// A TLS file or option cannot be used. At the start this error stops the member; during a reload it is only logged.
+/// A TLS file or option cannot be used. This error stops a member that is starting. If a running member reloads changed
+/// files, the error is only logged.
 #[derive(Debug)]
 pub struct TlsError {
     /// What is wrong. For an error in a file, the text begins with the flag that named the file.
@@ -23,8 +24,8 @@ impl TlsError {
         Self { cause: cause.into(), remedy }
     }
 
-    /// Adapts the error to TLS between members: replaces the flag at the start of `cause` with its peer variant, such
-    /// as `--cert-file` with `--peer-cert-file`.
+    /// Adapts the error to TLS between members: replaces the flag at the start of `cause` with its peer variant. For
+    /// example, `--cert-file` becomes `--peer-cert-file`.
     pub(crate) fn of_peers(self) -> Self {
         let cause = match self.cause.strip_prefix("--") {
             Some(rest) if !rest.starts_with("peer-") => {
@@ -35,7 +36,7 @@ impl TlsError {
         Self { cause, ..self }
     }
 
-    /// Creates the error for a file that was named by `flag`, which is given without its leading dashes.
+    /// Creates the error for an unusable file. `flag` is the flag that named the file, without the leading dashes.
     pub(super) fn of(flag: &str, error: &FileError) -> Self {
         Self::new(format!("--{flag} {error}"), "correct the file or the flag; files are PEM and readable for this user")
     }
@@ -55,8 +56,8 @@ impl From<TlsError> for StartError {
     }
 }
 
-/// Reads a certificate and its private key. Each argument is the name of a flag, for error messages, and the path that
-/// the flag gave.
+/// Reads a certificate and its private key. Each argument is a pair: the name of a flag, and the path that the flag
+/// gave. The name appears in error messages.
 pub(crate) fn identity(certificate: (&str, &Path), key: (&str, &Path)) -> Result<Identity, TlsError> {
     Identity::read(certificate.1, key.1).map_err(|error| {
         let (flag, _) = if error.path == certificate.1 { certificate } else { key };

@@ -1,6 +1,6 @@
-//! Builds the rustls configuration of the client listeners from the TLS flags. The member calls [`Tls::open`] at its
-//! start, and each handshake asks the result for the current configuration. Changed certificate files are reloaded
-//! without a restart. The TLS configuration for connections between members is built with the same functions.
+//! Builds the rustls configuration of the client listeners from the TLS flags. The member calls [`Tls::open`] when it
+//! starts. Each handshake then gets the current configuration from the returned `Tls`. Changed certificate files are
+//! reloaded without a restart. The TLS configuration for connections between members is built with the same functions.
 
 mod auto;
 pub(crate) mod client_certs;
@@ -23,7 +23,7 @@ use files::identity;
 use own_certs::OwnCertificate;
 use reload::Reloaded;
 
-/// The TLS configuration of the client listeners, which follows changes of its files.
+/// The TLS configuration of the client listeners. It is rebuilt when a certificate, key, CA or revocation file changes.
 #[derive(Debug)]
 pub struct Tls {
     current: Reloaded<Current>,
@@ -57,7 +57,7 @@ impl Tls {
         Ok(Arc::new(Self { current, client_cert_auth }))
     }
 
-    /// Returns the configuration for a new handshake, after reloading the files if they have changed.
+    /// Returns the configuration for a new handshake, after reloading the TLS files if they have changed.
     pub(crate) async fn fresh(&self) -> Arc<ServerConfig> {
         self.current.fresh().await.config.clone()
     }
@@ -105,8 +105,8 @@ impl Files {
     }
 }
 
-/// Builds the configuration for accepting connections, on which the member presents `identity`. If `options` name a CA
-/// file, the other end must present a certificate too.
+/// Builds the configuration for incoming connections. `identity` holds the certificate that the member presents, and
+/// the private key. If `options` has a CA file, the other end must present a certificate too.
 pub(crate) fn server_config(identity: &Identity, options: &TlsOptions) -> Result<ServerConfig, TlsError> {
     let refused = |error: rustls::Error| TlsError::new(error.to_string(), "choose other versions or cipher suites");
     let builder = ServerConfig::builder_with_provider(Arc::new(provider(options)));
@@ -129,8 +129,8 @@ pub(crate) fn versions(versions: Versions) -> Vec<&'static rustls::SupportedProt
     versions.tls13.then_some(&rustls::version::TLS13).into_iter().chain(tls12).collect()
 }
 
-/// Returns the cryptographic algorithms for rustls, with the cipher suites of TLS 1.2 restricted to the configured
-/// ones, if any are configured. Those of TLS 1.3 are always enabled.
+/// Returns the cryptographic algorithms for rustls. If `options` lists cipher suites, TLS 1.2 uses only those. The
+/// cipher suites of TLS 1.3 are always enabled.
 pub(crate) fn provider(options: &TlsOptions) -> CryptoProvider {
     let mut provider = daymark_tls::provider();
     let wanted = |suite: &SupportedCipherSuite| match suite {

@@ -1,7 +1,7 @@
-//! Checks the certificates that this member presents to clients and other members. Whenever the files are loaded,
-//! `OwnCertificate::check` logs what would make the other end refuse them, so that the operator learns of it early. The
-//! resulting [`OwnCertificate`] lets the member export the time of expiry as a metric and repeat the warning as that
-//! time approaches.
+//! Checks the certificates that this member presents to clients and other members. Whenever a certificate is loaded,
+//! `OwnCertificate::check` logs the problems for which the other end would refuse that certificate. So the operator
+//! learns of these problems early. The resulting [`OwnCertificate`] lets the member export the time of expiry as a
+//! metric and log warnings as that time approaches.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,10 +12,12 @@ pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A warning is logged this long before a certificate expires.
 const NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The purpose, file and expiry of one certificate of this member.
+/// The usage, file and expiry of one certificate of this member.
 #[derive(Clone, Debug)]
 pub struct OwnCertificate {
-    /// What the certificate is used for: `server`, `peer` or `peer-client`. The metrics use it as a label.
+    /// What the certificate is used for: `server` (connections from clients), `peer` (connections with other members)
+    /// or `peer-client` (a separate certificate for connections to other members). The metrics use this text as a
+    /// label.
     pub usage: &'static str,
     /// The last second in which the certificate is valid, as Unix time.
     pub expires: i64,
@@ -24,10 +26,10 @@ pub struct OwnCertificate {
 }
 
 impl OwnCertificate {
-    /// Logs the problems of the certificate in `identity`, and returns its description with this
-    /// [`usage`](Self::usage). The certificate was read from `path`, which the flag named `flag` gave. `roles` are the
-    /// sides of a connection on which it is presented. `authorities` are the CAs that the other end trusts, if they are
-    /// known.
+    /// Logs the problems of the certificate in `identity`, and returns a description of the certificate with the given
+    /// [`usage`](Self::usage). `path` is the certificate's file, and `flag` is the flag that named this file. `roles`
+    /// says whether the member presents the certificate as a TLS server, as a TLS client, or as both. `authorities` are
+    /// the CAs that the other end trusts, if they are known.
     pub(crate) fn check(
         (usage, flag): (&'static str, &'static str),
         path: &Path,
@@ -91,7 +93,7 @@ impl OwnCertificate {
 }
 
 /// Logs a warning if all CA certificates in the file at `path` have expired. Members still trust an expired CA, so that
-/// the cluster can elect a leader, but Go's clients do not.
+/// the cluster can elect a leader, but clients written in Go refuse such a CA.
 pub(super) fn warn_of_expired_authorities(path: &Path, authorities: &Authorities) {
     if let Some(end) = authorities.expire().filter(|end| end.0 < now()) {
         let (file, end) = (path.display().to_string(), end.to_string());

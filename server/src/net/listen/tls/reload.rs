@@ -1,12 +1,12 @@
 //! Reloads a TLS configuration when its files change, so that certificates can be renewed without a restart. The
 //! configurations for clients and for other members are each kept in a [`Reloaded`].
 //!
-//! Each handshake asks for a check of the files and waits a limited time for it; handshakes that wait together share
-//! one check. So a renewed certificate is used from the next handshake on, as in etcd. A separate thread does the
-//! checking, so that a slow disk never blocks a thread that serves connections. If the new files cannot be used, for
-//! example because only the certificate has been replaced so far and not its key, the old configuration stays in use.
-//! Later checks then read the files again even if they have not changed, because the cause may pass: the process may
-//! have had too many open files, or a network file system may have been away.
+//! Each handshake asks for a check of the files and waits a limited time for the result. So a renewed certificate is
+//! used from the next handshake on, as in etcd. Handshakes that wait at the same time share one check. A separate
+//! thread does the checking, so that a slow disk never blocks a thread that serves connections. If the new files cannot
+//! be used, for example because only the certificate has been replaced so far and not its key, the old configuration
+//! stays in use. Later checks then read the files again even if they have not changed, because the failure may be
+//! temporary: the process may have had too many open files, or a network file system may have been unavailable.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -26,8 +26,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two attempts to read the same unusable files.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A value that is built from files, and rebuilt when one of them changes. Dropping it ends the thread that checks the
-/// files.
+/// A value that is built from files, and rebuilt when one of them changes. Dropping the `Reloaded` ends the thread that
+/// checks the files.
 #[derive(Debug)]
 pub(crate) struct Reloaded<T> {
     current: Arc<ArcSwap<T>>,
@@ -35,8 +35,9 @@ pub(crate) struct Reloaded<T> {
 }
 
 impl<T: Send + Sync + 'static> Reloaded<T> {
-    /// Builds the value with `read`, and starts the thread that calls `read` again when a check finds that one of
-    /// `files` has changed, or after `read` has failed. `what` names the value in log lines.
+    /// Builds the value with `read`, and starts the thread that checks `files`. A check calls `read` again if one of
+    /// the files has changed. It also retries a failed `read`, at most once a second. `what` names the value in log
+    /// lines.
     pub fn start(
         what: &'static str,
         files: Vec<PathBuf>,
@@ -52,8 +53,8 @@ impl<T: Send + Sync + 'static> Reloaded<T> {
         Ok(Self { current, checks })
     }
 
-    /// Has the files checked for changes, and returns the up-to-date value. Returns the previous value if the check
-    /// takes too long or the new files cannot be used.
+    /// Asks the checking thread to look for changed files, and returns the up-to-date value. Returns the previous value
+    /// if the check takes too long or the new files cannot be used.
     pub async fn fresh(&self) -> Arc<T> {
         let (done, checked) = oneshot::channel();
         // A full queue means that the disk does not respond.
