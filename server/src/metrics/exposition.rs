@@ -1,6 +1,6 @@
-//! Writes metrics in Prometheus' text exposition format. Each request to `/metrics` creates one [`Exposition`] and
-//! passes it to every part of the member that has metrics. These parts supply the names, help texts and values; this
-//! file only formats them.
+//! Writes metrics in Prometheus' text exposition format. For each request to `/metrics`, the member creates one
+//! [`Exposition`]. Every part of the member that has metrics writes to that `Exposition`. These parts supply the names,
+//! help texts and values; this file only formats them.
 
 use std::fmt::{Display, Write};
 
@@ -65,7 +65,7 @@ impl Exposition {
 }
 
 impl Family<'_> {
-    /// Writes the gauge or counter with these labels.
+    /// Writes one row of a family of gauges or counters.
     pub fn row(&mut self, labels: Labels<'_>, value: impl Display) {
         self.line("", labels, None, &value);
     }

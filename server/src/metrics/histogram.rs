@@ -21,8 +21,8 @@ const fn doubling<const N: usize>(first: u64) -> [u64; N] {
     bounds
 }
 
-/// The upper bounds of a histogram's buckets, in the unit in which values are recorded: nanoseconds for durations. For
-/// output, the bounds and the sum are divided by `unit`, which usually converts them to seconds.
+/// The upper bounds of a histogram's buckets. They have the same unit as the recorded values, usually nanoseconds. For
+/// output, the bounds and the sum of the values are divided by `unit`, which usually converts them to seconds.
 #[derive(Debug)]
 pub struct Bounds {
     ends: &'static [u64],
@@ -35,7 +35,7 @@ pub static MILLIS: Bounds = Bounds { ends: &doubling::<14>(1_000_000), unit: SEC
 pub static TENTHS: Bounds = Bounds { ends: &doubling::<20>(100_000), unit: SECOND };
 /// Buckets for the TTLs of leases, doubling from 1 s to about 97 days. Values are recorded in seconds.
 pub static TTLS: Bounds = Bounds { ends: &doubling::<24>(1), unit: 1 };
-/// Buckets for compactions, doubling from 100 ms to about 14 minutes. They are printed in milliseconds.
+/// Buckets for compactions, doubling from 100 ms to about 14 minutes. The bounds are printed in milliseconds.
 pub static COMPACTIONS: Bounds = Bounds { ends: &doubling::<14>(100_000_000), unit: SECOND / 1000 };
 /// Defragmentations: 100 ms x 2^i.
 static DEFRAGS: Bounds = Bounds { ends: &doubling::<13>(100_000_000), unit: SECOND };
@@ -61,7 +61,7 @@ pub static USUAL: Bounds = Bounds {
     unit: SECOND,
 };
 
-/// A histogram in which only one thread at a time records values, and that any thread may read.
+/// A histogram. Only one thread at a time may record values in it, but any thread may read it.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static Bounds,
@@ -92,7 +92,7 @@ impl Histogram {
         self.observe(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    /// The number of observations.
+    /// The number of recorded values.
     pub fn count(&self) -> u64 {
         self.count.value()
     }
@@ -103,7 +103,8 @@ impl Histogram {
     }
 }
 
-/// How long the member's maintenance operations took. Any thread may record these, so each histogram has a mutex.
+/// The durations of the member's maintenance calls. A `Histogram` allows only one writer at a time, but any thread may
+/// record these durations. So each histogram has a mutex.
 #[derive(Debug)]
 pub struct MemberDurations {
     /// Calls of `Defragment`.
@@ -112,7 +113,7 @@ pub struct MemberDurations {
     pub hash: Mutex<Histogram>,
     /// Calls of `HashKV`, which hashes the keys at a revision.
     pub hash_rev: Mutex<Histogram>,
-    /// Calls of `Snapshot`, until the client has been sent the whole snapshot.
+    /// Calls of `Snapshot`, each measured until the member has sent the whole snapshot.
     pub snapshot: Mutex<Histogram>,
 }
 
@@ -136,7 +137,7 @@ pub struct HistogramSample {
 }
 
 impl HistogramSample {
-    /// Adds up histograms, such as those of several threads. They must all have the same bounds.
+    /// Adds up histograms, for example one from each thread. All histograms must have the same bounds.
     pub fn sum<'a>(all: impl IntoIterator<Item = &'a Histogram>) -> Self {
         let all: Vec<&Histogram> = all.into_iter().collect();
         let Some(Bounds { ends, unit }) = all.first().map(|one| one.bounds) else { return Self::default() };

@@ -1,11 +1,12 @@
 //! The Prometheus metrics of a member, under etcd's names. Each event is counted by the thread on which it happens. For
 //! a request to `/metrics` (a scrape), [`Metrics::text`] adds up the counts and prints them.
 //!
-//! This module holds the counters for requests, applied commands and health checks. Values that other parts own, such
-//! as the state of Raft or the size of the database, are written by a callback, [`MemberMetrics`].
+//! This module holds the counters for requests, applied Raft commands and health checks. Other parts of the member own
+//! further values, such as the state of Raft or the size of the database. A callback, [`MemberMetrics`], adds those
+//! values to each scrape.
 //!
-//! Metrics of etcd that have no meaning here are missing, because a zero would be misleading. `docs/compatibility.md`
-//! lists them.
+//! Some of etcd's metrics have no meaning in Daymark. They are omitted, because a value of zero would be misleading.
+//! `docs/compatibility.md` lists them.
 
 pub mod applied;
 pub mod exposition;
@@ -23,13 +24,13 @@ use exposition::Exposition;
 pub use histogram::{HistogramSample, MemberDurations};
 pub use net::{CODE_NAMES, NetCounters};
 
-/// A counter that only one thread increments, and that any thread may read.
+/// A counter. Only one thread at a time may increment it, but any thread may read it.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds `count`. All calls must come from the same thread, because this uses a load and a store, which are cheaper
-    /// than an atomic addition.
+    /// Adds `count`. Calls must not overlap, because this method uses a separate load and store. These are cheaper than
+    /// an atomic addition.
     pub fn add(&self, count: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
     }
@@ -52,8 +53,8 @@ struct Check {
     is_good: AtomicBool,
 }
 
-/// A callback that writes the metrics which the rest of the member owns: those of Raft, its log, the data and the
-/// watchers. It is called for each scrape, on the thread that serves the request.
+/// A callback that writes the metrics of the other parts of the member: Raft, the Raft log, the data and the watchers.
+/// The callback runs once for each scrape, on the thread that serves the scrape.
 pub type MemberMetrics = Arc<dyn Fn(&Metrics, &mut Exposition) + Send + Sync>;
 
 /// The metrics of one member. All net threads (the threads that serve client connections) share this value, and each

@@ -1,6 +1,7 @@
-//! Metrics of client traffic: connections, gRPC calls and the durations of requests. They are counted by the net
-//! threads, the threads that serve client connections. Each thread has its own [`NetCounters`], so that no cache line
-//! moves between cores. For a request to `/metrics`, `expose` adds up the counters of all threads.
+//! Metrics of client traffic: connections, gRPC calls and the durations of requests. The net threads (the threads that
+//! serve client connections) do the counting. A `Counter` allows only one writer, so each net thread has its own
+//! [`NetCounters`]. The threads therefore do not compete for cache lines. For a request to `/metrics`, `expose` adds up
+//! the counters of all threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -107,11 +108,12 @@ pub struct NetCounters {
     pub slow_reads: Counter,
     /// Requests to `/metrics`.
     pub scrapes: Counter,
-    /// The connections that this thread currently has. This is not a [`Counter`], because the thread that accepts
-    /// connections changes it, too.
+    /// The number of open connections of this net thread. A [`Counter`] allows only one writer, but both the net thread
+    /// and the thread that accepts connections change this number.
     pub connections: AtomicU64,
     /// Successful TLS handshakes with clients.
     pub handshakes: Counter,
+    /// Failed TLS handshakes with clients.
     pub handshake_failures: Counter,
 }
 
@@ -146,9 +148,9 @@ impl NetCounters {
         &self.rpcs[rpc as usize]
     }
 
-    /// Records the duration of a unary request for `etcd_server_request_duration_seconds`, and for a Range also for
-    /// `etcd_server_range_duration_seconds`. `is_read_only_txn` gives a Txn the label `ReadonlyTxn`. Does nothing for
-    /// methods that these metrics do not cover.
+    /// Records the duration of a unary call in `etcd_server_request_duration_seconds`. A Range is also recorded in
+    /// `etcd_server_range_duration_seconds`. If `is_read_only_txn` is set, the call is labelled `ReadonlyTxn` instead
+    /// of `Txn`. Does nothing if `rpc` is not listed in `REQUESTS`.
     pub fn request(&self, rpc: Rpc, is_read_only_txn: bool, succeeded: bool, took: Duration) {
         let Some(kind) = REQUESTS.iter().position(|(timed, _)| *timed == rpc) else { return };
         let kind = if is_read_only_txn { REQUESTS.len() } else { kind };
@@ -158,27 +160,27 @@ impl NetCounters {
         }
     }
 
-    /// Counts a read-only transaction with this number of range operations. Transactions that write are counted when
-    /// they are applied.
+    /// Counts a read-only transaction that has `ranges` range operations. Transactions that write are not counted here,
+    /// but by the thread that applies them.
     pub fn read_only_txn(&self, ranges: usize) {
         self.txn_ranges.add(ranges as u64);
         self.txns.add(u64::from(ranges > 1));
     }
 
-    /// Whether [`Self::call`] records anything, which it does only with `--metrics=extensive`.
+    /// Whether [`Self::call`] records durations. This is true only with `--metrics=extensive`.
     pub fn times_calls(&self) -> bool {
         self.handling.is_some()
     }
 
-    /// Records the duration of a call of any method for `grpc_server_handling_seconds`.
+    /// Records the duration of a unary or streaming call in `grpc_server_handling_seconds`.
     pub fn call(&self, rpc: Rpc, took: Duration) {
         if let Some(handling) = &self.handling {
             handling[rpc as usize].observe_duration(took);
         }
     }
 
-    /// Counts a call by whether it is unary or a stream, and by `version`, the client's metadata `client-api-version`.
-    /// A missing version counts as `unknown`.
+    /// Counts a call in `etcd_server_client_requests_total`, by its kind (unary or streaming) and by `version`.
+    /// `version` is the value of `client-api-version` in the call's metadata. A missing version counts as `unknown`.
     pub fn client_request(&self, kind: RpcKind, version: Option<&str>) {
         let known = version.and_then(|version| match version.as_bytes() {
             [b'3', b'.', minor @ b'0'..=b'9'] => Some(usize::from(minor - b'0')),

@@ -1,6 +1,6 @@
-//! Reads the resource usage of the member's process from `/proc` and by system calls: memory, CPU time, threads, open
-//! files and network traffic. `/metrics` shows it as the standard `process_*` metrics of Prometheus, and `/debug/vars`
-//! shows a part of it. A value that the operating system does not report is 0.
+//! Reads the resource usage of the member's process: memory, CPU time, threads, open files and network traffic. The
+//! values come from `/proc` and from system calls. `/metrics` shows them as the standard `process_*` metrics of
+//! Prometheus, and `/debug/vars` shows some of them. If the operating system does not report a value, that value is 0.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,7 +14,7 @@ const OPEN_FILES: &str = "/proc/self/fd";
 pub(crate) struct Process {
     pub resident_bytes: u64,
     pub virtual_bytes: u64,
-    /// The limit of virtual memory. Without a limit it is `u64::MAX`, as in Prometheus' client libraries.
+    /// The limit of virtual memory, or `u64::MAX` if there is none, as in Prometheus' client libraries.
     pub virtual_bytes_max: f64,
     /// The CPU time, user and system, since the process started.
     pub cpu_seconds: f64,

@@ -1,6 +1,6 @@
-//! Writes the metrics of the traffic between members, mostly etcd's `etcd_network_*`: connections, bytes, failures,
-//! round-trip times and snapshots. The transport of the Raft crate does the counting. For each request to `/metrics`,
-//! the member fetches those counts and passes them to [`expose`].
+//! Writes the metrics of the traffic between members: connections, bytes, failures, round-trip times and snapshots.
+//! Most of them are etcd's `etcd_network_*` metrics. The network transport in `daymark_raft` does the counting. For
+//! each request to `/metrics`, the member fetches the counts from that transport and passes them to [`expose`].
 
 use std::time::Duration;
 

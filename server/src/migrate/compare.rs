@@ -1,5 +1,6 @@
-//! The check with which `daymark migrate` verifies that the new cluster is an exact copy of the old one, before clients
-//! switch to it. It reads all keys of both clusters at the same revision, page by page.
+//! Verifies that the new cluster is an exact copy of the old one. `daymark migrate` copies a running (old) cluster into
+//! a new cluster, and runs this check before the clients switch to the new one. The check reads all keys of both
+//! clusters at the same revision, page by page.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,8 @@ const PAGE_KEYS_MAX: usize = 2_000;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Compares all keys of the clusters `old` and `new` at `revision`, and prints its progress to stderr. Fails if a key
-/// is missing in one of them or differs in its value, revisions, version or lease, and if a read fails.
+/// Compares all keys of the clusters `old` and `new` at `revision`, and prints its progress to stderr. Fails if only
+/// one cluster has a key, or if a key differs in its value, revisions, version or lease. Also fails if a read fails.
 pub async fn all_keys(old: &Client, new: &Client, revision: i64) -> anyhow::Result<()> {
     let (mut start, mut limit, mut keys, mut reported_at) = (source::ANY_KEY, 16, 0, Instant::now());
     loop {

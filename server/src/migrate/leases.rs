@@ -1,8 +1,10 @@
-//! Manages the leases of the new cluster while `daymark migrate` copies the old cluster into it.
+//! Manages the leases of the new cluster during `daymark migrate`. That command watches the old cluster and copies each
+//! revision to the new cluster, where the revision must get the same number.
 //!
-//! Clients still renew their leases in the old cluster only. But no lease may expire in the new cluster: deleting its
-//! keys would create a revision that the old cluster does not have. So [`Leases`] renews all leases of the new cluster.
-//! When a lease ends in the old cluster, the deletes of its keys are copied like any other change.
+//! During the migration, clients renew their leases only in the old cluster. But no lease may expire in the new
+//! cluster: deleting the keys of that lease would create a revision that the old cluster does not have. So [`Leases`]
+//! renews all leases of the new cluster. When a lease ends in the old cluster, the deletes of its keys are copied like
+//! any other change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// When each lease is renewed next.
 type Renewals = Arc<Mutex<BTreeMap<i64, Instant>>>;
 
-/// Grants and revokes leases in the new cluster to match the old one, and keeps them alive until the process ends.
+/// Grants and revokes leases in the new cluster, so that both clusters have the same leases. Renews the leases of the
+/// new cluster until `daymark migrate` exits.
 pub struct Leases {
     old: Client,
     new: Client,
@@ -37,7 +40,7 @@ impl Leases {
         Ok(Self { old: old.clone(), new: new.clone(), renewals })
     }
 
-    /// Grants in the new cluster those of `ids` that it lacks, with the same ids and TTLs as in the old cluster.
+    /// Grants each lease of `ids` that the new cluster lacks. The lease gets the same id and TTL as in the old cluster.
     pub async fn grant(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), ClientError> {
         let missing = ids.into_iter().filter(|id| !self.renewals.lock().contains_key(id)).collect();
         let grant = async |(id, ttl_secs)| {
@@ -53,9 +56,10 @@ impl Leases {
         ttls.map(Ok).try_for_each_concurrent(LEASE_CALLS_MAX, grant).await
     }
 
-    /// Brings the set of leases in the new cluster in line with the old one. It grants the missing leases, such as
-    /// those without keys, which no event names. It revokes those that have ended and have no keys left, which creates
-    /// no revision. The caller must not have a transaction in flight.
+    /// Makes the set of leases in the new cluster match the old cluster. Grants the missing leases, such as leases
+    /// without keys, which appear in no watch event. Revokes each lease that has ended in the old cluster and has no
+    /// keys left in the new one. Revoking a lease without keys creates no revision. The caller must not have a
+    /// transaction in flight to the new cluster.
     pub async fn align(&self) -> Result<(), ClientError> {
         let alive = ids(&self.old).await?;
         let ended: Vec<_> = self.renewals.lock().keys().copied().filter(|id| !alive.contains(id)).collect();

@@ -1,12 +1,13 @@
-//! `daymark migrate`: moves a running cluster into a new one, from etcd to Daymark or back, and preserves every
-//! revision number. It uses only etcd's API on both sides.
+//! `daymark migrate` moves the data of a running cluster into a new cluster, from etcd to Daymark or back. The command
+//! preserves every revision number, and uses only etcd's API on both sides.
 //!
-//! The new cluster is restored from a snapshot of the old one. The command then watches the old cluster and replays
-//! each revision as one transaction in the new one, so the revision gets the same number there.
+//! The command saves a snapshot of the old cluster, and the operator restores the new cluster from that snapshot. The
+//! command watches the old cluster and replays each later revision as one transaction in the new cluster. So each
+//! revision gets the same number in both clusters.
 //!
 //! The last step is the switch: the command stops all writes to the old cluster, waits until the new one has caught up,
-//! and tells the operator to move the clients. It stops the writes by raising the alarm CORRUPT, because nothing else
-//! in etcd also stops deletes and the expiry of leases.
+//! and tells the operator to move the clients. To stop the writes, the command raises the alarm CORRUPT in the old
+//! cluster. This alarm is the only means in etcd that also stops deletes and the expiry of leases.
 
 mod compare;
 mod leases;
@@ -81,9 +82,10 @@ struct Clusters {
 impl MigrateArgs {
     /// Runs the migration, and returns after the switch. Progress goes to stderr, and the final result to stdout.
     ///
-    /// `--command-timeout` ends the migration without cleaning up, like Ctrl-C. If the switch has begun, the old
-    /// cluster then keeps its alarm. The timeout does not end the command of `--then`, because the switch is complete
-    /// by then, and the clients have to follow.
+    /// If `--command-timeout` expires, the migration ends without cleaning up, as after Ctrl-C. If the switch has begun
+    /// by then, the old cluster keeps the alarm CORRUPT and refuses writes. The timeout does not interrupt the shell
+    /// command given with `--then`. That shell command runs after the switch, when the clients must move to the new
+    /// cluster.
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = Background::start()?;
         runtime.wait(self.source.within_timeout(self.migrate(&runtime))).context(

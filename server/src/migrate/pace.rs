@@ -1,10 +1,13 @@
-//! Controls how fast `daymark migrate` sends transactions to the new cluster.
+//! Controls how fast `daymark migrate` sends transactions to the new cluster. Each transaction replays one revision of
+//! the old cluster.
 //!
-//! For throughput, the migration has many transactions in flight, but they must be applied in order. One that overtakes
-//! its predecessor fails its comparison and is sent again. No server promises to keep the order: on one connection,
-//! Daymark mostly keeps it for dozens of calls, while etcd often reorders calls that arrive together. So [`Pace`]
-//! adapts the size of a batch (the transactions that are in flight together), and the pause between its transactions,
-//! to how many stay in order.
+//! For throughput, the migration sends a batch of transactions without waiting for the responses. But the transactions
+//! must be applied in order. So each contains a comparison that fails if the transaction overtakes its predecessor. The
+//! migration then sends that transaction again.
+//!
+//! No server promises to keep the order. On one connection, Daymark mostly keeps dozens of calls in order, while etcd
+//! often reorders calls that arrive together. So [`Pace`] looks at how many transactions of a batch stayed in order.
+//! From that number it chooses the size of the next batch and the pause between the transactions of that batch.
 
 use std::time::Duration;
 
@@ -33,8 +36,8 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Starts `calls` in order, with the current pause before each, and waits for all of them. Returns their results in
-    /// the same order. The pauses block the calling thread.
+    /// Starts `calls`, each of which sends one transaction, in order and with the current pause before each. Waits for
+    /// all calls and returns their results in the same order. The pauses block the calling thread.
     pub async fn send<T>(&self, calls: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
         let paced = async |call| {
             // tokio's timers are too coarse for these pauses. Blocking does no harm, because the connections run on

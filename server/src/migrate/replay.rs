@@ -2,8 +2,8 @@
 //! once.
 //!
 //! A [`Backlog`] watches the old cluster and buffers its revisions. [`Replay`] sends each of them to the new cluster as
-//! one transaction. The response must have the same revision number, so a write to the new cluster by any other client
-//! ends the migration with an error.
+//! one transaction. The transaction must get the same revision number in the new cluster as in the old one. So if any
+//! other client writes to the new cluster, the migration ends with an error.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -34,7 +34,7 @@ const WINDOW_BYTES_MAX: usize = 4 << 20;
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A queue of the revisions that have arrived from the old cluster and wait to be replayed. Its memory is bounded.
+/// A queue of revisions that have arrived from the old cluster but are not replayed yet. Its memory is bounded.
 pub struct Backlog(mpsc::UnboundedReceiver<Result<(Revision, OwnedSemaphorePermit), ClientError>>);
 
 impl Backlog {
@@ -61,7 +61,8 @@ impl Backlog {
     }
 }
 
-/// Applies the revisions of a [`Backlog`] to the new cluster, and copies leases and compactions from the old one.
+/// Applies the revisions of a [`Backlog`] to the new cluster. Also copies the leases and the compact revision of the
+/// old cluster.
 pub struct Replay {
     old: Client,
     /// The members of the new cluster. The first one is used until it fails.
@@ -81,7 +82,8 @@ pub struct Replay {
 
 impl Replay {
     /// Creates a replay. `members` has one client for each member of the new cluster. `position` must hold the current
-    /// revision of the new cluster; the replay advances it, so that its receivers see the progress.
+    /// revision of the new cluster. The replay updates `position` after each revision, so the receivers of that channel
+    /// see the progress.
     pub fn new(
         old: &Client,
         members: VecDeque<Client>,
@@ -120,8 +122,9 @@ impl Replay {
         }
     }
 
-    /// Completes the copy after the old cluster has been stopped and its last revision has been replayed. Copies the
-    /// leases and the compact revision once more, and checks that both clusters are at the same revision.
+    /// Completes the replay. Call this after the writes to the old cluster have been stopped and its last revision has
+    /// been replayed. Copies the leases and the compact revision once more, and checks that both clusters are at the
+    /// same revision.
     pub async fn finish(&mut self) -> anyhow::Result<()> {
         loop {
             match self.try_to_finish().await {

@@ -1,14 +1,15 @@
-//! Turns the events of one revision of the old cluster into a transaction that causes the same events in the new
-//! cluster. `daymark migrate` replays the old cluster with these transactions.
+//! Builds the transactions with which `daymark migrate` replays the revisions of the old cluster in the new cluster.
+//! Each transaction is built from the watch events of one revision, and causes the same events in the new cluster.
 //!
-//! Many transactions are in flight at once, a server may reorder them, and they are sent again after errors. So each
-//! has up to two comparisons as guards: it succeeds only after its predecessor, and only once. The guards test one
-//! changed key of a revision, its [witness](Revision::witness).
+//! Many transactions are in flight at once, a server may reorder them, and they are sent again after errors. So a
+//! transaction has up to two comparisons. One comparison fails if the transaction has already been applied. The other
+//! fails if the previous transaction has not been applied yet. To find out whether a revision has been applied, a
+//! comparison tests the key of one change of that revision. This change is the revision's [witness](Revision::witness).
 //!
 //! Servers refuse a transaction that puts and deletes the same key. Yet a revision may contain both changes, because
-//! that check overlooks two forms: a delete of all keys from some key on, and a delete in a nested transaction that
-//! follows the nested transaction with the put. The transactions built here use the same two forms to replay such a
-//! revision.
+//! the servers overlook the conflict in two cases. In the first case, the delete has a range without an upper bound. In
+//! the second case, the put is in one nested transaction and the delete is in a later one. To replay such a revision,
+//! this file builds a transaction of the same form.
 
 use std::collections::BTreeSet;
 
@@ -66,25 +67,27 @@ impl Revision {
         self.changes.iter().map(|change| change.kv.key.len() + change.kv.value.len() + size_of::<Change>()).sum()
     }
 
-    /// Whether a plain transaction cannot replay the revision, because it has too many changes or changes a key more
-    /// than once. Such a revision is sent alone, with [`Revision::complex_transaction`].
+    /// Whether the revision has more than `OPS_MAX` changes, or changes a key more than once. A plain list of puts and
+    /// deletes cannot replay such a revision. Its transaction comes from [`Revision::complex_transaction`], and must be
+    /// the only one in flight.
     pub fn is_complex(&self) -> bool {
         self.changes.len() > OPS_MAX || self.changes.iter().any(|change| change.is_superseded)
     }
 
-    /// The change whose key is tested to see whether this revision has been applied: the first put, or else the first
-    /// delete. Only the last change of each key counts, because only its result can be read.
+    /// Returns the witness: the change whose key shows whether this revision has been applied. The witness is the first
+    /// put, or the first delete if there is no put. If a key changes more than once, only its last change is
+    /// considered, because the results of the earlier changes cannot be read.
     pub fn witness(&self) -> &Change {
         let lasting = self.changes.iter().filter(|change| !change.is_superseded);
         lasting.min_by_key(|change| change.is_delete).expect("the last change is not superseded")
     }
 
-    /// Builds the transaction for this revision. Its comparisons fail if it has already been applied, or if `previous`
-    /// has not been applied yet. `previous` is the revision before it in the same batch (the transactions that are in
-    /// flight together), or `None` for the first of a batch.
+    /// Builds the transaction for this revision. The transaction fails if this revision has already been applied, or if
+    /// `previous` has not been applied yet. `previous` is the preceding revision in the same batch (the transactions
+    /// that are in flight together), or `None` for the first revision of a batch.
     ///
-    /// If the witness of `previous` is a delete, its key must exist in the new cluster when the batch is sent.
-    /// Otherwise the missing key would not prove that `previous` has been applied.
+    /// If the witness of `previous` is a delete, the deleted key must exist in the new cluster when the batch is sent.
+    /// Otherwise the absence of that key would not prove that `previous` has been applied.
     pub fn transaction(&self, previous: Option<&Self>) -> Txn {
         let after = previous.map(|previous| match previous.witness() {
             Change { kv, is_delete: true, .. } => Compare::missing(kv.key.clone()),
@@ -93,8 +96,8 @@ impl Revision {
         self.guarded(self.changes.iter().map(op).collect()).when(after)
     }
 
-    /// Builds the transaction for a revision that [is complex](Revision::is_complex). It replaces deletes of
-    /// neighbouring keys by range deletes, and nests transactions if there are still too many operations. It reads from
+    /// Builds the transaction for a revision that [is complex](Revision::is_complex). Replaces deletes of neighbouring
+    /// keys by range deletes, and nests transactions if there are still too many operations. This method reads from
     /// `cluster`, the new cluster, which must be at the previous revision.
     pub async fn complex_transaction(&self, cluster: &Client) -> Result<Txn, ClientError> {
         let mut ops = Vec::new();
@@ -139,8 +142,9 @@ impl Revision {
         Ok(self.guarded(ops))
     }
 
-    /// Returns the id of a lease in `cluster` whose keys are exactly those that this revision deletes, if there is one.
-    /// Revoking that lease replays the revision, even if the keys would not fit into one request.
+    /// Looks in `cluster`, the new cluster, for a lease that has exactly the keys that this revision deletes. Returns
+    /// the id of that lease, or `None` if there is no such lease or if the revision contains a put. Revoking that lease
+    /// replays the revision, even if the keys would not fit into one request.
     pub async fn ended_lease(&self, cluster: &Client) -> Result<Option<i64>, ClientError> {
         let first = cluster.kv().get(KeyRange::Key(self.changes[0].kv.key.clone())).await?.kvs.pop();
         let Some(id) = first.map(|kv| kv.lease).filter(|id| *id != 0) else { return Ok(None) };

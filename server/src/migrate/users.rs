@@ -1,9 +1,10 @@
-//! Copies users and roles for `daymark migrate`. The new cluster gets them with its initial snapshot, but they may
-//! change in the old cluster afterwards, and no watch reports that.
+//! Copies users and roles from the old cluster to the new cluster for `daymark migrate`. The new cluster is restored
+//! from a snapshot of the old one, so it starts with the same users and roles. But users and roles may change in the
+//! old cluster afterwards, and no watch reports such changes.
 //!
-//! So before the clients switch over, [`Users::copy`] checks for changes. If there are any, it takes another snapshot
-//! of the old cluster, because only a snapshot has the password hashes, and applies the differences through the Auth
-//! API.
+//! So before the clients switch to the new cluster, [`Users::copy`] checks for changes. If there are any, that method
+//! takes another snapshot of the old cluster, because only a snapshot has the password hashes. The method then applies
+//! the differences to the new cluster through the Auth API.
 
 use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -29,13 +30,13 @@ pub struct Users {
 }
 
 impl Users {
-    /// Records that the new cluster has the users and roles `auth`, which were read from a snapshot.
+    /// Records that the new cluster has the users and roles in `auth`. The caller has read `auth` from a snapshot.
     pub fn copied(auth: StoredAuth) -> Self {
         Self { version: Some(source::auth_version_of(auth.revision, auth.is_enabled)), copied: Some(auth) }
     }
 
-    /// Whether the users and roles of the cluster `old` are unchanged since [`Users::copy`]. Always true for etcd 3.4,
-    /// which cannot tell.
+    /// Whether the users and roles of the cluster `old` are unchanged since [`Users::copy`]. Always true if `old` runs
+    /// etcd 3.4, which lacks the `AuthStatus` call that reveals such changes.
     pub async fn are_current(&self, old: &Client) -> anyhow::Result<bool> {
         Ok(source::auth_version(old).await?.is_none_or(|version| Some(version) == self.version))
     }

@@ -1,8 +1,9 @@
-//! Serves one client connection from its first byte to its end. A net thread (one of the threads that serve clients)
-//! runs [`serve`] as a task for each connection that it is given.
+//! Serves one client connection from its first byte to its end. Each connection belongs to one net thread (one of the
+//! threads that serve clients). That thread runs [`serve`] as a task for the connection.
 //!
-//! The task performs the TLS handshake if the connection is encrypted, tells HTTP/2 from HTTP/1 by the first bytes, and
-//! runs the matching HTTP server. On HTTP/2, [`ClientStreams`] then sends each request to gRPC or to plain HTTP.
+//! The task performs the TLS handshake if the connection is encrypted. It then reads the first bytes to distinguish
+//! HTTP/2 from HTTP/1, and runs the matching HTTP server. On HTTP/2, [`ClientStreams`] passes each request either to
+//! the gRPC server or to the code for other HTTP requests.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -22,8 +23,8 @@ use super::thread::NetThread;
 use super::{grpc, http, http2};
 use crate::error::Error;
 
-/// Serves one connection until it closes or the member stops. The connection is closed at once if its listener does not
-/// serve the protocol that the client speaks.
+/// Serves one connection until it closes or the member stops. Some ports serve only gRPC, and some only other HTTP. The
+/// connection is closed at once if its port does not serve the protocol that the client speaks.
 pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted) {
     let mut stopping = thread.stopping.clone();
     let identified = tokio::select! {
@@ -83,8 +84,9 @@ async fn first_bytes(socket: &mut Socket) -> Option<Bytes> {
     Some(bytes.freeze())
 }
 
-/// The service that the HTTP/2 server calls for each new stream of one client connection. It passes the request to gRPC
-/// or to plain HTTP. `D` is the type of the [`Handler`].
+/// The HTTP/2 server calls this service for each new stream of one client connection. The service passes the stream's
+/// request either to the gRPC server or to the code for other HTTP requests. `D` is the type of the [`Handler`], which
+/// serves the decoded requests.
 pub(crate) struct ClientStreams<D> {
     /// The net thread that serves the connection.
     pub thread: Rc<NetThread<D>>,

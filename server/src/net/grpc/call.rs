@@ -1,7 +1,8 @@
-//! The life cycle of one RPC, shared by the gRPC server and the JSON gateway. After parsing the request headers, they
-//! open a [`Call`] and run it with [`Call::unary`] or [`Call::stream`]. The call decodes the protobuf request, passes
-//! it to the [`Handler`], which implements the services, and returns encoded responses for the transport to send. It
-//! also enforces the deadline, updates the metrics, and logs slow requests.
+//! The life cycle of one RPC. Two transports share this code: the gRPC server and the JSON gateway. A transport parses
+//! the request headers, opens a [`Call`], and runs the call with [`Call::unary`] or [`Call::stream`]. The call decodes
+//! the protobuf request and passes it to the [`Handler`], which implements the API. The call then encodes the
+//! responses, and the transport sends them. The call also enforces the deadline, updates the metrics, and logs slow
+//! requests.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -33,8 +34,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// The size of the queue of a stream with small responses, such as lease renewals. One response may exceed it.
 const SMALL_ANSWERS_QUEUE_BYTES_MAX: usize = 4 * 1024;
 
-/// The request messages of a streaming call, as protobuf bytes without gRPC's length prefix. If there is an error, it
-/// is the last item.
+/// The request messages of a streaming call, as protobuf bytes without gRPC's length prefix. No item follows an error.
 pub(crate) type MessageStream = LocalBoxStream<'static, Result<Bytes, Error>>;
 
 /// A call in progress. Metrics count it as started when it is opened, and as handled when it ends. A call that is
@@ -67,8 +67,8 @@ impl<D: Handler> Drop for Call<D> {
 
 impl<D: Handler> Call<D> {
     /// Creates a call of the method `rpc` and counts it as started. `context` describes the client. `timeout` is the
-    /// client's timeout, if it has set one, and counts from `started`. `thread` is the state of the thread that serves
-    /// the connection.
+    /// timeout that the client has set, if any. The call's deadline is `started` plus `timeout`. `thread` is the state
+    /// of the thread that serves the connection.
     pub fn open(
         thread: &Rc<NetThread<D>>,
         rpc: Rpc,
@@ -129,7 +129,7 @@ impl<D: Handler> Call<D> {
         status
     }
 
-    /// Serves a unary call: waits for the request `message` and has the handler answer it. Returns the encoded response
+    /// Serves a unary call: waits for the request `message` and passes it to the handler. Returns the encoded response
     /// with gRPC's length prefix, or the error status.
     #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
     pub fn unary(
@@ -231,8 +231,9 @@ impl<D: Handler> Call<D> {
         Ok(request)
     }
 
-    /// Begins a streaming call with the client's `messages`; a server-streaming call has exactly one. Returns an error
-    /// status if the deadline has passed, the thread has too many streams, or the method is not served.
+    /// Begins a streaming call with the client's `messages`. In a server-streaming call, the client sends exactly one
+    /// message. Returns an error status if the deadline has passed, the thread has too many streaming calls, or the
+    /// member does not serve the method.
     pub fn stream(self, messages: MessageStream) -> Result<StreamingCall<D>, Status> {
         if self.is_late() {
             return Err(self.refuse(Error::DeadlineExceeded));
@@ -286,8 +287,9 @@ const NOT_BEGUN: &[Code] = &[
 /// The codes of writes that could not be proposed, for example without a leader.
 const NOT_PROPOSED: &[Code] = &[Code::Canceled, Code::DeadlineExceeded];
 
-/// A streaming call in progress. The transport runs the service with [`Self::poll_service`], sends the responses that
-/// it gets from [`Self::take`], and finally calls [`Self::end`]. Dropping the call cancels it.
+/// A streaming call in progress. The call owns a future, its service, which reads the requests and queues the
+/// responses. The transport runs the service with [`Self::poll_service`], fetches the responses with [`Self::take`] and
+/// sends them, and finally calls [`Self::end`]. Dropping the call cancels it.
 pub(crate) struct StreamingCall<D: Handler> {
     call: Call<D>,
     sink: Sink,
@@ -312,8 +314,8 @@ impl<D: Handler> StreamingCall<D> {
         }
     }
 
-    /// Whether the service has given up on a client that does not read. The transport must then end the call without
-    /// sending the queued messages.
+    /// Whether the service has abandoned the call because the client does not read the responses. The transport must
+    /// then end the call without sending any more responses.
     pub fn is_given_up(&self) -> bool {
         self.sink.is_given_up()
     }
@@ -323,8 +325,8 @@ impl<D: Handler> StreamingCall<D> {
         self.sink.has_message()
     }
 
-    /// Takes the next queued response, or the result of the call once all responses are taken. If there is neither,
-    /// returns `Pending` and wakes the task later.
+    /// Takes the next queued response. After the last response, returns the result of the call. If neither is ready
+    /// yet, returns `NextMessage::Pending`; the task is woken when one of them is ready.
     pub fn take(&mut self, cx: &mut task::Context<'_>) -> NextMessage {
         let taken = self.sink.take(cx.waker());
         if let NextMessage::Message(parts) = &taken {
@@ -333,7 +335,7 @@ impl<D: Handler> StreamingCall<D> {
         taken
     }
 
-    /// Counts the end of the call and returns its status. `end` is the result that [`Self::take`] has returned.
+    /// Counts the call as handled in the metrics, and returns its status. `end` is the result from [`Self::take`].
     pub fn end(mut self, end: Result<(), Error>) -> Status {
         let status = end.map_or_else(Status::from, |()| Status::OK);
         self.call.count_end(status.code);

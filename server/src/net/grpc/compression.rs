@@ -2,8 +2,8 @@
 //! header `grpc-encoding: gzip`, its requests pass through [`Inflater`] and its responses through [`deflate`]. All
 //! functions take and return bare messages, without gRPC's five-byte prefix.
 //!
-//! A few compressed kilobytes can expand to megabytes, so both the size of each decompressed message and the memory of
-//! all of them are limited.
+//! A few compressed kilobytes can expand to megabytes. So there are two limits: one on the size of each decompressed
+//! message, and one on the total memory of the large decompressed messages of a thread.
 
 use std::io::{ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -25,7 +25,8 @@ const HEAD_BYTES: usize = 10;
 /// The largest message that is decompressed on the net thread. The bound holds for both its compressed and its
 /// decompressed size.
 const INFLATE_BYTES_INLINE: usize = 32 << 10;
-/// The largest message that is compressed. Compressing a larger one would delay the other connections of the thread.
+/// The size of the largest message that `deflate` compresses. Compression runs on the thread that serves the
+/// connection, so a larger message would delay the other connections of that thread.
 pub(super) const DEFLATE_BYTES_MAX: usize = 256 << 10;
 
 /// Decompresses a message on the calling thread. Fails if the data is not valid gzip, or if the result is larger than
@@ -48,8 +49,9 @@ pub(crate) fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Erro
 }
 
 /// Decompresses the messages of one net thread (a thread that serves client connections). Small messages are
-/// decompressed on that thread, large ones on Tokio's blocking pool, one at a time. A large message counts against a
-/// memory limit until the last reference to its bytes is dropped. Clones share that limit.
+/// decompressed on that thread, large ones on Tokio's blocking pool, one at a time. A message is large if it exceeds
+/// `INFLATE_BYTES_INLINE` before or after decompression. A large message counts against a memory limit until the last
+/// reference to its bytes is dropped. The clones of an `Inflater` share that limit.
 #[derive(Clone)]
 pub(crate) struct Inflater {
     /// Has one permit, which the large message that is being decompressed holds.
@@ -65,8 +67,8 @@ impl Default for Inflater {
 }
 
 impl Inflater {
-    /// Decompresses a message, and fails like the function [`inflate()`]. A large message first waits until there is
-    /// memory for it.
+    /// Decompresses a message. Fails in the same cases as the free function [`inflate()`]. For a large message, this
+    /// method first waits until the memory limit leaves room for the result.
     pub async fn inflate(self, compressed: Bytes, bytes_max: usize) -> Result<Bytes, Error> {
         let bytes_inline = bytes_max.min(INFLATE_BYTES_INLINE);
         if compressed.len() <= bytes_inline {
@@ -113,8 +115,8 @@ fn check_head(compressed: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-/// Compresses a message. Returns `None` for messages that are sent uncompressed: empty ones, as in grpc-go, and large
-/// ones.
+/// Compresses a message. Returns `None` if the message is empty or larger than `DEFLATE_BYTES_MAX`. The caller then
+/// sends the message uncompressed. grpc-go does not compress empty messages either.
 pub(crate) fn deflate(message: &[u8]) -> Option<Bytes> {
     if message.is_empty() || message.len() > DEFLATE_BYTES_MAX {
         return None;

@@ -22,8 +22,8 @@ use crate::net::partial_requests::{PARTIAL_REQUEST_OVERHEAD_BYTES, PartialReques
 /// The length of the prefix before each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// Splits a request body into messages and decompresses them. A call with a single request uses [`Self::only_message`];
-/// other calls use the reader as a `Stream`.
+/// Splits a request body into messages and decompresses them. If the client sends a single message, the caller uses
+/// [`Self::only_message`]. If the client streams messages, the caller uses the reader as a `Stream`.
 pub(crate) struct MessageReader {
     body: RecvStream,
     /// Received bytes that are not taken yet. A client cannot make the buffer large by announcing a long message: that
@@ -64,8 +64,9 @@ impl Inflating {
 }
 
 impl MessageReader {
-    /// Creates a reader that refuses messages larger than `message_bytes_max`. Without an `inflater`, it also refuses
-    /// compressed messages. `all` limits the memory of all incompletely received requests on the calling thread.
+    /// Creates a reader that refuses messages larger than `message_bytes_max`. Without an `inflater`, which does the
+    /// decompression, the reader also refuses compressed messages. `all` limits the total memory of the calling
+    /// thread's requests whose bodies are still arriving.
     pub fn new(
         body: RecvStream,
         message_bytes_max: usize,
@@ -84,7 +85,7 @@ impl MessageReader {
         }
     }
 
-    /// Refuses messages larger than `message_bytes` from now on. This never raises the bound.
+    /// Refuses messages larger than `message_bytes` from now on. If the reader's limit is already lower, it stays.
     pub fn accept_at_most(&mut self, message_bytes: usize) {
         self.message_bytes_max = self.message_bytes_max.min(message_bytes);
     }
@@ -158,10 +159,10 @@ impl MessageReader {
     }
 
     /// Reads the request of a unary or server-streaming call. Fails unless the body has exactly one message. To check
-    /// that, it waits for the end of the body, which some clients send in an empty frame after the message.
+    /// that, the reader waits for the end of the body. Some clients end the body with a separate, empty HTTP/2 frame.
     ///
-    /// The future is boxed, so that it does not enlarge the usual calls, whose message arrives at once and needs no
-    /// reader.
+    /// Most calls need no reader, because their whole message arrives at once. The returned future is boxed, so that it
+    /// does not enlarge the futures of those calls.
     pub fn only_message(mut self) -> LocalBoxFuture<'static, Result<Received, Error>> {
         let none = "cardinality violation: received no request message from non-client-streaming RPC";
         let several = "cardinality violation: received multiple request messages for non-client-streaming RPC";
@@ -255,8 +256,8 @@ pub(crate) fn is_whole_message(body: &[u8], message_bytes_max: usize) -> bool {
     length == message.len() && length <= message_bytes_max
 }
 
-/// Decodes a protobuf message without a prefix. If the input is a `Bytes`, the byte fields of the message share its
-/// memory; from a `&[u8]` they are copied.
+/// Decodes a protobuf message that has no prefix. If the input is a `Bytes`, the byte fields of the message share the
+/// input's memory. If the input is a `&[u8]`, those fields are copied.
 pub(crate) fn decode<M: Message + Default>(bytes: impl Buf) -> Result<M, Error> {
     M::decode(bytes).map_err(|error| malformed(&error))
 }
@@ -273,7 +274,7 @@ pub(crate) fn encode(message: &impl Message) -> Bytes {
     encode_with(message.encoded_len(), |bytes| message.encode_raw(bytes))
 }
 
-/// Returns a prefix followed by the message that `encode` appends, which must have exactly `length` bytes.
+/// Returns a message with its prefix. The closure `encode` must append the message, exactly `length` bytes long.
 pub(crate) fn encode_with(length: usize, encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     // A `BytesMut` would be slower, because it takes a call for each byte of a number.
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
@@ -288,8 +289,8 @@ pub(crate) fn put_prefix(bytes: &mut impl BufMut, length: usize) {
     bytes.put_u32(length as u32);
 }
 
-/// Takes an uncompressed message with its prefix, and returns it compressed with gzip and with a new prefix. Empty and
-/// very large messages are returned unchanged.
+/// Takes an uncompressed message with its prefix. Returns the message compressed with gzip, behind a new prefix. A
+/// message that is empty or larger than `DEFLATE_BYTES_MAX` is returned unchanged.
 pub(crate) fn compressed(framed: &Bytes) -> Bytes {
     let Some(message) = compression::deflate(&framed[PREFIX_BYTES..]) else { return framed.clone() };
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + message.len());
