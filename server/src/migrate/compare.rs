@@ -25,7 +25,7 @@ pub async fn all_keys(old: &Client, new: &Client, revision: i64) -> anyhow::Resu
     loop {
         let options = GetOptions { revision, limit: limit as i64, ..GetOptions::default() };
         let copy = new.kv().get_with(KeyRange::From(start.clone()), options).await.context("the new cluster")?;
-        // etcd walks through a whole range to count it, whatever the limit. So the old cluster gets a range with an end.
+        // etcd walks through a whole range to count it, whatever the limit. So the old cluster gets a bounded range.
         let end = copy.kvs.last().filter(|_| copy.more).map(|last| Bytes::from([&last.key[..], &[0]].concat()));
         let range = end.clone().map_or(KeyRange::From(start.clone()), |end| KeyRange::Between(start, end));
         let options = GetOptions { revision, limit: limit as i64 + 1, ..GetOptions::default() };
