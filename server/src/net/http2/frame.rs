@@ -1,12 +1,12 @@
 //! The wire format of HTTP/2 frames (RFC 9113, 4 and 6): constants, error codes, and functions without state. The code
-//! that receives frames parses them with [`FrameHeader::read`]. The code that sends frames appends them to a
+//! that receives frames parses their headers with [`FrameHeader::read`]. The code that sends frames appends them to a
 //! connection's write buffer with the `put` functions.
 
 /// The length of a frame header.
 pub(super) const FRAME_HEADER_BYTES: usize = 9;
-/// The largest payload that this server accepts. It sends no larger one unless the client allows it.
+/// The largest payload that this server accepts. The server sends larger payloads only if the client allows them.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 16_384;
-/// The largest payload that the protocol allows.
+/// The highest value that the protocol allows for `SETTINGS_MAX_FRAME_SIZE`, the limit on a frame's payload.
 pub(super) const PAYLOAD_BYTES_LIMIT: usize = (1 << 24) - 1;
 /// The largest flow-control window.
 pub(super) const WINDOW_MAX: i64 = (1 << 31) - 1;
@@ -61,7 +61,7 @@ impl Reason {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionError {
     pub reason: Reason,
-    /// The debug data of the GOAWAY frame, which is also logged.
+    /// A description of the error. The server logs it and sends it as the debug data of the GOAWAY frame.
     pub message: &'static str,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Reads the frame header at the start of `bytes`. Returns `None` if it is incomplete.
+    /// Reads the frame header at the start of `bytes`. Returns `None` if the header is incomplete.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let [a, b, c, kind, flags, d, e, f, g] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = u32::from_be_bytes([0, a, b, c]) as usize;

@@ -1,12 +1,12 @@
 //! The header fields of an HTTP/2 request. The code that receives frames adds each decoded field to a [`Head`], which
-//! validates it by the rules of HTTP/2 (RFC 9113, 8.2 and 8.3). The service that answers the request then reads the
-//! method, the path and the other fields from it. Only the pseudo-header fields and `content-length` are interpreted
-//! here.
+//! validates the field by the rules of HTTP/2 (RFC 9113, 8.2 and 8.3). The service that answers the request then reads
+//! the method, the path and the other fields from the `Head`. Only the pseudo-header fields and `content-length` are
+//! interpreted here.
 
 use std::ops::Range;
 
-/// The largest size of all header fields of a request, after decoding. This leaves ample room for the largest ordinary
-/// field, a JSON web token of up to 8 KiB.
+/// The largest size of all header fields of a request, after decoding. This leaves ample room for the largest field
+/// that clients normally send, a JSON web token of up to 8 KiB.
 pub(super) const HEADER_LIST_BYTES_MAX: usize = 64 * 1024;
 /// What each field counts in addition to its name and value (RFC 9113, 6.5.2).
 const FIELD_OVERHEAD: usize = 32;
@@ -35,13 +35,13 @@ const PATH: usize = 2;
 const AUTHORITY: usize = 3;
 
 impl Head {
-    /// An empty head with enough capacity for the fields of ordinary clients.
+    /// An empty `Head` with enough capacity for the fields of a typical request.
     pub(super) fn with_room() -> Self {
         Self { text: Vec::with_capacity(256), fields: Vec::with_capacity(8), ..Self::default() }
     }
 
-    /// Adds the next field. If it is invalid, [`Self::check_request`] and [`Self::check_trailers`] report that later.
-    /// Fields beyond [`HEADER_LIST_BYTES_MAX`] are counted but not stored.
+    /// Adds the next field. If the field is invalid, [`Self::check_request`] and [`Self::check_trailers`] report that
+    /// later. Once the total size exceeds [`HEADER_LIST_BYTES_MAX`], fields add to that size but are not stored.
     pub(super) fn add(&mut self, name: &[u8], value: &[u8]) {
         self.size = self.size.saturating_add(name.len() + value.len() + FIELD_OVERHEAD);
         if self.is_too_large() {
@@ -159,7 +159,7 @@ impl Head {
         self.pseudo(AUTHORITY)
     }
 
-    /// The names and values of all fields except the pseudo-fields.
+    /// The names and values of all fields except the pseudo-header fields.
     pub fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.fields.iter().map(|(name, value)| (self.at(name), self.at(value)))
     }

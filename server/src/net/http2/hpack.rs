@@ -1,6 +1,6 @@
 //! HPACK, the compression of HTTP/2 headers (RFC 7541). Each connection has a [`Decoder`], which turns the header
 //! blocks of requests into names and values. The code that builds responses encodes their headers with [`put_field`].
-//! The encoder uses only the static table, so its output can be computed once and sent on any connection.
+//! That function uses only HPACK's static table, so its output can be computed once and sent on any connection.
 
 use std::collections::VecDeque;
 
@@ -13,8 +13,8 @@ const ENTRY_OVERHEAD: usize = 32;
 /// A block whose decoded fields are larger ends the connection, not only its request. Otherwise a small block could
 /// cost much CPU time: a field of two bytes can refer to a name of four kilobytes, which the decoder copies.
 const DECODED_BYTES_MAX: usize = 4 * HEADER_LIST_BYTES_MAX;
-/// A size update that sets the dynamic table to zero bytes. The first header block to a client begins with it, which
-/// satisfies any limit that the client has set for the table's size.
+/// The HPACK instruction that sets the size of the dynamic table to zero. The server begins its first header block on
+/// each connection with this instruction. A size of zero satisfies any limit that the client has set for the table.
 pub(super) const TABLE_SIZE_ZERO: u8 = 0x20;
 
 /// The error for a malformed header block, with a description of the fault. The connection must be closed, because the
@@ -22,7 +22,8 @@ pub(super) const TABLE_SIZE_ZERO: u8 = 0x20;
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct BadBlock(pub &'static str);
 
-/// Decodes the header blocks of one connection, in their order.
+/// Decodes the header blocks of one connection. The blocks must be decoded in the order of their arrival, because each
+/// block may change the dynamic table, a list of recent fields to which later blocks refer.
 pub(super) struct Decoder {
     table: Table,
     /// The largest table that the client may choose.
@@ -41,8 +42,8 @@ impl Default for Decoder {
 
 impl Decoder {
     /// Calls `field` with the name and value of each field in `block`. Returns true if the whole block was decoded.
-    /// Returns false if decoding stopped early because the fields exceed `DECODED_BYTES_MAX`; the connection must then
-    /// be closed.
+    /// Returns false if decoding stopped early because the total size of the decoded fields exceeds
+    /// `DECODED_BYTES_MAX`; the connection must then be closed.
     pub fn decode(&mut self, block: &[u8], mut field: impl FnMut(&[u8], &[u8])) -> Result<bool, BadBlock> {
         let (mut rest, mut has_fields, mut size) = (block, false, 0);
         while let Some(first) = rest.first().copied() {

@@ -1,6 +1,6 @@
 //! Decodes the Huffman code with which clients compress header names and values (RFC 7541, appendix B). The HPACK
-//! decoder calls [`decode`] for each such string. Decoding looks up four bits at a time in a table that is built at
-//! compile time. There is no encoder, because the headers of responses are short.
+//! decoder calls [`decode`] for each such string. `decode` reads four bits at a time and looks them up in a table. The
+//! table is built at compile time. There is no encoder, because the headers of responses are short.
 
 /// The length of the code of each symbol, in bits. The code is canonical: codes of the same length increase with their
 /// symbols, and the first code of each length follows the last shorter one.
@@ -46,7 +46,7 @@ static STEPS: [[Step; 16]; NODES] = steps();
 /// EOS begins.
 static ENDS: [bool; NODES] = ends();
 
-/// Decodes `bytes` and appends the result to `out`. Returns false if they are invalid.
+/// Decodes `bytes` and appends the result to `out`. Returns false if `bytes` is not a valid Huffman-coded string.
 pub(super) fn decode(bytes: &[u8], out: &mut Vec<u8>) -> bool {
     let mut node = 0;
     for byte in bytes {

@@ -1,9 +1,9 @@
 //! Limits how often a client may send HTTP/2 PING frames, by the rules of grpc-go's keepalive enforcement. The
-//! connection reports each PING to its [`PingPolicy`], and closes with a GOAWAY if there are too many.
+//! connection reports each PING to its [`PingPolicy`], and closes with a GOAWAY frame if the client pings too often.
 
 use std::time::{Duration, Instant};
 
-/// The debug data of the GOAWAY after too many pings. gRPC clients recognize it and then ping less often.
+/// The debug data of the GOAWAY after too many pings. gRPC clients recognize this text and then ping less often.
 pub(super) const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
 /// The least interval of pings, if none is configured.
@@ -21,15 +21,15 @@ pub(crate) struct PingPolicy {
 }
 
 impl PingPolicy {
-    /// Allows one ping per `interval` while a call is open, and one every two hours otherwise. An `interval` of zero
-    /// means the default of five minutes.
+    /// Allows one ping per `interval` while the connection has an open stream (a call), and one every two hours
+    /// otherwise. An `interval` of zero means the default of five minutes.
     pub fn new(interval: Duration) -> Self {
         Self { interval: if interval.is_zero() { INTERVAL_DEFAULT } else { interval }, last: None, strikes: 0 }
     }
 
     /// Records a ping, and returns true if the client has now pinged too often. `has_calls` says whether the connection
     /// has open streams. `has_answered` says whether the server has sent headers or data since the previous ping; if
-    /// so, the ping is always allowed and the count starts again.
+    /// so, the ping is always allowed and the count of early pings returns to zero.
     pub(super) fn is_excessive(&mut self, now: Instant, has_calls: bool, has_answered: bool) -> bool {
         let last = self.last.replace(now);
         if has_answered {

@@ -1,7 +1,7 @@
 //! The receiving half of the HTTP/2 protocol (RFC 9113). The connection passes the bytes that it has read to
 //! [`Receiver::next`]. The receiver parses and validates the frames, updates the connection's [`Streams`], and returns
-//! an [`Event`] for whatever the connection must act on, such as a new request. It also detects clients that flood the
-//! server with frames. It does no I/O and reads no clock.
+//! an [`Event`] for whatever the connection must act on, such as a new request. The receiver also detects clients that
+//! flood the server with frames. It does no I/O and reads no clock.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -17,8 +17,8 @@ pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 // A client that exceeds one of the limits below loses its connection. Each is far above what official clients do.
 
-/// How many streams a client may cancel in a second, in addition to the number that were open when the second began.
-/// The limit is high because thousands of calls may reach their deadline together.
+/// Limits how many streams a client may cancel in one second. The client may cancel this many, plus as many as were
+/// open at the start of that second. The limit is high because thousands of calls may reach their deadline together.
 pub(super) const CANCELLED_STREAMS_MAX: usize = 10_000;
 /// After a pause of the server, the cancellations of several seconds arrive at once. So the limit grows with the length
 /// of the pause, up to this many seconds.
@@ -30,8 +30,9 @@ pub(super) const EMPTY_FRAMES_MAX: usize = 10_000;
 /// The most SETTINGS frames that a client may send in a second. Clients send one, and a few more while they measure
 /// their bandwidth.
 pub(super) const SETTINGS_FRAMES_MAX: usize = 1000;
-/// The most updates of stream windows that a client may cause in a second by raising its initial window. Each raise
-/// updates all open streams, at some 20 ns a stream. The limit thus keeps this work to about 40 ms a second.
+/// Limits the work that a client causes by raising `SETTINGS_INITIAL_WINDOW_SIZE`. After each raise, the server checks
+/// the send window of every open stream. This is the most such checks in a second. One check takes about 20 ns. The
+/// limit thus keeps this work to about 40 ms a second.
 pub(super) const WINDOW_UPDATES_MAX: usize = 2_000_000;
 /// The maximum size of a header block before it is decoded.
 const HEADER_BLOCK_BYTES_MAX: usize = 256 * 1024;
@@ -102,9 +103,9 @@ impl Receiver {
         }
     }
 
-    /// Consumes frames from `read` until one results in an event, and returns that event. Returns `None` if more bytes
+    /// Consumes frames from `read` until a frame causes an event, and returns that event. Returns `None` if more bytes
     /// are needed, and an error if the connection must be closed. Replies that the protocol requires, such as
-    /// acknowledgements, are written to `streams.out`.
+    /// acknowledgements, are written to `streams.out`, the connection's write buffer.
     ///
     /// `second` is the current time in whole seconds on a monotonic clock. It is used for the rate limits.
     pub fn next<T: Owner>(&mut self, streams: &mut Streams<T>, read: &mut BytesMut, second: u64) -> Outcome<T> {

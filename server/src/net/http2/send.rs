@@ -1,9 +1,9 @@
-//! The sending half of the HTTP/2 protocol: the methods of [`Streams`] that turn responses into frames. The connection
-//! and the tasks that serve its streams call them. The frames go into a write buffer, the [`FrameWriter`], which the
-//! connection writes to the socket.
+//! The sending half of the HTTP/2 protocol: the methods of [`Streams`] that turn responses into frames. These methods
+//! are called by the connection and by the services, the code that answers the requests. The frames go into a write
+//! buffer, the [`FrameWriter`], which the connection writes to the socket.
 //!
-//! Data enters the buffer at once if the flow-control windows and the size of the buffer allow it. Otherwise it waits
-//! in the [`Queue`] of its stream. Streams with a queue are served round-robin, one frame each.
+//! Data enters the buffer at once if the flow-control windows and the size of the buffer allow it. Otherwise the data
+//! waits in the [`Queue`] of its stream. Streams with a queue are served round-robin, one frame each.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -26,13 +26,13 @@ pub(super) const SEND_ORDER_SLACK: usize = 64;
 /// Header fields, encoded by [`hpack::put_field`].
 pub(crate) type Fields = Cow<'static, [u8]>;
 
-/// The part of a response that waits to be sent. It always contains data: headers and trailers are not subject to flow
-/// control, and wait only behind data.
+/// The part of a response that waits to be sent. A queue always contains body data. Headers and trailers are not
+/// subject to flow control, so trailers wait here only if data precedes them.
 #[derive(Default)]
 pub(super) struct Queue {
     pieces: VecDeque<Bytes>,
     end: Option<End>,
-    /// The reservation for `pieces` in the member's memory budget for responses.
+    /// The reservation for `pieces` in the server's memory budget for responses.
     share: Option<Share>,
     /// The queue already existed at the last call of [`Streams::unread_answers`].
     is_old: bool,
@@ -67,12 +67,12 @@ impl FrameWriter {
         self.bytes.len()
     }
 
-    /// Exchanges the buffer with `empty`, which then holds the buffered frames.
+    /// Exchanges the buffer with the vector `empty`. Afterwards that vector holds the buffered frames.
     pub fn swap(&mut self, empty: &mut Vec<u8>) {
         std::mem::swap(&mut self.bytes, empty);
     }
 
-    /// Whether headers or data were written since the last call.
+    /// Whether headers or data were written since the last call of this method.
     pub fn take_has_answered(&mut self) -> bool {
         std::mem::take(&mut self.has_answered)
     }
@@ -98,8 +98,9 @@ impl FrameWriter {
 }
 
 impl<T: Owner> Streams<T> {
-    /// Sends a whole response: the encoded headers `head`, the body `data`, and `trailers`. `share` is the reservation
-    /// for `data` in the member's memory budget for responses, and is kept for as long as `data` is queued.
+    /// Sends a whole response: the encoded headers `head`, the body `data`, and `trailers`. The server has a memory
+    /// budget that limits the total size of its responses. `share` is the reservation for `data` in that budget, and is
+    /// kept for as long as `data` is queued.
     pub fn send_response(&mut self, stream: u32, head: &[u8], data: Bytes, trailers: Fields, share: Option<Share>) {
         if !self.is_open(stream) {
             return;
@@ -156,9 +157,9 @@ impl<T: Owner> Streams<T> {
         self.enqueue(stream, Bytes::new(), Some(End::Trailers(fields)), None);
     }
 
-    /// Discards the queued data of a response and ends it with the trailers `fields`, which are not subject to flow
-    /// control. RST_STREAM would be wrong here: it does not tell whether the request was carried out, and some clients
-    /// would repeat the request.
+    /// Discards the queued data of a response and ends it with the trailers `fields`. They are sent at once, because
+    /// trailers are not subject to flow control. RST_STREAM would be wrong here: that frame does not say whether the
+    /// request was carried out, and some clients would repeat the request.
     pub fn abort(&mut self, stream: u32, fields: Fields) {
         if let Some(state) = self.open.get_mut(&stream) {
             state.queue = None;
@@ -166,8 +167,8 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Returns how many bytes the service of a stream may pass to [`Self::send_data`] now: 0 while the stream has a
-    /// queue or its own window is closed, and `None` if the response has ended.
+    /// Returns how many bytes the service of a stream may pass to [`Self::send_data`] now. Returns 0 while the stream
+    /// has a queue or the stream's send window is exhausted. Returns `None` if the response has ended.
     pub fn room(&self, stream: u32) -> Option<usize> {
         let state = self.open.get(&stream).filter(|state| !state.is_answered)?;
         let window = state.send_credit + self.peer.initial_window;
@@ -182,9 +183,10 @@ impl<T: Owner> Streams<T> {
     /// Finds the responses ("answers") that must be aborted because the client does not read them. Returns their stream
     /// ids, each with the error for the client. The connection calls this periodically.
     ///
-    /// A response is chosen if it was already queued at the previous call, the memory budget for responses is running
-    /// low, and the whole connection has sent hardly any queued data since that call. Progress is measured for the
-    /// connection, because on a slow network many responses share a small rate.
+    /// A response is chosen if three conditions hold. It was already queued at the previous call of this method. The
+    /// memory budget for responses is more than half used. The whole connection has sent hardly any queued data since
+    /// the previous call. The last condition is about the connection, because on a slow network each single response
+    /// may advance very little.
     pub fn unread_answers(&mut self) -> Vec<(u32, Error)> {
         let is_reading = std::mem::take(&mut self.queued_bytes_sent) >= limits::ANSWER_PROGRESS_BYTES;
         let mut unread = Vec::new();
@@ -228,7 +230,7 @@ impl<T: Owner> Streams<T> {
     }
 
     /// Called after the send window of a stream has grown. If the window is open now, schedules the stream's queued
-    /// data, or tells its service that it may send more.
+    /// data, or wakes the stream's service if no data is queued.
     pub(super) fn on_window(&mut self, stream: u32) {
         let Some(state) = self.open.get_mut(&stream) else { return };
         if state.send_credit + self.peer.initial_window <= 0 {

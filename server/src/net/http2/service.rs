@@ -1,6 +1,6 @@
 //! The interface between the HTTP/2 server and the code that answers requests (gRPC and the HTTP endpoints). For each
 //! request, the connection calls [`Service::begin`] with the headers and the [`Body`]. The service either returns a
-//! future of the complete [`Answer`], as for a unary gRPC call, or streams the response from a task of its own.
+//! future of the complete [`Answer`], as for a unary gRPC call, or starts a separate task that streams the response.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -14,10 +14,10 @@ use crate::error::Error;
 
 /// Serves the streams of one connection.
 pub(crate) trait Service {
-    /// Begins to serve a request with the headers `head`, which arrived at `received_at`.
+    /// Begins to serve a request. `head` holds the request's headers, and `received_at` is the time of their arrival.
     ///
-    /// Returns the future of the response. The connection polls it, and drops it if the client cancels the request.
-    /// Returns `None` if the service has refused the request ([`Body::refuse`]) or answers it from a task
+    /// Returns the future of the response. The connection polls the future, and drops it if the client cancels the
+    /// request. Returns `None` if the service has refused the request ([`Body::refuse`]) or answers it from a task
     /// ([`Body::open`]).
     fn begin(
         &self,
@@ -26,12 +26,13 @@ pub(crate) trait Service {
         received_at: Instant,
     ) -> Option<impl Future<Output = Answer> + 'static>;
 
-    /// Returns the encoded headers of a response that reports `error` and has no body. The connection sends them in
-    /// place of an [`Answer`] that has to wait for the client, if there is no memory to keep it.
+    /// Returns the encoded headers of a response that reports `error` and has no body. An [`Answer`] that cannot be
+    /// sent at once must wait in memory. If the server's memory budget for responses has no room for the `Answer`, the
+    /// connection sends these headers instead.
     fn error_head(error: Error) -> Vec<u8>;
 
-    /// Returns encoded trailers that report `error`. The connection ends a response with them if the client does not
-    /// read it.
+    /// Returns encoded trailers that report `error`. If a client does not read a response, the connection may end that
+    /// response with these trailers.
     fn error_trailers(error: Error) -> Vec<u8>;
 }
 
@@ -44,7 +45,8 @@ pub(crate) enum Answer {
         head: &'static [u8],
         data: Bytes,
         trailers: &'static [u8],
-        /// Whether the call has changed no data. If so, an error may replace this response when memory is short.
+        /// Whether the call has changed no stored data. When memory is short, an error may replace this response. That
+        /// error invites the client to retry only if this flag is set.
         only_reads: bool,
     },
 }
@@ -61,31 +63,32 @@ pub(crate) struct Body<'a> {
 }
 
 impl Body<'_> {
-    /// The whole body, if it has been received.
+    /// The whole body, if all of it has been received.
     pub fn whole(&self) -> Option<&[u8]> {
         self.is_complete.then_some(&*self.received)
     }
 
-    /// Takes the body, which then stops counting against the flow-control windows. Call this only if [`Self::whole`] is
-    /// `Some`.
+    /// Takes the body and returns its bytes to the flow-control windows, so that the client may send more. Call this
+    /// only if [`Self::whole`] is `Some`.
     pub fn take(self) -> Bytes {
         self.connection.streams.borrow_mut().release(self.stream, self.received.len());
         self.received
     }
 
-    /// Refuses the request with a response that consists only of these header fields.
+    /// Refuses the request with a response that consists only of the HPACK-encoded headers `fields`.
     pub fn refuse(self, fields: &[u8]) {
         self.connection.streams.borrow_mut().send_head(self.stream, fields, true);
     }
 
-    /// Returns the body as a stream, for a unary call whose body may still be arriving.
+    /// Returns a reader of the body, for a unary call whose body may still be arriving.
     pub fn receive(self) -> RecvStream {
         RecvStream::new(self.pipe())
     }
 
-    /// Returns the body and the response as streams, for a task that serves the request. With
-    /// `receives_after_response`, the client may keep sending after the response has ended, and the stream is not
-    /// reset. This is for clients that read no response before they have sent their whole request.
+    /// Returns a reader of the body and a writer of the response, for a task that serves the request. If the response
+    /// ends before the request, the server normally resets the stream. With `receives_after_response`, the stream stays
+    /// open and the client may keep sending. This option is for clients that read no response before they have sent
+    /// their whole request.
     pub fn open(self, receives_after_response: bool) -> (RecvStream, SendStream) {
         let pipe = self.pipe();
         if receives_after_response {

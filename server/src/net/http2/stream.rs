@@ -26,18 +26,18 @@ use crate::net::listen::socket::REFUSED_BODY_BYTES_MAX;
 /// After a request has been answered, its stream is reset if the client sends nothing for this long.
 const REFUSED_BODY_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// The code that serves a stream. The connection stores this with each open stream, to pass on received data and to
-/// cancel the work.
+/// The code that serves a stream. The connection stores a `ServedBy` with each open stream, and uses it to deliver
+/// received data and to cancel the work.
 #[derive(Default)]
 pub(crate) enum ServedBy {
     /// No code needs the rest of the request.
     #[default]
     Nobody,
-    /// The request has not been passed to the service yet. The connection first handles all bytes that it has read,
-    /// because they may contain the rest of the body.
+    /// The request has not been passed to the service yet. The connection first handles all bytes that it has read from
+    /// the socket, because those bytes may contain the rest of the body.
     NotBegun { head: Box<Head>, body: Bytes },
-    /// A unary call, whose future the connection polls and `call` can abort. `body` is set if the service reads the
-    /// body as a stream, for example because it did not arrive together with the headers.
+    /// A unary call. The connection polls the call's future, and can abort that future with `call`. `body` is set if
+    /// the service reads the body as a stream, for example because the body did not arrive together with the headers.
     Call { call: AbortHandle, body: Option<Rc<Pipe>> },
     /// A separate task, such as that of a streaming call.
     Task(Rc<Pipe>),
@@ -52,7 +52,8 @@ impl Owner for ServedBy {
 }
 
 impl ServedBy {
-    /// If this is `NotBegun`, returns the headers and the body so far, and leaves `Nobody`. Otherwise changes nothing.
+    /// If `self` is `NotBegun`, returns the headers and the body received so far, and sets `self` to `Nobody`.
+    /// Otherwise changes nothing.
     pub(super) fn take_not_begun(&mut self) -> Option<(Box<Head>, Bytes)> {
         match std::mem::take(self) {
             Self::NotBegun { head, body } => Some((head, body)),
@@ -82,13 +83,14 @@ impl ServedBy {
 /// What a connection shares with the code that serves its streams.
 pub(crate) struct ConnectionHandle {
     pub streams: RefCell<Streams<ServedBy>>,
-    /// The waker of the connection's task. A service wakes it after queueing something to send.
+    /// The waker of the connection's task. A service wakes that task after queueing something to send.
     pub task: RefCell<Waker>,
-    /// The total number of bytes read from the socket. The keepalive check uses it to detect a silent client.
+    /// The total number of bytes read from the socket. The keepalive check uses this number to detect a silent client.
     pub received_bytes: Cell<u64>,
     /// Notified when the client has answered a PING.
     pub pong: Notify,
-    /// Notified when a unary response cannot be sent at once. This starts the checks for clients that do not read.
+    /// Notified when a unary response cannot be sent at once. The connection then checks periodically whether the
+    /// client reads its responses.
     pub answer_waits: Notify,
 }
 
@@ -137,7 +139,7 @@ impl Pipe {
     }
 
     /// Called by the connection to add received data. If `ends` is set, the data ends the request. Returns false if the
-    /// service has dropped the body. Then the connection releases the data at once.
+    /// service has dropped its `RecvStream`. In that case the connection releases the data at once.
     pub(super) fn push(&self, data: &[u8], ends: bool) -> bool {
         let mut state = self.state.borrow_mut();
         if state.is_unwanted {
@@ -189,8 +191,8 @@ impl Pipe {
     }
 }
 
-/// The body of a request. If this is dropped, the rest of the body is thrown away as it arrives, because other streams
-/// need the connection's window.
+/// The body of a request. After the `RecvStream` is dropped, the rest of the body is discarded and released as it
+/// arrives, because other streams need the connection's flow-control window.
 pub(crate) struct RecvStream(Rc<Pipe>);
 
 impl RecvStream {
@@ -225,8 +227,8 @@ impl RecvStream {
         self.0.send(|streams| streams.send_head(self.0.stream, &fields, false));
     }
 
-    /// Stops the automatic window updates of this stream. From now on, only [`Self::open_window`] lets the client send
-    /// more.
+    /// Changes flow control so that reading the body does not reopen this stream's receive window. From now on, only
+    /// [`Self::open_window`] lets the client send more.
     pub fn fix_window(&self) {
         self.0.connection.streams.borrow_mut().fix_window(self.0.stream);
     }
@@ -236,7 +238,7 @@ impl RecvStream {
         self.0.send(|streams| streams.open_window(self.0.stream, bytes));
     }
 
-    /// Whether the whole body has been taken.
+    /// Whether the service has read the whole body.
     pub fn is_end_stream(&self) -> bool {
         let state = self.0.state.borrow();
         state.has_ended && state.received.is_empty()
@@ -265,7 +267,8 @@ impl SendStream {
         Self { pipe, has_ended: false }
     }
 
-    /// Returns true if the stream was reset or the connection lost. Otherwise the task is woken when that happens.
+    /// Returns true if the stream was reset or the connection lost. Otherwise returns false, and the calling task is
+    /// woken when either happens.
     pub fn poll_cancelled(&mut self, cx: &mut Context<'_>) -> bool {
         let mut state = self.pipe.state.borrow_mut();
         keep(&mut state.writer, cx);
@@ -292,8 +295,8 @@ impl SendStream {
         self.has_ended |= ends;
     }
 
-    /// Sends data, or queues it without limit if flow control does not allow it yet; [`Self::poll_room`] provides the
-    /// back pressure. If `ends` is set, the data also ends the response.
+    /// Sends data. Data that cannot be sent yet is queued. The queue has no limit, so the caller should first wait for
+    /// [`Self::poll_room`]. If `ends` is set, the data also ends the response.
     pub fn send_data(&mut self, data: Bytes, ends: bool) {
         self.pipe.send(|streams| streams.send_data(self.pipe.stream, data, ends));
         self.has_ended |= ends;
@@ -305,7 +308,7 @@ impl SendStream {
         self.has_ended = true;
     }
 
-    /// Ends the response with trailers and drops what is queued.
+    /// Discards the queued data and ends the response with trailers.
     pub fn abort(mut self, fields: Vec<u8>) {
         self.pipe.send(|streams| streams.abort(self.pipe.stream, fields.into()));
         self.has_ended = true;
@@ -319,9 +322,9 @@ impl SendStream {
         self.has_ended = true;
     }
 
-    /// Receives and discards the rest of a request that has been answered, because some clients, such as curl 7.88,
-    /// read no response before they have sent their whole request. Resets the stream if the client sends very much or
-    /// stops sending.
+    /// Receives and discards the rest of a request that has been answered. This is needed because some clients, such as
+    /// curl 7.88, read no response before they have sent their whole request. Resets the stream once
+    /// `REFUSED_BODY_BYTES_MAX` bytes are discarded, or if the client is silent for `REFUSED_BODY_SILENCE_MAX`.
     pub async fn drain(mut self) {
         let mut left = REFUSED_BODY_BYTES_MAX;
         while left > 0 {

@@ -2,7 +2,7 @@
 //! graceful shutdown. `receive.rs` updates [`Streams`] for each received frame, and `send.rs` adds the methods that
 //! send responses. Nothing here does I/O: outgoing frames go into a buffer, which the connection writes to the socket.
 //!
-//! Received data is *held* until the service, the code that answers the request, has consumed it. It is then
+//! Received data is *held* until the service, the code that answers the request, has consumed it. The data is then
 //! *released*, and a later WINDOW_UPDATE lets the client send that much again.
 
 use std::collections::VecDeque;
@@ -14,16 +14,16 @@ use super::frame::{self, ConnectionError, PAYLOAD_BYTES_MAX, Reason, WINDOW_DEFA
 use super::head::{HEADER_LIST_BYTES_MAX, Head};
 use super::send::{FrameWriter, Queue};
 
-/// The initial receive window of a stream: what a client may send before the service reads it.
+/// The initial receive window of a stream: how many bytes a client may send before the service reads any.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The receive window of a stream once the service reads it. It is large enough for distant clients: with a round trip
-/// of 100 ms, they can send 80 Mbit/s.
+/// The receive window of a stream once the service is reading the body. This window is large enough for distant
+/// clients: with a round trip of 100 ms, they can send 80 Mbit/s.
 pub(super) const READ_WINDOW_BYTES: u32 = 1 << 20;
 /// The receive window of a connection, which all of its streams share.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// How many of the streams that it has reset the server remembers, so that it can ignore their frames that were already
-/// in flight.
+/// The server remembers the ids of the streams that it has reset, up to this many. It ignores frames for these streams,
+/// because the client may have sent them before it saw the reset.
 pub(super) const RESET_STREAMS_REMEMBERED_MAX: usize = 10_000;
 /// An idle connection keeps memory for at most this many streams, about a hundred bytes each.
 const STREAMS_KEPT_MAX: usize = 256;
@@ -44,19 +44,20 @@ impl Owner for () {}
 pub(crate) enum Event<T> {
     /// The client has opened a stream. If `ends` is set, the request has no body.
     Head { stream: u32, head: Box<Head>, ends: bool },
-    /// A part of a body; with `ends` the last one, which may be empty. It counts against the windows until it is
-    /// released or its stream is closed.
+    /// A part of a request body. If `ends` is set, this is the last part, and it may be empty. The data counts against
+    /// the receive windows until it is released or its stream is closed.
     Data { stream: u32, data: Bytes, ends: bool },
-    /// A stream was closed: the client has reset it or made an error, or has ended its request after the response. The
-    /// value is the stream's owner, whose work must be cancelled.
+    /// A stream was closed: the client has reset the stream, has violated the protocol on it, or has ended a request
+    /// whose response was already complete. The value is the stream's owner, whose work must be cancelled.
     Reset(T),
     /// The client has sent a PING. The server has already answered it.
     Ping,
-    /// The answer to a PING of the server.
+    /// The client has answered a PING of the server.
     Pong,
 }
 
-/// The state of one open stream. Windows count bytes. They are signed, because new settings may make one negative.
+/// The state of one open stream. Windows count bytes. They are signed numbers, because new settings may make a window
+/// negative.
 pub(super) struct Stream<T> {
     pub owner: T,
     /// The send window minus the client's initial window size. Storing the difference lets a new initial size apply to
@@ -64,12 +65,13 @@ pub(super) struct Stream<T> {
     pub send_credit: i64,
     /// How many bytes the client may still send.
     pub receive_window: i64,
-    /// The size to which releases refill the receive window, or 0 if only [`Streams::open_window`] opens it.
+    /// The full size of the receive window. Releasing data refills the window up to this size. The value 0 means that
+    /// only [`Streams::open_window`] opens the window.
     pub window_bytes: i64,
     /// Half of the first window has been read.
     has_read_half_window: bool,
-    /// Bytes that were received and not released. They count against the connection's window until the stream is
-    /// closed.
+    /// Bytes that were received and not released. They count against the connection's window until they are released or
+    /// the stream is closed.
     pub held: i64,
     /// Bytes that were released and not yet announced by a WINDOW_UPDATE.
     pub released: i64,
@@ -89,8 +91,8 @@ pub(super) struct Stream<T> {
 pub(super) struct PeerSettings {
     /// `SETTINGS_INITIAL_WINDOW_SIZE`: the send window with which each stream begins.
     pub initial_window: i64,
-    /// The smallest value of `initial_window` since the streams were last checked after an increase. If
-    /// `initial_window` is larger, some streams may be able to send again.
+    /// The smallest value of `initial_window` since the last call of `Streams::on_initial_window`, which resumes
+    /// waiting streams. If `initial_window` is now larger than this value, some streams may be able to send again.
     pub least_window: i64,
     /// `SETTINGS_MAX_FRAME_SIZE`: the largest frame payload that the client accepts.
     pub payload_max: usize,
@@ -171,9 +173,9 @@ impl ResetStreams {
 /// owner -> send_*(), reset(), release() -> queue of the stream -> send_queued() -> out
 /// ```
 ///
-/// A stream is `open` from its head until both sides have ended it or one has reset it. When the response ends before
-/// the request, the server resets the stream, unless `receives_after_response` is set, and ignores what is still on its
-/// way.
+/// A stream is `open` from the arrival of its headers until both sides have ended it or one side has reset it. When the
+/// response ends before the request, the server resets the stream and ignores the stream's frames that are still in
+/// flight. But if `receives_after_response` is set, the stream stays open until the request ends.
 ///
 /// Invariants:
 /// - `open.len() <= streams_max`
@@ -187,7 +189,8 @@ pub(crate) struct Streams<T> {
     pub(super) open: HashMap<u32, Stream<T>>,
     /// The highest stream id that the client has opened.
     pub(super) last_stream: u32,
-    /// Streams with a higher id are ignored. GOAWAY has told the client this id.
+    /// Streams with a higher id are ignored. The final GOAWAY announces this id to the client. Before that, the value
+    /// is `u32::MAX`.
     pub(super) accepts_up_to: u32,
     pub(super) reset_streams: ResetStreams,
     /// How many bytes the client may still send on the whole connection.
@@ -256,7 +259,7 @@ impl<T: Owner> Streams<T> {
         self.open.contains_key(&stream)
     }
 
-    /// Frees memory after a burst of streams.
+    /// Shrinks the map of open streams if it is empty and a burst of streams has left it large.
     pub fn trim(&mut self) {
         if self.open.is_empty() && self.open.capacity() > STREAMS_KEPT_MAX {
             self.open.shrink_to(STREAMS_KEPT_MAX / 2);
@@ -339,7 +342,7 @@ impl<T: Owner> Streams<T> {
         self.release_connection(bytes);
     }
 
-    /// From now on the window of a stream opens only by [`Self::open_window`].
+    /// From now on, releasing data does not reopen the receive window of `stream`. Only [`Self::open_window`] does.
     pub fn fix_window(&mut self, stream: u32) {
         let Some(state) = self.open.get_mut(&stream) else { return };
         state.window_bytes = 0;
@@ -358,8 +361,8 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Removes a stream. Its unreleased bytes go back to the connection's window, which would shrink for ever
-    /// otherwise.
+    /// Removes a stream. Its unreleased bytes go back to the connection's window. Otherwise that window would lose them
+    /// permanently.
     pub(super) fn remove(&mut self, stream: u32) -> Option<Stream<T>> {
         let state = self.open.remove(&stream)?;
         self.release_connection(state.held);
@@ -413,14 +416,14 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Sends the last GOAWAY. New streams are ignored from now on.
+    /// Sends the final GOAWAY. New streams are ignored from now on.
     pub fn close(&mut self, reason: Reason, message: &[u8]) {
         frame::put_goaway(&mut self.out.bytes, self.last_stream, reason, message);
         self.accepts_up_to = self.last_stream;
         self.shutdown = Shutdown::Closing;
     }
 
-    /// Whether the last GOAWAY was sent and all open streams are answered.
+    /// Whether the final GOAWAY was sent and all open streams are answered.
     pub fn is_drained(&self) -> bool {
         self.shutdown == Shutdown::Closing && self.open.values().all(|stream| stream.is_answered)
     }

@@ -1,8 +1,10 @@
 //! Accepts client connections and distributes them over the net threads, the threads that serve clients. Net thread 0
-//! runs the accept loop, `run`, once for each listener. Each new connection goes to the thread that has the fewest.
+//! runs the accept loop, `run`, once for each listener. Each new connection goes to the thread that has the fewest open
+//! connections.
 //!
-//! At the limit of open connections, a pending connection is closed ("evicted") to make room: one whose client has not
-//! begun a request yet. If there is none, the new connection is rejected.
+//! A connection is *pending* until its client begins a request. When the number of open connections is at its limit,
+//! the oldest pending connection is closed ("evicted") to make room for a new one. If no connection is pending, the new
+//! connection is rejected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,11 +28,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long an evicted connection may take to be closed before the next one is evicted.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A task that a net thread receives through its queue.
+/// A job that a net thread receives through its queue.
 pub(crate) enum NetThreadMessage {
     /// Serve this connection.
     Connection(Accepted),
-    /// Accept connections on this listener. The channel becomes `true` when the member is ready to serve them.
+    /// Accept connections on this listener. The value in the channel becomes `true` when the member (this server) is
+    /// ready to serve clients.
     Listen(BoundListener, watch::Receiver<bool>),
 }
 
@@ -39,7 +42,7 @@ pub struct Accepted {
     pub(crate) socket: AcceptedSocket,
     /// The address of the client. Unix sockets have none.
     pub(crate) peer: Option<SocketAddr>,
-    /// What the listener that accepted the connection serves.
+    /// The role of the listener that accepted the connection. The role determines which requests are served.
     pub(crate) role: Role,
     /// Whether that listener expects TLS.
     pub(crate) security: Security,
@@ -93,8 +96,8 @@ pub(crate) struct Distributor {
 }
 
 impl Distributor {
-    /// `jobs` has the queue of each net thread, `metrics` their numbers of open connections, and `pending` the
-    /// connections that may be evicted.
+    /// `jobs` holds the queue of each net thread. `metrics` counts the open connections of each net thread. `pending`
+    /// holds the connections that may be evicted.
     pub fn new(jobs: Vec<mpsc::Sender<NetThreadMessage>>, metrics: Arc<Metrics>, pending: Arc<EvictionQueue>) -> Self {
         Self { jobs, metrics, pending, machine_bytes: machine::memory_bytes() }
     }
@@ -111,8 +114,9 @@ impl Distributor {
     }
 
     /// Gives a connection to the net thread with the fewest connections, without waiting and without checking the limit
-    /// of open connections. Closes the connection if the queue of that thread is full. This is for HTTP connections to
-    /// the peer port, whose listener must not wait for a net thread.
+    /// of open connections. Closes the connection if the queue of that thread is full. This method is for HTTP
+    /// connections that arrive at the peer port, the port for other members of the cluster. The listener of that port
+    /// must not wait for a net thread.
     pub fn try_assign(&self, accepted: Accepted) {
         let thread = self.count_connection();
         if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted)).is_err() {

@@ -1,6 +1,6 @@
 //! Describes the client at the other end of a connection. A [`Caller`] is created once for each connection, after the
-//! TLS handshake if there is one. The HTTP and gRPC layers consult it for every request, to decide what may be served
-//! and who is calling.
+//! TLS handshake if there is one. The HTTP and gRPC layers consult the `Caller` for every request, to decide what may
+//! be served and who is calling.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,19 +15,19 @@ const GRPC: &[u8] = b"application/grpc";
 pub(crate) struct Caller {
     /// The address of the client. Unix sockets have none.
     pub peer: Option<SocketAddr>,
-    /// What the listener that accepted the connection serves.
+    /// The role of the listener that accepted the connection. The role determines which requests are served.
     pub role: Role,
     /// Whether the connection is encrypted.
     pub is_secure: bool,
-    /// The common name in the client's certificate, which identifies a user if `--client-cert-auth` is set; otherwise
-    /// `None`. Calls through the JSON gateway ignore it.
+    /// The common name in the client's certificate, or `None` if `--client-cert-auth` is not set. The name identifies a
+    /// user in gRPC calls, but not in calls through the JSON gateway.
     pub certificate_name: Option<Arc<str>>,
 }
 
 impl Caller {
     /// Whether an HTTP/2 request with this content type is treated as gRPC. As in etcd, the content type matters only
-    /// on an encrypted connection to a port that serves both gRPC and other HTTP. Without TLS, such a port treats all
-    /// HTTP/2 as gRPC.
+    /// if the listener serves both gRPC and other HTTP, and the connection is encrypted. On an unencrypted connection,
+    /// such a listener treats every HTTP/2 request as gRPC.
     pub fn is_for_grpc(&self, content_type: &[u8]) -> bool {
         match self.role {
             Role::ClientGrpc => true,
@@ -36,8 +36,8 @@ impl Caller {
         }
     }
 
-    /// Whether gRPC's limit on the rate of HTTP/2 pings applies. As in etcd, it does not apply to connections that may
-    /// also carry HTTP requests other than gRPC.
+    /// Whether gRPC's limit on the rate of HTTP/2 pings applies. As in etcd, the limit does not apply to HTTP/2
+    /// connections that may also carry HTTP requests other than gRPC.
     pub fn has_ping_policy(&self) -> bool {
         self.role == Role::ClientGrpc || !self.is_secure
     }

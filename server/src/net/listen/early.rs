@@ -1,9 +1,10 @@
-//! Holds back the client connections that arrive while the member is still starting and waits for its cluster. The
-//! accept loop passes each such connection to `hold`, and serves it when that function returns.
+//! Holds back the client connections that arrive while the member (this server) is still starting. During that time the
+//! member waits for its cluster. The accept loop passes each such connection to `hold`, and the connection is served
+//! only after `hold` has returned it.
 //!
 //! As in etcd, clients receive nothing until the member is ready, so that they choose another member meanwhile. The
-//! exception is the command `daymark status`: it may read the metrics at once, because they show what the member is
-//! waiting for.
+//! exception is the command `daymark status`: it may read the member's metrics at once, because the metrics show what
+//! the member is waiting for.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -17,9 +18,9 @@ use tokio::sync::watch;
 use super::accept::Accepted;
 use super::listener::{AcceptedSocket, Role};
 
-/// The text by which `daymark status` is recognized in the first bytes of its connection. The command sends it as its
-/// user agent, or as an ALPN protocol in its TLS handshake. The text is no secret: it gives access only to what the
-/// port serves later anyway.
+/// The text by which `daymark status` is recognized in the first bytes of its connection. The command sends the text as
+/// its user agent, or as an ALPN protocol in its TLS handshake. The text is no secret: it gives access only to metrics
+/// and health checks, which the port also serves after the start.
 pub const STATUS_MARK: &str = "daymark-status";
 /// The maximum number of connections that one listener holds back. Further ones wait in the kernel's listen backlog.
 pub(super) const HELD_MAX: usize = 4096;
@@ -28,8 +29,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a connection is held after its client has closed it, or its sending side.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits until `serving` becomes `true`, and then returns the connection. A connection of `daymark status` is returned
-/// at once, with the role [`Role::Starting`]. Returns `None` if the client gives up or the member fails to start.
+/// Returns the connection once `serving` is `true`, which means that the member is ready. A connection of
+/// `daymark status` is returned at once, with the role [`Role::Starting`], which allows only metrics and health checks.
+/// Returns `None` if the client gives up or the member fails to start.
 pub(super) async fn hold(accepted: Accepted, serving: watch::Receiver<bool>) -> Option<Accepted> {
     let (role, socket) = match accepted.socket {
         AcceptedSocket::Tcp(stream) => {

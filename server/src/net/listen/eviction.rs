@@ -1,10 +1,10 @@
-//! Limits the resources that slow or silent clients can tie up, without a timeout. A task that waits for its client
-//! enters an [`EvictionQueue`] with a weight. When the total weight exceeds the limit, the tasks that have waited
-//! longest are evicted: they are woken and told to give up.
+//! Limits the resources that slow or silent clients can tie up. The limit does not depend on a timeout. A task that
+//! waits for its client enters an [`EvictionQueue`] with a weight. When the total weight exceeds the limit, the tasks
+//! that have waited longest are evicted: they are woken and must give up.
 //!
-//! Connections that have not begun a request wait in such a queue with a weight of 1 each. The accept loop evicts them
-//! with [`EvictionQueue::evict_oldest`] when it needs room. Requests whose bodies are still arriving wait in another,
-//! weighted by their size in bytes.
+//! One such queue holds the connections whose clients have not begun a request. Each has a weight of 1. When too many
+//! connections are open, the accept loop evicts from this queue with [`EvictionQueue::evict_oldest`]. Another queue
+//! holds the requests whose bodies are still arriving. The weight of a request is its size so far, in bytes.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -54,8 +54,8 @@ impl EvictionQueue {
         evicted.map(Waker::wake).is_some()
     }
 
-    /// Awaits `event`, something that the client has to do, and keeps the calling task in the queue with a weight of 1
-    /// meanwhile. Returns the output of `event`, or `None` if the task is evicted first.
+    /// Awaits `event`, a future that depends on the client. Meanwhile the calling task is in the queue with a
+    /// weight of 1. Returns the output of `event`, or `None` if the task is evicted first.
     pub async fn run<T>(self: &Arc<Self>, event: impl Future<Output = T>) -> Option<T> {
         let (mut event, mut waiter) = (pin!(event), Waiter::new(self));
         poll_fn(|cx| match event.as_mut().poll(cx) {
@@ -81,7 +81,7 @@ impl EvictionQueue {
     }
 }
 
-/// One task's place in an [`EvictionQueue`]. Dropping it removes the task from the queue.
+/// One task's place in an [`EvictionQueue`]. Dropping the `Waiter` removes the task from the queue.
 pub(crate) struct Waiter {
     queue: Arc<EvictionQueue>,
     /// The number of the task in the queue. It is set while the task waits.
@@ -90,14 +90,14 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
-    /// Creates a waiter that is not in the queue yet. [`Self::poll_evicted`] enters it.
+    /// Creates a waiter that is not in the queue yet. [`Self::poll_evicted`] puts the waiter into the queue.
     pub fn new(queue: &Arc<EvictionQueue>) -> Self {
         Self { queue: queue.clone(), number: None, weight: 0 }
     }
 
-    /// Puts the task into the queue with this weight, or keeps it there. A changed weight counts as progress and moves
-    /// the task to the end of the queue. With a weight of 0 the task stays outside. Returns `Ready` once the task has
-    /// been evicted.
+    /// Puts the task into the queue with this weight, or keeps it there. A changed weight means that the client has
+    /// made progress, so the task moves to the end of the queue, even after an eviction. A weight of 0 takes the task
+    /// out of the queue. Returns `Ready` if the task has been evicted and its weight is unchanged.
     pub fn poll_evicted(&mut self, weight: usize, cx: &mut Context<'_>) -> Poll<()> {
         match self.number {
             Some(number) if weight == self.weight => match self.queue.tasks.lock().waiting.get_mut(&number) {
@@ -113,7 +113,7 @@ impl Waiter {
         Poll::Pending
     }
 
-    /// Removes the task from the queue, if it is in it.
+    /// Removes the task from the queue. Does nothing if the task is not in the queue.
     pub fn leave(&mut self) {
         self.weight = 0;
         if let Some(number) = self.number.take() {

@@ -1,9 +1,9 @@
 //! Performs the TLS handshakes of clients. The task of each encrypted connection calls [`accept()`] before it reads any
 //! HTTP.
 //!
-//! Handshakes run on the net threads, which also serve all established client connections. They are expensive, and
-//! thousands of clients may connect at once. So a [`HandshakeQueue`] limits how many are in progress and makes them
-//! yield to the other connections of the thread.
+//! Handshakes run on the net threads, the threads that serve all client connections. A handshake takes much CPU time,
+//! and thousands of clients may connect at once. So each net thread has a [`HandshakeQueue`]. The queue limits how many
+//! handshakes are in progress, and makes them yield to the thread's other connections.
 
 use std::future::poll_fn;
 use std::io;
@@ -26,7 +26,7 @@ use super::tls::client_certs::common_name;
 use super::tls::errors::explain_client;
 use crate::net::thread::NetThread;
 
-/// How long a client or member may take for its part of a handshake, as in etcd.
+/// How long a TLS handshake with a client or with another cluster member may take. The value is the same as in etcd.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most handshakes of one net thread that are in progress, some 50 kB each. The others wait. If a handshake takes
 /// 250 ms because the clients are far away, this allows a thousand a second, which is as many as a core can compute.
@@ -38,8 +38,8 @@ const STEPS_PER_TURN: usize = 2;
 /// Performs the server's side of the handshake with the client at the address `peer`. Returns the encrypted socket and,
 /// with `--client-cert-auth`, the common name in the client's certificate.
 ///
-/// Returns `None` if the handshake fails, which is logged and counted, or if the connection is closed to make room for
-/// others before its client has sent a ClientHello.
+/// Returns `None` if the handshake fails. The failure is logged and counted. Also returns `None` if the server closes
+/// the connection to make room for new connections. The server may do that while it waits for the ClientHello.
 pub(crate) async fn accept<D>(
     thread: &NetThread<D>,
     socket: Socket,
@@ -102,9 +102,9 @@ impl Default for HandshakeQueue {
 }
 
 impl HandshakeQueue {
-    /// Waits until few enough handshakes are in progress, and then drives `handshake` to its end. Other tasks run
-    /// between its polls, each of which takes up to a millisecond of CPU time. Fails with [`took_too_long`] if the
-    /// handshake is still in progress after [`HANDSHAKE_TIMEOUT`].
+    /// Waits until fewer than `IN_PROGRESS_MAX` handshakes are in progress, and then drives `handshake` to its end. One
+    /// poll of `handshake` takes up to a millisecond of CPU time, so other tasks run between the polls. Fails with
+    /// [`took_too_long`] if the handshake is still in progress after [`HANDSHAKE_TIMEOUT`].
     pub async fn run<T>(&self, handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         // The semaphores are never closed.
         let _in_progress = self.in_progress.acquire().await;
