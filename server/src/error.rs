@@ -2,7 +2,8 @@
 //! [`Error::code`] and [`Error::text`] to the client as a gRPC status.
 //!
 //! Clients recognise an error by its exact text, so the errors that etcd also has use etcd's code and text. Texts that
-//! begin with `daymark:` are Daymark's own. Each line of the table in `errors!` gives a variant, its code and its text.
+//! begin with `daymark:` are Daymark's own. The call of the macro `errors!` lists the variants that carry no value,
+//! each with its code and its text.
 
 use daymark_raft::{ChangeError, ProposeError, TransferError};
 use daymark_storage::StorageError;
@@ -34,13 +35,13 @@ macro_rules! errors {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Error {
             $($(#[$doc])* $name,)*
-            /// Daymark does not have this method. Contains the path.
+            /// Daymark does not have the requested gRPC method. Contains the path of the request.
             UnknownMethod(String),
             /// The message could not be decoded. Contains the decoder's text.
             Malformed(String),
             /// The message is larger than the receive limit. Contains its size and the limit.
             MessageTooLarge(usize, usize),
-            /// The reply is larger than clients accept. Contains its size so far and the limit.
+            /// The reply has grown larger than clients accept. Contains the size that it has reached, and the limit.
             ResponseTooLarge(usize, usize),
             /// The decompressed message is larger than the receive limit. Contains the limit.
             InflatedTooLarge(usize),
@@ -50,14 +51,14 @@ macro_rules! errors {
             AnswersTooLarge(usize),
             /// The key-value pairs that a write deletes or replaces need too much memory. Contains the limit in bytes.
             DeleteTooLarge(u64),
-            /// The message has an unsupported compression. Contains its name.
+            /// The message is compressed with an unsupported algorithm. Contains the name of the algorithm.
             Compression(String),
-            /// Work on a temporary file has failed; the member continues. Contains the cause.
+            /// Work for a snapshot or a defragmentation has failed, but the member keeps running. Contains the cause.
             File(String),
-            /// A request that the lock or election service has made to another service has failed. Contains its error.
-            /// As in etcd, the code becomes `Unknown`.
+            /// The Lock or Election service has called another service, and that call has failed. Contains the error of
+            /// the call. As in etcd, the code becomes `Unknown`.
             Inner(Box<Error>),
-            /// The client has violated gRPC's framing. Contains what is wrong. Ends only this call.
+            /// The client has violated gRPC's framing. Contains what is wrong. The error ends only this call.
             Protocol(String),
             /// Storage has failed or an invariant is broken, so the member stops. Contains the cause.
             Internal(String),
@@ -86,8 +87,8 @@ macro_rules! errors {
                 }
             }
 
-            /// Finds the variant without a value that has exactly this text, or returns `None`. Members send errors to
-            /// each other as texts.
+            /// Returns the error that has exactly this text, or `None`. Only variants that carry no value are found.
+            /// Members send errors to each other as texts.
             pub fn of_text(text: &str) -> Option<Self> {
                 $(if text == $text {
                     return Some(Self::$name);
@@ -149,7 +150,7 @@ errors! {
     FutureRevision, OutOfRange, "etcdserver: mvcc: required revision is a future revision";
     NoSpace, ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     RequestTooLarge, InvalidArgument, "etcdserver: request is too large";
-    /// etcd sends `Unknown`, although the table of its client library says `ResourceExhausted`.
+    /// etcd sends the code `Unknown`, although its client library lists this error as `ResourceExhausted`.
     TooManyRequests, Unknown, "etcdserver: too many requests";
     /// The limit on watchers is reached. etcd has no such limit.
     TooManyWatchers, ResourceExhausted, "daymark: too many watchers: cancel some, or spread them over connections and members";
@@ -157,32 +158,32 @@ errors! {
     LeaseNotFound, NotFound, "etcdserver: requested lease not found";
     LeaseExists, FailedPrecondition, "etcdserver: lease already exists";
     LeaseTtlTooLarge, OutOfRange, "etcdserver: too large lease TTL";
-    /// A request that only the leader can serve, such as a lease renewal, has reached a member that cannot confirm that
-    /// it leads.
+    /// Only the leader can serve this request, for example a lease renewal. This member cannot confirm that it is the
+    /// leader.
     NotPrimaryLessor, Unknown, "not a primary lessor";
     NoLeader, Unavailable, "etcdserver: no leader";
     NotLeader, FailedPrecondition, "etcdserver: not leader";
-    /// Clients retry after this error, even writes. So it may only be returned if nothing was written.
+    /// Clients retry even a write after this error. So a member may return the error only if nothing was written.
     LeaderChanged, Unavailable, "etcdserver: leader changed";
     NotCapable, FailedPrecondition, "etcdserver: not capable";
     Stopped, Unavailable, "etcdserver: server stopped";
     TimedOut, Unavailable, "etcdserver: request timed out";
     TimedOutByLeaderLoss, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
     TimedOutByConnection, Unavailable, "etcdserver: request timed out, possibly due to connection lost";
-    /// etcd passes on this text from its bcrypt library, so it has no `etcdserver:` prefix.
+    /// etcd takes this text from its bcrypt library, so the text has no `etcdserver:` prefix.
     PasswordTooLong, Unknown, "bcrypt: password length exceeds 72 bytes";
     /// This member cannot issue JSON web tokens, because it has only a public key.
     TokenVerifyOnly, Unknown, "auth: token signing attempted with verify-only key";
-    /// RangeStream only supports ascending keys.
+    /// The call `RangeStream` returns keys only in ascending order.
     StreamSortOrder, Unimplemented, "RangeStream does not support custom sort orders";
     StreamRevisionFilters, Unimplemented, "RangeStream does not support revision filters";
     /// The election has no candidate.
     ElectionNoLeader, Unknown, "election: no leader";
-    /// The leader key was deleted or replaced.
+    /// The caller's leader key in the Election service was deleted or replaced.
     ElectionNotLeader, Unknown, "election: not leader";
     /// A `Proclaim` or `Resign` request has no leader key.
     LeaderMissing, Unknown, "\"leader\" field must be provided";
-    /// The key of the caller was deleted while it waited for the lock.
+    /// While the caller waited for the lock, its lock key was deleted.
     SessionExpired, Unknown, "mutex: session is expired";
     RootUserMissing, FailedPrecondition, "etcdserver: root user does not exist";
     RootRoleMissing, FailedPrecondition, "etcdserver: root user does not have root role";
@@ -192,7 +193,8 @@ errors! {
     RoleExists, FailedPrecondition, "etcdserver: role name already exists";
     RoleNameEmpty, InvalidArgument, "etcdserver: role name is empty";
     RoleNotFound, FailedPrecondition, "etcdserver: role name not found";
-    /// An unknown user or a wrong password. Both have the same text, so it does not reveal which users exist.
+    /// The user is unknown or the password is wrong. Both cases get this error, so a client cannot learn which users
+    /// exist.
     AuthenticationFailed, InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
     PermissionNotGiven, InvalidArgument, "etcdserver: permission not given";
     PermissionDenied, PermissionDenied, "etcdserver: permission denied";
@@ -202,17 +204,18 @@ errors! {
     InvalidAuthToken, Unauthenticated, "etcdserver: invalid auth token";
     InvalidAuthManagement, InvalidArgument, "etcdserver: invalid auth management";
     OldAuthRevision, InvalidArgument, "etcdserver: revision of auth store is old";
-    /// A login as a user who has no password, or a password hash that is not valid base64. etcd sends `Unknown`,
-    /// because its table of codes does not contain this text.
+    /// A client has tried to log in as a user who has no password, or a password hash is not valid base64. etcd assigns
+    /// no code to this error, and so sends `Unknown`.
     NoPasswordUser, Unknown, "auth: authentication failed, password was given for no password user";
     Canceled, Canceled, "context canceled";
     DeadlineExceeded, DeadlineExceeded, "context deadline exceeded";
-    /// The request body has stalled while other requests needed its memory. Nothing was written. etcd would wait
-    /// without a limit.
+    /// The client has not finished sending its request, and other requests need the memory that the received part
+    /// takes. Nothing was written. etcd would wait without a limit.
     BodyStalled, Unavailable, "daymark: the rest of the request did not come while others waited for its memory: try again";
-    /// A reply was dropped because the client did not read it and its memory was needed. The call has written nothing.
+    /// The member has dropped a reply that the client did not read, because other replies needed the memory. The call
+    /// has written nothing.
     AnswerUnread, Unavailable, "daymark: the answer was given up, as nobody read it while others needed its memory: try again";
-    /// The request has succeeded, but there is no memory for its reply. The code is one that no client retries.
+    /// The request has succeeded, but there is no memory for its reply. Clients do not retry after this code.
     AnswerLost, FailedPrecondition, "daymark: the request was carried out, but there is no memory for its answer: look before you repeat it";
     /// The limit on open streams is reached. The code is `Unavailable`, because clients give up a watch after most
     /// other codes.
@@ -220,18 +223,19 @@ errors! {
     ReflectionNothingAsked, InvalidArgument, "daymark: a reflection request must ask something";
     MemberUrlsInvalid, InvalidArgument, "etcdserver: given member URLs are invalid";
     MemberNotFound, NotFound, "etcdserver: member not found";
-    /// A member id is derived from the peer URLs and the current second, so only a repeated request causes this error.
+    /// A member id is derived from the peer URLs and the current second, so only a `MemberAdd` that is repeated within
+    /// one second causes this error.
     MemberExists, FailedPrecondition, "etcdserver: member ID already exist";
     LearnerNotReady, FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
     TooManyLearners, FailedPrecondition, "etcdserver: too many learner members in cluster";
-    /// Too few members have been reachable for long enough to change the membership.
+    /// A membership change is refused, because too few members have been reachable without a recent interruption.
     Unhealthy, Unavailable, "etcdserver: unhealthy cluster";
     NotForLearners, FailedPrecondition, "etcdserver: rpc not supported for learner";
-    /// etcd sends `Unknown`, because its table of codes does not contain this text.
+    /// etcd assigns no code to this error, and so sends `Unknown`.
     TransferTimedOut, Unknown, "etcdserver: request timed out, leader transfer took too long";
     MemberNotLearner, FailedPrecondition, "etcdserver: can only promote a learner member";
     PeerUrlsExist, FailedPrecondition, "etcdserver: Peer URLs already exists";
-    /// etcd sends `Unknown`, although the table of its client library says `FailedPrecondition`.
+    /// etcd sends the code `Unknown`, although its client library lists this error as `FailedPrecondition`.
     NotEnoughStartedMembers, Unknown, "etcdserver: re-configuration failed due to not enough started members";
     BadLeaderTransferee, FailedPrecondition, "etcdserver: bad leader transferee";
     /// A `Downgrade` request has an unknown action.
@@ -239,11 +243,12 @@ errors! {
     ClusterVersionUnavailable, FailedPrecondition, "etcdserver: cluster version not found during downgrade";
     WrongDowngradeVersionFormat, InvalidArgument, "etcdserver: wrong downgrade target version format";
     InvalidDowngradeTargetVersion, InvalidArgument, "etcdserver: invalid downgrade target version";
-    /// Daymark refuses to enable a downgrade, because no earlier version could finish it.
+    /// Daymark refuses to enable a downgrade, because no earlier version could read the data.
     DowngradeImpossible, FailedPrecondition, "daymark: no earlier version of Daymark can read this data: to go back to etcd, restore a snapshot with etcdutl";
-    /// The reads in a transaction that writes take too long. Every member would run them while all other writes wait.
+    /// A transaction has both reads and writes, and its reads take too long. Every member would run those reads while
+    /// all other writes wait.
     ReadTooLong, ResourceExhausted, "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before";
-    /// This and the following errors belong to bookmarks, Daymark's named positions from which a watch can resume.
+    /// No bookmark has this name. A bookmark is a named position from which a watch can resume; etcd has no bookmarks.
     BookmarkNotFound, NotFound, "daymark: bookmark not found";
     BookmarkLost, OutOfRange, "daymark: the bookmark is lost, because it exceeded its maximum lag: create it again and list its range";
     BookmarkAhead, OutOfRange, "daymark: the bookmark has advanced beyond the start revision";

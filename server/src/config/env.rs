@@ -13,7 +13,8 @@ const TOLERATED: &[&str] = &["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERI
 pub const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
 
 /// Adds the settings from the environment `variables` to `given`, which holds the flags. Returns a warning for each
-/// unknown `ETCD_*` variable. Fails on an invalid value and, as etcd does, on a setting that is also given as a flag.
+/// unknown `ETCD_*` variable. Fails on an invalid value. As in etcd, it is also an error if both a variable and a flag
+/// give the same setting.
 pub fn merge(
     given: &mut RawSettings,
     variables: impl Iterator<Item = (OsString, OsString)>,
@@ -45,7 +46,7 @@ pub fn merge(
     Ok(warnings)
 }
 
-/// Returns the names of the `variables` that would set something if there were no configuration file.
+/// Returns the names of the `variables` that give a setting. The member ignores them if it has a configuration file.
 pub(super) fn replaced_by_file(variables: &[(OsString, OsString)]) -> impl Iterator<Item = String> {
     let is_set = move |name: &String| variables.iter().any(|(other, value)| *other == **name && !value.is_empty());
     let names = table::all().map(|flag| environment_name(flag.name));

@@ -1,7 +1,7 @@
 //! Reads the settings of a member from the file that `--config-file` names. The file is YAML (or JSON, a subset of
-//! YAML) with etcd's keys and value types. The result is a [`RawSettings`], the same collection of strings that flags
-//! produce, so the later checks are the same for both. With a file, the member ignores its other flags and its
-//! environment.
+//! YAML) with etcd's keys and value types. The result is a [`RawSettings`], which holds each setting as a string. Flags
+//! produce the same type, so `Config` checks a file and flags with the same code. With a file, the member ignores its
+//! other flags and its environment.
 
 use std::path::Path;
 

@@ -1,8 +1,9 @@
 //! Parses the command line of a member by the rules of Go's flag package, as etcd does.
 //!
-//! [`parse`] returns a [`RawSettings`], which holds the value of each setting as a string whose syntax has been
-//! checked. Environment variables and configuration files fill the same type. [`super::Config`] then converts the
-//! strings and checks them against each other. The flags themselves are defined in `table.rs`.
+//! [`parse`] returns a [`RawSettings`], which holds the value of each setting as a string. The syntax of each value is
+//! checked when it is stored. Settings from environment variables or a configuration file are stored in the same type.
+//! [`super::Config`] then converts the strings and checks them against each other. The table in `table.rs` defines each
+//! setting, with its flag and its default.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +24,9 @@ pub enum Kind {
     Signed,
     /// A duration in Go's notation: `5s`, `1m30s`, `100ms`.
     Duration,
-    /// Comma list of URLs to listen on or to advertise.
+    /// A comma-separated list of URLs to listen on or to advertise.
     Urls,
-    /// Comma list of URLs, or `*`.
+    /// A comma-separated list of URLs, or `*`.
     UrlsOrAny,
     /// One of these words.
     Choice(&'static [&'static str]),
@@ -35,9 +36,9 @@ pub enum Kind {
     Level,
     /// Members as `name=url,name=url`.
     Members,
-    /// Hours, a duration, or a number of revisions.
+    /// How much history automatic compaction keeps: a number of hours, a duration, or a number of revisions.
     Retention,
-    /// Comma list; a list in a configuration file.
+    /// A comma-separated list. In a configuration file, it is written as a YAML list.
     List,
     /// Any text.
     Text,
@@ -45,7 +46,7 @@ pub enum Kind {
     Ignored,
 }
 
-/// Where values come from. Some of etcd's rules depend on it.
+/// Where the settings come from. As in etcd, a few checks differ between flags and a configuration file.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Source {
     /// Flags and environment.
@@ -55,7 +56,7 @@ pub enum Source {
     File,
 }
 
-/// The settings that the operator has given, as strings by flag name. It stores no defaults.
+/// The settings that the operator has given, as a map from flag name to string. Defaults are not stored.
 #[derive(Debug, Default)]
 pub struct RawSettings {
     values: BTreeMap<&'static str, String>,
@@ -78,13 +79,14 @@ impl RawSettings {
         self.values.keys().copied()
     }
 
-    /// Whether the setting is given under exactly this name. Its `experimental-` name does not count.
+    /// Whether the setting is given under exactly this name. Its old name, with the prefix `experimental-`, does not
+    /// count.
     pub fn has(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// Returns the value of the setting `name`. If it is not given, returns the value of its old `experimental-` name
-    /// (etcd up to 3.6), or else the default.
+    /// Returns the value of the setting `name`. If the setting is not given, returns the value given under its old name
+    /// (`experimental-` and `name`, etcd up to 3.6), or else the default.
     ///
     /// # Panics
     ///
@@ -95,8 +97,8 @@ impl RawSettings {
         self.values.get(name).or_else(old).map_or(flag.default, String::as_str)
     }
 
-    /// Stores a value, or returns what is wrong with its syntax. It replaces an earlier value, except that feature
-    /// gates accumulate.
+    /// Stores a value, or returns what is wrong with its syntax. The value replaces an earlier value of `flag`. Only
+    /// the values of `--feature-gates` accumulate.
     pub fn set(&mut self, flag: &'static Flag, value: String) -> Result<(), String> {
         well_formed(flag.kind, &value).map_err(|why| match values::stray(&value) {
             Some(stray) => format!("{why}; {stray}"),
@@ -136,7 +138,7 @@ pub enum Parsed {
     Version,
 }
 
-/// Why a command line is refused. The exit code depends on it, as in etcd.
+/// Why a command line is refused. As in etcd, each variant has its own exit code.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ParseError {
     /// An unknown flag or a bad value, with the error message. Exit code 2.

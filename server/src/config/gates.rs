@@ -1,6 +1,6 @@
 //! etcd's feature gates: optional features that `--feature-gates=Name=true,Other=false` switches on or off.
 //!
-//! The configuration of a member holds a [`FeatureGates`], which other modules ask whether a [`Gate`] is enabled.
+//! The configuration of a member holds a [`FeatureGates`]. Other modules use it to check whether a [`Gate`] is enabled.
 //! Daymark accepts all of etcd's gates with the same defaults, but some have no effect; [`GATES`] says which, and why.
 
 use super::values::parse_bool;
@@ -19,14 +19,14 @@ pub enum Gate {
     TxnModeWriteWithSharedBuffer,
 }
 
-/// The name, default and maturity of a gate.
+/// The name, default and stage of a gate.
 #[derive(Debug)]
 pub struct GateInfo {
     /// The name in `--feature-gates`.
     pub name: &'static str,
     /// Whether the gate is enabled by default.
     pub default: bool,
-    /// `ALPHA` or `BETA`, as metrics show it.
+    /// How mature the feature is: `ALPHA` or `BETA`. The metrics show this text.
     pub stage: &'static str,
     /// Why the gate has no effect in Daymark, or `None` if it has an effect.
     pub no_effect: Option<&'static str>,
@@ -64,7 +64,8 @@ impl Default for FeatureGates {
 
 impl FeatureGates {
     /// Parses `Name=true,Other=false`. Gates that are not named keep their defaults. `AllAlpha` and `AllBeta` set all
-    /// gates of a stage, but a gate's own entry wins over them, in any order.
+    /// gates of the stage `ALPHA` or `BETA`. An entry that names a gate overrides them, whether it comes before or
+    /// after them.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut named = [None; GATES.len()];
         let mut groups = [None; 2];

@@ -19,7 +19,7 @@ pub struct LogOptions {
     pub rotation: Option<LogRotation>,
 }
 
-/// The lowest severity that is logged. `Fatal` logs only the end of the process.
+/// The lowest severity that is logged. With `Fatal`, the member logs only the error that makes it exit.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     Debug,
@@ -49,7 +49,7 @@ pub struct LogRotation {
 }
 
 impl LogOptions {
-    /// Reads the logging flags, and appends to `warnings` what has no effect.
+    /// Reads the logging flags. Adds a line to `warnings` for each option that does not work as in etcd.
     pub(super) fn from_given(given: &RawSettings, warnings: &mut Vec<String>) -> Result<Self, String> {
         match given.text("logger") {
             "zap" => {}
@@ -79,7 +79,7 @@ impl LogOptions {
     }
 }
 
-/// Parses the value of `--log-level`. It accepts the names of zap, etcd's logging library.
+/// Parses the value of `--log-level`. The level names are those of zap, etcd's logging library.
 pub fn level(text: &str) -> Result<LogLevel, String> {
     match text.to_ascii_lowercase().as_str() {
         "debug" => Ok(LogLevel::Debug),

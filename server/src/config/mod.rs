@@ -1,11 +1,11 @@
 //! The configuration of a member.
 //!
-//! A member reads it at its start in two steps. [`gather`] collects the settings as strings ([`RawSettings`]), from
-//! flags and environment variables or from a configuration file. [`Config::from_given`] parses these strings and makes
-//! every check that needs neither disk nor network. This module reads no files except the configuration file and JWT
-//! keys.
+//! When a member starts, it reads its configuration in two steps. [`gather`] collects the settings as strings
+//! ([`RawSettings`]), from flags and environment variables or from a configuration file. [`Config::from_given`] parses
+//! these strings and makes every check that needs neither disk nor network. This module reads no files except the
+//! configuration file and the keys for JSON web tokens (JWT).
 //!
-//! The module `table` defines all settings. `flags`, `env` and `file` read them from their sources.
+//! The module `table` defines all settings. The modules `flags`, `env` and `file` read the given values.
 
 pub mod discovery;
 pub mod env;
@@ -61,7 +61,7 @@ pub struct Config {
     pub listen_metrics: Vec<Url>,
     /// The URLs of the console, Daymark's web interface. If there are none, the console is off.
     pub listen_console: Vec<Url>,
-    /// Whether users of the console may change keys and delete bookmarks.
+    /// Whether users of the console may change keys and delete bookmarks (named positions from which watches resume).
     pub console_allows_writes: bool,
     /// The URLs that this member advertises to clients.
     pub advertise_client: Vec<Url>,
@@ -70,7 +70,7 @@ pub struct Config {
     pub socket: SocketOptions,
     /// TLS for client connections. `None`: there is no certificate, and no listener uses TLS.
     pub client_tls: Option<TlsOptions>,
-    /// TLS between members. `None`: there is no certificate for it.
+    /// TLS between members. `None`: this member has no peer certificate.
     pub peer_tls: Option<PeerTlsOptions>,
 
     /// The members in `--initial-cluster`. They matter only at the first start.
@@ -80,15 +80,15 @@ pub struct Config {
     pub discovery: Option<Discovery>,
     /// Whether `--initial-cluster-state` is `new`, as opposed to `existing`.
     pub cluster_is_new: bool,
-    /// The token that goes into the ids of the cluster and its initial members: `--initial-cluster-token`, or
-    /// `--discovery-token` if a discovery service is used.
+    /// The token from which the cluster id and the ids of the initial members are derived. It is
+    /// `--initial-cluster-token`, or `--discovery-token` if a discovery service is used.
     pub cluster_token: String,
 
     /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
     /// The election timeout.
     pub election: Duration,
-    /// The size of the data above which writes that add data are refused. `None`: no quota.
+    /// The quota for the stored data. Above it, the member refuses writes that add data. `None`: no quota.
     pub quota_backend_bytes: Option<u64>,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
@@ -99,22 +99,24 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// A unary request that takes longer than this is logged.
     pub warning_unary_request: Duration,
-    /// Applying commands or serving a read is logged if it takes longer than this. Zero logs all of them.
+    /// The member logs a warning if it takes longer than this to apply committed writes or to serve a read. Zero: it
+    /// always warns.
     pub warning_apply: Duration,
     /// The interval of the corruption check that compares all records among the members. `None`: no such check.
     pub corrupt_check_interval: Option<Duration>,
-    /// The interval at which members compare their hashes if the feature gate `CompactHashCheck` is enabled.
+    /// The interval at which members compare the hashes of their data if the feature gate `CompactHashCheck` is
+    /// enabled.
     pub compact_hash_check_interval: Duration,
     /// The maximum number of learners in the cluster.
     pub learners_max: usize,
     /// Whether membership changes that endanger the quorum are refused (`--strict-reconfig-check`).
     pub strict_changes: bool,
-    /// Whether to restart as a cluster of one member that keeps its data. All other members are removed.
+    /// Whether this member removes all other members from the cluster when it starts. It keeps its data.
     pub force_new_cluster: bool,
     /// The state of etcd's feature gates (`--feature-gates`).
     pub gates: FeatureGates,
 
-    /// The kind of authentication tokens, simple or JWT, with its options.
+    /// Which kind of authentication token the member issues, simple or JWT, and the options for that kind.
     pub auth_token: TokenSpec,
     /// How long a simple token stays valid after its last use.
     pub auth_token_ttl: Duration,
@@ -125,18 +127,18 @@ pub struct Config {
     pub cors: Vec<String>,
     /// The names that the `Host` header of a request without TLS may have. Empty: all names.
     pub host_whitelist: Vec<String>,
-    /// Whether the gRPC gateway is on, which serves the API as JSON over HTTP.
+    /// Whether the gRPC gateway is on. The gateway serves the API as JSON over HTTP.
     pub gateway: bool,
 
     pub log: LogOptions,
     /// Whether the metrics include the duration of calls by gRPC method (`--metrics=extensive`).
     pub metrics_extensive: bool,
 
-    /// The memory that the member should use, most of it for caches. 0: derive it from the machine's memory.
+    /// How much memory the member should use, mostly for caches. 0: derive the amount from the machine's memory.
     pub memory_budget_bytes: u64,
     /// The number of threads that serve client connections. 0: one for each core.
     pub net_threads: usize,
-    /// Whether the threads that a request passes through are pinned to one CPU core while the load is light.
+    /// Whether the member pins all threads that handle a request to the same CPU core while the load is light.
     pub shares_core: bool,
 }
 
@@ -173,7 +175,7 @@ pub enum AutoCompaction {
 }
 
 /// Adds the `ETCD_*` environment variables in `variables` to the flags in `given`. If a flag or a variable names a
-/// configuration file, the settings of that file replace both. Returns the settings, and warnings to log.
+/// configuration file, only the settings of that file count. Returns the settings, and warnings to log.
 pub fn gather(
     mut given: RawSettings,
     variables: impl Iterator<Item = (OsString, OsString)>,

@@ -1,6 +1,6 @@
 //! The part of a member's configuration that request handling needs. The member builds one [`Settings`] at its start,
-//! from its flags and the size of the machine. The code that checks requests, proposes writes and serves reads uses it
-//! instead of the whole `Config`.
+//! from its flags and the size of the machine. Request handlers get this `Settings` instead of `Config`, the whole
+//! configuration.
 
 use std::time::Duration;
 
@@ -15,16 +15,18 @@ pub struct Settings {
     pub response_bytes_max: usize,
     /// The maximum number of operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
-    /// The maximum memory for the key-value pairs that deletes remove, for one delete and for all in progress together.
+    /// A delete needs memory for the key-value pairs that it removes. This limit on that memory applies to a single
+    /// delete, and also to the sum of all deletes in progress.
     pub delete_memory_bytes_max: u64,
     /// The election timeout.
     pub election: Duration,
-    /// Size of the data above which writes that add data are refused. A negative number means no limit.
+    /// The quota for the stored data. Above it, the member refuses writes that add data. A negative number means no
+    /// limit.
     pub quota_bytes: i64,
     /// The bcrypt cost factor for hashing passwords.
     pub bcrypt_cost: u32,
-    /// Whether lease revocations are still accepted when other writes are refused because too many are waiting (the
-    /// feature gate `PriorityRequest`).
+    /// Whether lease revocations have priority (the feature gate `PriorityRequest`). If so, the member still accepts
+    /// them when its queue of writes is too long for other writes.
     pub revokes_first: bool,
     /// The maximum number of learners in the cluster (`--max-learners`).
     pub learners_max: usize,
@@ -51,7 +53,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// How long a request may wait for raft: 5 s plus two election timeouts, so that it outlasts an election.
+    /// How long a request may wait for Raft: 5 s plus two election timeouts, so that the request outlasts an election.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }

@@ -1,9 +1,9 @@
-//! The table of all settings of a member. Each row, a [`Flag`], has the name, value type, default and help text of one
-//! setting, what Daymark does with it, and its key in a configuration file. The parsers for flags, environment
-//! variables and files all work from this table, and so do `--help` and the manual page.
+//! The table of all settings of a member. Each row is a [`Flag`] and describes one setting: its name, value type,
+//! default, help text and key in a configuration file. The row also says what Daymark does with the setting. The
+//! parsers for flags, environment variables and files all work from this table, and so do `--help` and the manual page.
 //!
-//! The table has all of etcd's settings and a few of Daymark's own. It includes settings of older etcd releases,
-//! because scripts still use them.
+//! The table has all of etcd's settings and a few of Daymark's own. The table also includes settings of older etcd
+//! releases, because scripts still use them.
 
 use super::flags::Kind::{
     self, Bool, Choice, Duration, Gates, Ignored, Level, List, Members, Retention, Signed, Text, Unsigned, Unsigned32,
@@ -15,14 +15,15 @@ use super::flags::Kind::{
 pub enum Handling {
     /// The setting has its documented effect.
     Used,
-    /// The setting is an old flag that switches the feature gate of this name, unless `--feature-gates` names the gate.
+    /// The setting is an old flag that switches a feature gate on or off; the text is the name of the gate. An entry
+    /// for that gate in `--feature-gates` overrides the flag.
     Gate(&'static str),
     /// The setting has no effect; the text says why. A value other than the default causes a warning.
     Accepted(&'static str),
     /// The setting has no effect and causes no warning, as in etcd.
     Silent,
-    /// The setting is not supported: with a value other than the default, the member does not start. The text is the
-    /// remedy.
+    /// The setting is not supported: with a value other than the default, the member does not start. The text tells the
+    /// operator what to do instead.
     Refused(&'static str),
 }
 
@@ -38,8 +39,8 @@ pub struct Flag {
     /// The description in `--help`.
     pub meaning: &'static str,
     pub handling: Handling,
-    /// The key in a configuration file, after the keys that it is nested in, as in `socket-options: reuse-port`. Empty
-    /// if a file cannot have this setting.
+    /// The key in a configuration file. A nested key is written with its parent keys first, as in
+    /// `socket-options: reuse-port`. Empty if a file cannot have this setting.
     pub key: &'static str,
 }
 

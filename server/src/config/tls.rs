@@ -1,7 +1,8 @@
 //! Parses and checks the TLS flags of a member: certificate files, accepted names, versions and cipher suites.
 //!
 //! `Config::from_given` calls [`client_tls`] for client connections and [`peer_tls`] for connections between members.
-//! The results hold only paths. The listeners and the peer transport read the files later.
+//! These functions read no files: they only record the paths. The listeners and the code that connects to other members
+//! read the files later.
 
 use std::path::PathBuf;
 
@@ -9,12 +10,14 @@ use super::flags::RawSettings;
 use super::values::Url;
 use super::{number, truth};
 
-/// The TLS options of a listener. For a peer listener, "client" means the member that connects.
+/// The TLS options of a listener. A peer listener accepts connections from other members; there, "client" means the
+/// member that connects.
 #[derive(Clone, Debug)]
 pub struct TlsOptions {
     /// The certificate that this member presents.
     pub certificate: CertificateSource,
-    /// The file with the CAs that verify client certificates. If it is set, each client must present a certificate.
+    /// The file with the CAs that verify client certificates. If this file is given, each client must present a
+    /// certificate.
     pub trusted_ca: Option<PathBuf>,
     /// Whether the common name of a client certificate is taken as the user name (`--client-cert-auth`).
     pub client_cert_auth: bool,
@@ -22,11 +25,11 @@ pub struct TlsOptions {
     pub revocations: Option<PathBuf>,
     /// A client certificate must be valid for one of these host names. Empty: any name.
     pub allowed_hostnames: Vec<String>,
-    /// A client certificate must have one of these common names. Empty: any name. Only one of this list and
-    /// `allowed_hostnames` may have entries.
+    /// A client certificate must have one of these common names. Empty: any name. This list and `allowed_hostnames`
+    /// cannot both have entries.
     pub allowed_common_names: Vec<String>,
     /// The configured cipher suites. Empty: all of [`SERVED_SUITES`]. As in Go, the suites of TLS 1.3 are always
-    /// enabled, so a list of only those disables TLS 1.2.
+    /// enabled, whatever this list says. A list that names only suites of TLS 1.3 disables TLS 1.2.
     pub cipher_suites: Vec<&'static str>,
     pub versions: Versions,
 }
@@ -39,12 +42,12 @@ pub struct PeerTlsOptions {
     pub server: TlsOptions,
     /// The certificate file and the key file for outgoing connections. `None`: use the certificate of `server`.
     pub client_certificate: Option<(PathBuf, PathBuf)>,
-    /// Whether to accept a member that connects from an address that its certificate does not name
+    /// Whether to accept a connecting member even if its certificate does not name the address that it connects from
     /// (`--peer-skip-client-san-verification`).
     pub skip_origin_check: bool,
 }
 
-/// Where the server's own certificate comes from.
+/// Where this member's own certificate comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateSource {
     Files {
@@ -56,7 +59,7 @@ pub enum CertificateSource {
     /// A self-signed certificate (`--auto-tls`, `--peer-auto-tls`), created at the first start and kept in `directory`.
     SelfMade {
         directory: PathBuf,
-        /// The host names and IP addresses of the listen URLs, which the certificate names.
+        /// The host names and IP addresses that the certificate names. They are taken from the listen URLs.
         hosts: Vec<String>,
         validity_years: u32,
     },

@@ -1,6 +1,6 @@
 //! Parsers for the values of flags: booleans, numbers, durations, URLs and member lists. They accept the same syntax as
-//! Go's standard library and etcd, so that existing command lines keep working. The configuration of a member and the
-//! sub-commands both use them. They check syntax only, and resolve no host names.
+//! Go's standard library and etcd, so that existing command lines keep working. They serve both the flags of a member
+//! and those of sub-commands such as `daymark snapshot`. The parsers check syntax only, and resolve no host names.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -80,9 +80,9 @@ pub fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// Looks for copy-and-paste mistakes in a value: typographic or invisible characters, quotes or spaces around it, or a
-/// trailing comment. They would silently change a name or a path. Returns an explanation for the operator, or `None` if
-/// the value looks right.
+/// Looks for copy-and-paste mistakes in a value: typographic or invisible characters, quotes or spaces around the
+/// value, or a trailing comment. Such a mistake would silently change a name or a path. Returns an explanation for the
+/// operator, or `None` if the value looks right.
 pub fn stray(text: &str) -> Option<String> {
     if let Some((character, name)) = text.chars().find_map(|character| Some((character, lookalike(character)?))) {
         return Some(format!("{name} (U+{:04X}) is part of the value: type it anew", u32::from(character)));

@@ -1,6 +1,6 @@
-//! The command line of `daymark snapshot save`, `status` and `restore`, which accept the flags of `etcdctl snapshot`
-//! and `etcdutl snapshot`. The program's main parser calls [`arguments`] to put the arguments in order, and [`run`] to
-//! execute the parsed command.
+//! The command line of `daymark snapshot save`, `status` and `restore`. These sub-commands accept the flags of
+//! `etcdctl snapshot` and `etcdutl snapshot`. The program's main parser calls [`arguments`] to move the sub-command in
+//! front of its flags. The program then calls [`run`] to execute the parsed command.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -49,10 +49,10 @@ pub(super) enum Form {
 }
 
 /// Recognises a call of `daymark snapshot` in the command line `given`. Returns the arguments without the word
-/// `snapshot` and with the sub-command first, or `None` if this is another command.
+/// `snapshot` and with the sub-command first, or `None` if `given` is not such a call.
 ///
 /// As with etcd's tools, flags may stand anywhere: `--endpoints 10.0.0.1:2379 snapshot save backup.db`. For `save`, the
-/// `ETCDCTL_*` entries of the environment `variables` are added as flags.
+/// function also adds the `ETCDCTL_*` environment variables in `variables` as flags.
 pub fn arguments(
     given: &[OsString],
     variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -94,7 +94,7 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Parses the value of a numeric flag for clap, in Go's notation.
+/// Parses a number in Go's notation. clap calls this function for the value of a numeric flag.
 pub(super) fn unsigned(text: &str) -> Result<u64, String> {
     values::parse_unsigned(text).map_err(|_| "a number is expected".to_owned())
 }

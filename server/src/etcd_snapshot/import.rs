@@ -1,6 +1,6 @@
-//! Builds the RocksDB database of a restored member from an etcd snapshot file: keys with their history, leases, users,
-//! alarms and the member list. For `daymark backup restore`, it also applies the changes that were recorded after the
-//! snapshot.
+//! Builds the RocksDB database of a restored member from an etcd snapshot file. The database gets the keys with their
+//! history, leases, users, alarms and the member list. For `daymark backup restore`, this module also applies the
+//! changes that a continuous backup has recorded after the snapshot.
 //!
 //! The caller, `restore.rs`, handles the flags and creates the rest of the data directory, including the Raft log.
 
@@ -45,7 +45,7 @@ const SORT_OVERHEAD_BYTES: usize = 128;
 pub enum Numbering {
     /// Continue at the revision of the last restored change, and keep the history.
     Keep,
-    /// Add this number to the revision of the last restored change. All earlier revisions count as compacted.
+    /// Continue at the revision of the last restored change plus this number. All earlier revisions count as compacted.
     RaiseBy(i64),
     /// Continue at this revision, or at the revision after the last restored change if that is higher. All earlier
     /// revisions count as compacted.
@@ -55,19 +55,19 @@ pub enum Numbering {
 /// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
 /// a continuous backup has recorded.
 pub trait LaterChanges {
-    /// The revision up to which the changes are applied. If the snapshot is newer, there are none to apply.
+    /// The revision up to which the changes are applied. If the snapshot is newer, no change is applied.
     fn last_revision(&self) -> i64;
 
-    /// Calls `visit` for each change after `revision`, in order. Returns the leases that the changed keys are attached
-    /// to.
+    /// Calls the closure `visit` for each change after `revision`, in order. Returns the leases that the changed keys
+    /// are attached to.
     fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>>;
 }
 
 /// Creates a database in `dir` from the snapshot `file` and the `later` changes. `members` replace the members in the
 /// snapshot, and `applied` is recorded as the last applied log entry.
 ///
-/// Returns the revision at which the cluster continues, and a digest of the state. Members that are restored from the
-/// same input get the same digest.
+/// Returns the revision at which the cluster continues, and a digest of the restored data. Members that are restored
+/// from the same input get the same digest.
 pub fn import(
     file: &EtcdFile,
     later: Option<&dyn LaterChanges>,

@@ -1,6 +1,7 @@
-//! Opens the snapshot that `daymark snapshot restore` or `status` reads, which may be a file, a pipe or standard input.
-//! Reading a snapshot needs random access, so a stream is first copied to a [`TemporaryFile`]. Backups and migrations
-//! use the same type for snapshots that they download.
+//! Opens the snapshot that `daymark snapshot restore` or `status` reads. The snapshot may come from a file or from a
+//! stream (a pipe or standard input). Reading a snapshot needs random access, so a stream is first copied to a
+//! [`TemporaryFile`]. `daymark backup` and `daymark migrate` also use a `TemporaryFile` for snapshots that they
+//! download.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, IsTerminal, Read, Write};
@@ -14,7 +15,8 @@ use super::progress::Progress;
 use super::reader::{Checksum, EtcdFile, Integrity};
 
 /// Opens the snapshot at `path`, which is a file, a pipe, or `-` for standard input. A stream is copied to a temporary
-/// file in `dir`. Returns the snapshot, and whether its checksum is verified.
+/// file in `dir`. `checksum` says how to check the checksum at the end of the snapshot. Returns the snapshot, and
+/// whether that checksum is verified.
 pub fn open(path: &Path, dir: &Path, checksum: Checksum) -> anyhow::Result<(EtcdFile, Integrity)> {
     let mut stream: Box<dyn Read> = if path == Path::new("-") {
         ensure!(!io::stdin().is_terminal(), "standard input is a terminal: name a file");
@@ -41,8 +43,8 @@ pub fn open(path: &Path, dir: &Path, checksum: Checksum) -> anyhow::Result<(Etcd
     copy.open(checksum).with_context(|| format!("the snapshot from {}", path.display()))
 }
 
-/// A temporary file that is unlinked right after its creation. The system frees it when it is closed, even after a
-/// crash.
+/// A temporary file that is unlinked right after its creation. The operating system frees the disk space when the file
+/// is closed, even if the process crashes.
 pub struct TemporaryFile(File);
 
 impl TemporaryFile {

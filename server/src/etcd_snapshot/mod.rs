@@ -1,9 +1,10 @@
 //! Reads and writes etcd's snapshot file, a bbolt database with the state of a cluster. Daymark stores its data in
-//! RocksDB, but uses etcd's format for backups, so that each of the two can restore the snapshots of the other. These
+//! RocksDB, but uses etcd's format for backups, so that Daymark and etcd can restore each other's snapshots. These
 //! files are not the snapshots that Raft sends to a member that is far behind.
 //!
-//! A member creates the file for the `Snapshot` call with `writer`. The sub-command `daymark snapshot` (`cli`) saves,
-//! checks and restores such files. `docs/formats/etcd-snapshot.md` describes the format.
+//! A member uses the module `writer` to create such a file when a client calls `Snapshot`. The sub-command
+//! `daymark snapshot` (module `cli`) saves, checks and restores such files. `docs/formats/etcd-snapshot.md` describes
+//! the format.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,7 +1,7 @@
-//! The destination to which `daymark snapshot save`, a backup or a migration writes a file.
+//! The destination to which `daymark snapshot save`, `daymark backup` or `daymark migrate` writes a file.
 //!
-//! A regular file is written as `NAME.part` and renamed when it is complete, so a failed run never replaces a good
-//! file. Symbolic links are followed. A pipe, a device or standard output gets the data directly.
+//! A regular file is written as `NAME.part` and renamed when it is complete, so a failed command never replaces a good
+//! file. Symbolic links are followed. A stream (a pipe, a device or standard output) gets the data directly.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, IsTerminal};
@@ -24,7 +24,7 @@ pub enum Output {
 
 impl Output {
     /// Opens `path` for writing; `-` means standard output. Refuses a terminal, a directory, and a file that another
-    /// run is writing.
+    /// `Output`, usually in another process, is writing.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         if path == Path::new("-") {
             let stream = File::from(io::stdout().as_fd().try_clone_to_owned()?);

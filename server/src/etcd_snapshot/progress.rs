@@ -1,5 +1,5 @@
-//! Shows on stderr how far a long step of a snapshot or backup command has come, measured in bytes. A terminal gets a
-//! progress bar. Otherwise, as in a log file, a line is printed every five seconds.
+//! Shows the progress of a long step of `daymark snapshot` or `daymark backup` on stderr, in bytes. If stderr is a
+//! terminal, the module draws a progress bar. Otherwise it prints a line every five seconds.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use super::status::size;
 /// Time between two lines.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The progress display of one step. It is shown until this value is dropped.
+/// The progress display of one step. Dropping this value ends the display.
 pub struct Progress {
     bar: ProgressBar,
     /// Dropping it ends the thread that writes lines.
