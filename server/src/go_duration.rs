@@ -1,8 +1,9 @@
 //! The syntax of a duration in Go, such as `1h30m` or `1.5s`. Flags use it, and so does the option `ttl` of JSON web
-//! tokens. It is not a part of `config`, because `auth` must not use `config`.
+//! tokens. The module `config` parses the flags, and `auth` parses that option. `auth` must not depend on `config`, so
+//! the parser is a separate module.
 
 /// Parses a duration like Go's `time.ParseDuration`, and returns its nanoseconds. Returns `None` if the text is invalid
-/// or negative. The caller checks that the duration is not too long.
+/// or negative. The caller must check that the duration is not too long.
 pub fn parse_nanos(text: &str) -> Option<f64> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {

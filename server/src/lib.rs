@@ -3,7 +3,7 @@
 //!
 //! To learn the code, follow a write through these modules:
 //!
-//! - [`net`] receives the call and hands it over in the types of [`request`], which do not depend on a transport.
+//! - [`net`] receives the request and decodes it into the transport-independent types of [`request`].
 //! - [`frontend`] validates and authorizes the request, and passes it to one of the [`services`].
 //! - [`propose`] encodes the write as a [`command`] and proposes it to Raft.
 //! - [`apply`] executes the committed command on every member.
@@ -44,7 +44,7 @@ pub mod version;
 pub mod cli;
 #[cfg(feature = "rocksdb")]
 pub mod etcd_snapshot;
-/// The part of this module that a member needs to answer `Snapshot` calls. The rest requires RocksDB.
+/// Without the feature `rocksdb`, this module has only the writer, which a member needs to answer `Snapshot` calls.
 #[cfg(not(feature = "rocksdb"))]
 pub mod etcd_snapshot {
     pub mod writer;

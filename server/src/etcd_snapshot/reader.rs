@@ -1,8 +1,8 @@
 //! Reads an etcd snapshot file, for restores, `daymark snapshot status` and migrations.
 //!
 //! The file is a bbolt database, normally followed by its SHA-256. [`EtcdFile`] verifies that checksum and decodes
-//! etcd's buckets: the changes of keys, leases, users and alarms. [`BboltReader`] reads and checks the pages below
-//! them.
+//! etcd's buckets: the changes of keys, leases, users and alarms. [`BboltReader`] reads and checks the pages that hold
+//! these buckets.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -59,7 +59,7 @@ pub struct Change {
     pub is_delete: bool,
 }
 
-/// How the checksum of a file is checked.
+/// Chooses whether and when `EtcdFile::open` verifies the checksum of a file.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Checksum {
     /// The file must have a checksum, which is verified before [`EtcdFile::open`] returns.
@@ -73,18 +73,18 @@ pub enum Checksum {
     Ignored,
 }
 
-/// Whether the checksum of a file was checked.
+/// The outcome of opening a file: whether its checksum is verified.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Integrity {
     /// The checksum matches. With [`Checksum::InBackground`], this holds only once [`EtcdFile::check`] has succeeded.
     Checked,
-    /// The file has no checksum, or it was ignored.
+    /// The checksum is missing or was ignored.
     Unknown,
 }
 
 impl EtcdFile {
-    /// Opens the snapshot at `path`, which must be a regular file, and says whether its checksum is verified. Verifying
-    /// it reads the whole file.
+    /// Opens the snapshot at `path`, which must be a regular file. Also returns whether the checksum is verified.
+    /// Verifying the checksum reads the whole file.
     pub fn open(path: &Path, checksum: Checksum) -> anyhow::Result<(Self, Integrity)> {
         let disk = RealDisk::new();
         if let Ok(found) = std::fs::metadata(path) {
@@ -118,7 +118,8 @@ impl EtcdFile {
     }
 
     /// Waits for the background check of [`Checksum::InBackground`], and fails if the file is damaged. Do not make
-    /// anything from the file permanent before this has succeeded. In the other modes it succeeds at once.
+    /// anything from the file permanent before this call has succeeded. With any other `Checksum`, the call succeeds at
+    /// once.
     pub fn check(&self) -> anyhow::Result<()> {
         match self.damage.as_ref().and_then(|damage| damage.wait().as_ref()) {
             Some(damage) => bail!("{damage}"),

@@ -1,8 +1,8 @@
 //! `daymark snapshot restore`: creates the data directory of one member from an etcd snapshot file.
 //! `daymark backup restore` uses the same code through [`NewDirectory`].
 //!
-//! The restore keeps the keys with their history after the compact revision, leases, users and alarms. The member list
-//! comes from `--initial-cluster`, not from the file.
+//! The restore keeps the leases, users, alarms and keys, and the history of the keys after the compact revision. The
+//! member list comes from `--initial-cluster`, not from the file.
 //!
 //! To restore a cluster, the operator restores each member from the same file, so that all start with the same state.
 //! The cluster id depends on that state, so members with different states refuse to connect to each other.
@@ -108,8 +108,8 @@ impl RestoreArgs {
     }
 }
 
-/// The target of a restore: a data directory that is empty or missing, and the configuration of its future member.
-/// [`NewMember::directory`] creates this value.
+/// The target of a restore: a data directory that is empty or missing, and the configuration of the member that will
+/// use it. [`NewMember::directory`] creates this value.
 pub struct NewDirectory {
     config: Config,
     /// The cluster id and member id that follow from the flags alone.
@@ -135,9 +135,10 @@ impl NewDirectory {
         Ok(file)
     }
 
-    /// Performs the restore: writes the member's database from `file`, and creates its empty Raft log. `later` has the
-    /// changes that a continuous backup has recorded after the snapshot; it is `None` for a snapshot alone. `numbering`
-    /// chooses the revision at which the cluster continues. If writing fails, this removes what it has written.
+    /// Performs the restore: writes the member's database from `file`, and creates its empty Raft log. A continuous
+    /// backup consists of a snapshot and the changes after it. `later` has these changes, or is `None` for a snapshot
+    /// alone. `numbering` chooses the revision at which the cluster continues. If writing fails, the function removes
+    /// what it has written.
     pub fn fill(&self, file: &EtcdFile, later: Option<&dyn LaterChanges>, numbering: Numbering) -> anyhow::Result<()> {
         let Self { config, founder, members, wal_dir } = self;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());

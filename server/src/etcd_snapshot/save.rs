@@ -1,6 +1,6 @@
-//! `daymark snapshot save`: downloads a snapshot from a running member with the `Snapshot` call, and verifies its
-//! SHA-256 while it arrives. Continuous backups and migrations download their snapshots with the same functions,
-//! [`receive`] and [`save_to`].
+//! `daymark snapshot save`: downloads a snapshot from a running member with the `Snapshot` call, and verifies the
+//! snapshot's SHA-256 during the download. Continuous backups and migrations download their snapshots with [`receive`]
+//! and [`save_to`], too.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -38,8 +38,8 @@ pub struct SaveArgs {
     write_out: Form,
 }
 
-/// Runs `daymark snapshot save`. The download has a thread of its own, because it cannot notice `--command-timeout`
-/// while it is blocked on its output, such as a pipe that nobody reads.
+/// Runs `daymark snapshot save`. The download may block on its output, such as a pipe that nobody reads. So the
+/// download runs on a separate thread, and the calling thread enforces `--command-timeout`.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     args.reach.check_one_member()?;
     let runtime = Background::start()?;
@@ -101,10 +101,11 @@ pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow:
     filled
 }
 
-/// Downloads a snapshot from the member at `endpoint`, passes it to `write`, and verifies its checksum. Returns the
-/// version that the member reports, which may be empty.
+/// Downloads a snapshot from the member at `endpoint`. Passes the snapshot to `write` and verifies the checksum.
+/// Returns the version that the member reports, which may be empty.
 ///
-/// `write` may block, so `client` must belong to a [`Background`] runtime, which keeps the connection alive meanwhile.
+/// `write` may block, so `client` must belong to a [`Background`] runtime. That runtime has its own thread, which keeps
+/// the connection alive meanwhile.
 pub async fn receive(client: &Client, endpoint: &str, write: &mut PieceWriter<'_>) -> anyhow::Result<String> {
     let mut tail = Tail::default();
     let progress = Progress::begin("saving", 0);

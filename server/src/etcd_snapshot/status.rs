@@ -18,7 +18,7 @@ pub struct Status {
     pub revision: i64,
     /// The number of keys that exist at that revision.
     pub total_keys: usize,
-    /// The size of the database.
+    /// The size of the bbolt database in the file, without the checksum that may follow it.
     pub total_bytes: u64,
     /// etcd's storage version. Empty if the file does not record one.
     pub version: String,

@@ -1,6 +1,6 @@
-//! Writes the state of this member as an etcd snapshot file: a bbolt database with etcd's buckets. The service for the
-//! `Snapshot` call uses it, and sends the bytes to the client. The file shows the state at one revision, while the
-//! member continues to apply writes.
+//! Writes the state of this member as an etcd snapshot file: a bbolt database with etcd's buckets. This is called an
+//! export. The service for the `Snapshot` call runs an export and sends the bytes to the client. The file shows the
+//! state at one revision, while the member continues to apply writes.
 //!
 //! The size of a bbolt file must be known before its first page is written. So there are two passes over the data:
 //! [`Export::prepare`] makes a draft that only counts pages, and [`Exported::write`] produces the file. The buckets
@@ -43,18 +43,18 @@ const SMALL_VALUE_BYTES: usize = 128;
 pub struct Export<'a> {
     /// The file system for the temporary files.
     pub disk: &'a dyn Disk,
-    /// The directory for the temporary files that sort the keys by revision.
+    /// The directory for the temporary files, in which the export sorts the keys by revision.
     pub dir: &'a Path,
     /// The memory that sorting the keys may use.
     pub memory_bytes: usize,
-    /// The disk space in `dir` that may be used to keep history between the two passes, so that it is read only once.
-    /// Keys that must be sorted and do not fit into memory go to `dir` even beyond this limit.
+    /// The disk space in `dir` for a copy of the history. The first pass makes the copy, so that the second pass need
+    /// not read that history again. The limit does not apply to keys that must be sorted and do not fit into memory.
     pub disk_bytes_max: u64,
-    /// The keys with their history. Leases, users and alarms are read through it, too.
+    /// The keys with their history. The keyspace also gives access to leases, users and alarms.
     pub keyspace: &'a Keyspace,
     /// The member list to write into the file.
     pub members: &'a MemberList,
-    /// [`Export::prepare`] calls this regularly, and stops if it returns an error.
+    /// [`Export::prepare`] calls this callback regularly. An error from the callback cancels the export.
     pub check_cancelled: &'a CancelCheck<'a>,
 }
 
@@ -65,7 +65,7 @@ pub type CancelCheck<'a> = dyn Fn() -> Result<(), Error> + 'a;
 pub type PageSink<'a> = dyn FnMut(Vec<u8>) -> Result<(), Error> + 'a;
 
 /// A prepared export: its size is known, and it is ready to be written. As long as this value exists, the member keeps
-/// the history that the file needs, even if clients compact it.
+/// the history that the file needs, even if clients request a compaction.
 pub struct Exported {
     content: Content,
     extent: Extent,
@@ -107,7 +107,7 @@ impl Export<'_> {
     /// Makes the first pass: fixes the revision of the snapshot, reads the whole state and computes the size of the
     /// file.
     ///
-    /// A failed read of the state is [`Error::Internal`]. A failed temporary file is [`Error::File`], or
+    /// Returns [`Error::Internal`] if the state cannot be read. If a temporary file fails, returns [`Error::File`], or
     /// [`Error::NoSpaceForSnapshot`] if the disk is full.
     pub fn prepare(&self) -> Result<Exported, Error> {
         (self.check_cancelled)()?;
@@ -223,8 +223,9 @@ impl Exported {
         self.content.revision
     }
 
-    /// Makes the second pass, and passes the bytes of the file to `pass_on`. The caller appends the checksum. This
-    /// calls `check_cancelled` regularly and stops if it returns an error. Other errors are as in [`Export::prepare`].
+    /// Makes the second pass, and passes the bytes of the file to `pass_on`. The caller must append the SHA-256 of
+    /// these bytes. The pass calls `check_cancelled` regularly, and an error from that callback cancels the export.
+    /// Other errors are as in [`Export::prepare`].
     pub fn write(&self, check_cancelled: &CancelCheck<'_>, pass_on: &mut PageSink<'_>) -> Result<(), Error> {
         let mut out = PageWriter { check_cancelled, pass_on, records: 0 };
         let (written, rest) = self.content.fill(BboltWriter::new(self.extent), &mut out)?;
@@ -345,7 +346,7 @@ struct PageWriter<'a> {
 }
 
 impl PageWriter<'_> {
-    /// Counts a record, and regularly checks whether to go on.
+    /// Counts a record, and regularly checks for cancellation.
     fn look(&mut self) -> Result<(), Error> {
         self.records += 1;
         if self.records.is_multiple_of(CHECK_RECORDS) { (self.check_cancelled)() } else { Ok(()) }

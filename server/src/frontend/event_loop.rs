@@ -1,9 +1,10 @@
-//! The background tasks of a [`Frontend`], which every net thread (a thread that serves client connections) runs beside
-//! its requests.
+//! The background tasks of a net thread, which is a thread that serves client connections. Each net thread has one
+//! [`Frontend`], which checks and answers the thread's requests. The tasks are methods of that type.
 //!
-//! [`Frontend::run`] proposes the thread's writes and empties its [`Mailbox`], in which the apply thread leaves the
-//! results of committed entries. It passes replies to the waiting callers, wakes reads that wait for the applied index,
-//! and sends events to watchers. [`Frontend::check_streams`] ends streams when the cluster has lost its leader.
+//! [`Frontend::run`] proposes the thread's writes to Raft, in batches. A separate thread applies the committed entries
+//! and leaves the results in the net thread's [`Mailbox`]. `run` empties the mailbox: it passes replies to the waiting
+//! callers, wakes reads that wait for the applied index, and sends events to watchers. [`Frontend::check_streams`] ends
+//! the streams that require a leader when this member has none.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use crate::watch::WatchTurn;
 use crate::watch::gauges::WatchGauges;
 
 impl Frontend {
-    /// Proposes command batches and handles everything that arrives in the mailbox. Also starts the tasks that track
-    /// the leader and time out commands. Must be spawned once on the net thread. Never returns.
+    /// Proposes batches of writes and handles everything that arrives in the mailbox. Also starts two tasks: one tracks
+    /// the leader, and the other fails writes that have timed out. Must be spawned once on the net thread. Never
+    /// returns.
     pub async fn run(self: Rc<Self>) {
         let mailbox = self.mailbox().clone();
         let batcher = &self.proposer.batcher;
@@ -48,7 +50,7 @@ impl Frontend {
         tokio::join!(batcher.run(), mail);
     }
 
-    /// Fails commands that have timed out, and serves watchers even if nothing has woken the thread. Never returns.
+    /// Fails writes that have timed out, and serves watchers even if nothing has woken the thread. Never returns.
     async fn tick(self: Rc<Self>) {
         let (batcher, activity) = (&self.proposer.batcher, &self.reader.published.activity);
         loop {
@@ -81,7 +83,7 @@ impl Frontend {
         }
     }
 
-    /// Ends the streams whose clients have set etcd's "require leader" option, with the error that there is no leader.
+    /// Ends the streams whose clients have set etcd's "require leader" option, with `Error::NoLeader`.
     pub fn end_leaderless(&self) {
         self.leaderless.notify_waiters();
         self.engine.borrow_mut().cut_leaderless();

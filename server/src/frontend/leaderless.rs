@@ -1,14 +1,14 @@
-//! Decides when a member has been without a leader for so long that it must end the streams whose clients require one
-//! (etcd's `WithRequireLeader`). Each thread that serves clients checks regularly whether there is a leader, and
-//! records the result in its [`LeaderlessChecks`].
+//! A client can require a leader for its stream (etcd's `WithRequireLeader`). This file decides when a member has been
+//! without a leader for so long that such streams must end. Each thread that serves clients checks regularly whether
+//! there is a leader, and records the result in its [`LeaderlessChecks`].
 
 use std::time::Duration;
 
 use crate::limits;
 
 /// Counts how many checks in a row have found no leader. There is one check in each `STREAM_CHECK_INTERVAL`. As in
-/// etcd, checks are counted instead of measuring time, because a process that was suspended would otherwise take its
-/// pause for time without a leader.
+/// etcd, the member counts checks and does not measure time. Otherwise, a suspension of the process would count as time
+/// without a leader.
 #[derive(Default)]
 pub struct LeaderlessChecks {
     /// How many checks in a row have found no leader.

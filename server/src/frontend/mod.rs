@@ -1,10 +1,11 @@
-//! The front end, which every client request passes on its way to a service (KV, lease, auth and so on). Each net
-//! thread, a thread that serves client connections, has one [`Frontend`]. The submodule `transport` passes it the
-//! decoded requests. The front end checks the storage quota, validates the request, authenticates and authorizes the
-//! caller, and returns the reply of the service.
+//! The front end checks every client request and passes it to a service (KV, lease, auth and so on). A net thread is a
+//! thread that serves client connections. Each net thread has one [`Frontend`], which gets the decoded requests from
+//! the submodule `transport`. The front end checks the storage quota, validates the request, authenticates and
+//! authorizes the caller, and returns the reply of the service. If the reply must be current, the request also waits at
+//! the read barrier, until this member has applied the entries up to Raft's read index.
 //!
 //! ```text
-//! transport -> quota -> validate -> read barrier, if the answer must be current -> identify and authorize -> service
+//! transport -> quota -> validate -> read barrier, if the reply must be current -> identify and authorize -> service
 //! ```
 
 mod event_loop;
@@ -73,7 +74,7 @@ pub struct Shared {
 /// slow job outside the net threads.
 #[derive(Default)]
 pub struct SharedWork {
-    /// Disk space and memory that deletes have reserved.
+    /// The disk space and memory that are reserved for deletes in progress.
     pub reserved: Arc<Reserved>,
     /// Held while this member, as leader, changes the member list.
     pub member_changes: Arc<Mutex<()>>,
@@ -82,14 +83,14 @@ pub struct SharedWork {
     pub compactions: LongWork,
     /// Runs jobs that read the whole state: snapshots and hashes.
     pub exports: LongWork,
-    /// Runs the reads that find out how much data the expiry of leases will delete.
+    /// Runs the reads that measure the keys of expired leases before these keys are deleted.
     pub expired_leases: LongWork,
 }
 
 /// Answers the requests that one net thread receives.
 pub struct Frontend {
     pub shared: Arc<Shared>,
-    /// Reads the keyspace. Also provides the read barrier: the wait until this member has applied Raft's read index.
+    /// Reads the keyspace. Also provides the read barrier.
     pub reader: Rc<Reader>,
     /// Proposes writes to Raft.
     pub proposer: Rc<Proposer>,
@@ -114,9 +115,9 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// Creates the front end of the net thread with the index `thread`. `watch` configures its watch engine, and
-    /// watchers that are behind read the history on the threads of `pool`. The caller must spawn [`Frontend::run`] on
-    /// the same net thread.
+    /// Creates the front end of the net thread with the index `thread`. `watch` configures the watch engine. The
+    /// threads of `pool` read the history for watchers that are behind. The caller must spawn [`Frontend::run`] on the
+    /// same net thread.
     pub fn new(
         shared: Arc<Shared>,
         thread: usize,
@@ -186,8 +187,9 @@ impl Frontend {
         })
     }
 
-    /// Answers a unary call. A write that takes the data beyond the quota is applied, but fails with
-    /// [`Error::NoSpace`]. After an [`Error::Internal`], the member stops.
+    /// Answers a unary call. A write is refused with [`Error::NoSpace`] if its estimated size does not fit into the
+    /// quota. If the quota is exceeded only after the write, the write stays applied, but the call fails with the same
+    /// error. After an [`Error::Internal`], the member stops.
     pub async fn call(&self, context: &Context, request: Request) -> Result<Reply, Error> {
         let answer = self.answer(context, request).await;
         if let Err(error) = &answer {
@@ -313,7 +315,7 @@ impl Frontend {
         Ok(Some(added_bytes))
     }
 
-    /// Checks the API version of the client, and whether there is a leader if the call requires one.
+    /// Fails if the client's API version is invalid, or if the call requires a leader and there is none.
     pub fn check_context(&self, context: &Context) -> Result<(), Error> {
         if matches!(context.client_api_version, Some(Err(_))) {
             return Err(Error::InvalidClientApiVersion);
@@ -324,7 +326,8 @@ impl Frontend {
         Ok(())
     }
 
-    /// Like `check_context`, but also fails if this member is a learner. For streams that a learner does not serve.
+    /// Like `check_context`, but also fails if this member is a learner. Use it for streams that a learner does not
+    /// serve.
     pub fn check_stream_context(&self, context: &Context) -> Result<(), Error> {
         if self.reader.published.is_learner() { Err(Error::NotForLearners) } else { self.check_context(context) }
     }
@@ -353,7 +356,7 @@ impl Frontend {
         Error::NoSpace
     }
 
-    /// Serves a server-streaming call. Writes its responses and its final status to `sink`.
+    /// Serves a server-streaming call. Writes the replies and the final status to `sink`.
     pub async fn serve_stream(&self, context: Context, request: StreamRequest, sink: Sink) {
         // As in etcd, a snapshot is sent to its end even if the leader is lost: it is the state of this member.
         let needs_leader = context.requires_leader && !matches!(request, StreamRequest::Snapshot(_));
@@ -398,21 +401,22 @@ impl Frontend {
         self.proposer.propose(Kind::MemberAttributes, None, attributes).await.map(|_| ())
     }
 
-    /// Ends expired leases while this member leads. One net thread runs this.
+    /// Revokes expired leases while this member leads. Only one net thread runs this task.
     pub async fn run_lessor(&self) {
         let error = self.leases.run_lessor().await;
         (self.shared.on_fatal)(&error.to_string());
     }
 
-    /// While this member leads, periodically proposes its clock's time, by which bookmarks measure how far their
-    /// clients lag. (A bookmark is a named, replicated position from which a client resumes a watch.) One net thread
-    /// runs this.
+    /// Periodically proposes the current time to Raft while this member leads. A bookmark is a named, replicated
+    /// position from which a client resumes a watch. Bookmarks use the proposed time to measure how far their clients
+    /// lag. Only one net thread runs this task.
     pub async fn run_bookmark_ticks(&self) {
         let error = bookmark_ticks::run(&self.reader, &self.proposer).await;
         (self.shared.on_fatal)(&error.to_string());
     }
 
-    /// Raises the alarm NOSPACE if writes through other members exceed this member's quota. One net thread runs this.
+    /// Raises the alarm NOSPACE if writes that other members have received take the data beyond this member's quota.
+    /// Only one net thread runs this task.
     pub async fn follow_quota(&self) {
         self.quota.follow_writes().await;
     }

@@ -1,7 +1,7 @@
 //! Answers the requests that other members send to this one outside of Raft. Followers forward what only the leader can
-//! do: renewing a lease, reading its remaining time, and changing the membership. Any member may ask for this member's
-//! hash of the keys, its disk space, the newest data format that it supports, and its status. [`Frontend`] passes the
-//! requests to the same services that answer clients.
+//! do: renewing a lease, reading the remaining time of a lease, and changing the membership. Any member may ask this
+//! member for a hash of the keys, the state of the disk space, the newest supported data format, and a status report. A
+//! [`Frontend`] handles the client requests of one thread, and its services answer other members, too.
 
 use std::rc::Rc;
 
@@ -15,8 +15,9 @@ use crate::peers::{PeerReply, PeerRequest};
 use crate::published::DiskSpace;
 
 impl Frontend {
-    /// Answers the requests from `questions` until raft has stopped. Only one of the threads that serve clients runs
-    /// this. `report` returns this member's status as JSON, for the web consoles of other members.
+    /// Answers the requests of other members until Raft has stopped. Each `Question` is one such request. Only one of
+    /// the threads that serve clients runs this task. `report` returns this member's status report as JSON. The other
+    /// members show the report in their web consoles.
     pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>, report: Rc<dyn Fn() -> String>) {
         let answer = |request| {
             let (this, report) = (self.clone(), report.clone());

@@ -1,6 +1,7 @@
-//! Enforces the quota on the size of the data (`--quota-backend-bytes`). Before a write is proposed, the front end
-//! estimates its size with [`added_bytes`] and asks [`Quota::fits`]. If the write does not fit, it is refused and the
-//! NOSPACE alarm is raised, as in etcd. Free disk space is a separate limit, which `check.rs` enforces.
+//! Enforces the quota on the size of the data (`--quota-backend-bytes`). The front end is the layer that checks client
+//! requests. Before a write is proposed to Raft, the front end estimates the size of the write with [`added_bytes`] and
+//! calls [`Quota::fits`]. If the write does not fit, it is refused and the NOSPACE alarm is raised, as in etcd. Free
+//! disk space is a separate limit, which `check.rs` enforces.
 
 use std::rc::Rc;
 
@@ -53,22 +54,22 @@ fn op_bytes(op: &pb::RequestOp) -> u64 {
 pub struct Quota {
     /// Supplies the quota, the current size of the data and the active alarms.
     pub reader: Rc<Reader>,
-    /// Proposes the command that raises the alarm.
+    /// Proposes the alarm to Raft.
     pub proposer: Rc<Proposer>,
 }
 
 impl Quota {
     /// Whether the data stays below the quota if it grows by `added_bytes`. Always true if the quota is disabled. Costs
-    /// a few atomic loads. The front end calls this before a write, and again with 0 bytes after it.
+    /// a few atomic loads. The front end calls this before a write, and again with 0 bytes after the write.
     pub fn fits(&self, added_bytes: u64) -> bool {
         let quota = self.reader.settings.quota_bytes;
         u64::try_from(quota)
             .map_or(true, |quota| self.reader.published.size.bytes(self.reader.keyspace()) + added_bytes < quota)
     }
 
-    /// Watches the applied writes, and raises the alarm when they take the data beyond this member's quota. This covers
-    /// writes through other members, which check only their own quotas. As in etcd, the size is checked only after a
-    /// write; otherwise an alarm that an operator has disarmed would come back by itself. Never returns.
+    /// Raises the alarm when applied writes take the data beyond this member's quota. This includes writes that other
+    /// members have received, because each member checks only its own quota. As in etcd, the size is checked only after
+    /// a write; otherwise an alarm that an operator has disarmed would come back by itself. Never returns.
     pub async fn follow_writes(&self) {
         let is_no_space = |alarm: &pb::AlarmMember| alarm.alarm == pb::AlarmType::Nospace as i32;
         let mut looked_at = self.writes_that_add();
@@ -96,8 +97,8 @@ impl Quota {
         counters.puts.value() + counters.leases_granted.value()
     }
 
-    /// Raises the alarm NOSPACE for this member, unless it is active. If this fails, the next refused request tries
-    /// again.
+    /// Raises the alarm NOSPACE for this member, unless that alarm is already active. If the proposal fails, the next
+    /// refused request tries again.
     pub async fn raise_alarm(&self) {
         let alarm =
             pb::AlarmMember { member_id: self.reader.published.member_id, alarm: pb::AlarmType::Nospace as i32 };

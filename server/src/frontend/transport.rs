@@ -1,6 +1,7 @@
 //! Connects the network layer to the request handling. The gRPC and HTTP servers in `net` decode requests and pass them
 //! to the trait [`Handler`]. This file implements that trait for [`Frontend`], which checks and authorizes each request
-//! and passes it to a service. It also supplies the facts for health checks.
+//! and passes it to a service (KV, lease and so on). The implementation also reports the member's alarms and Raft
+//! status for health checks.
 
 use std::rc::Rc;
 

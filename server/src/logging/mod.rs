@@ -1,6 +1,6 @@
-//! The member's log output. The program logs with the macros of the `tracing` crate. [`init`], which `main` calls at
-//! the start, installs a subscriber that formats each event as etcd does: as one JSON object or one line of text. The
-//! lines go into a queue, from which a separate thread writes them to stderr, stdout or files (`sink.rs`).
+//! The member's log output. The program logs with the macros of the `tracing` crate. At the start, `main` calls
+//! [`init`] to install a subscriber. The subscriber formats each event as etcd does: as one JSON object or one line of
+//! text. The lines go into a queue, from which a separate thread writes them to stderr, stdout or files (`sink.rs`).
 
 mod rotation;
 mod sink;
@@ -55,9 +55,10 @@ pub fn dropped_lines() -> u64 {
     SINK.get().map_or(0, |(sink, _)| sink.dropped())
 }
 
-/// Logs why the process is about to exit, as one JSON line of the level `fatal`. `error` has the details and `remedy`
-/// advice for the operator; either may be empty. The line goes to the configured outputs and always to stderr, even
-/// before [`init`]. The function waits a few seconds at most for the line to be written, and does not exit itself.
+/// Logs why the process is about to exit, as one JSON line of the level `fatal`. `error` has the details, and `remedy`
+/// has advice for the operator; either may be empty. The line goes to the configured outputs and always to stderr, even
+/// before [`init`]. The function waits a few seconds at most for the line to be written, and then returns. The caller
+/// must end the process.
 pub fn fatal(message: &str, error: &str, remedy: &str) {
     let mut line = format!("{{\"level\":\"fatal\",\"ts\":\"{}\",\"msg\":", timestamp(SystemTime::now()));
     push_json(&mut line, message);

@@ -1,7 +1,7 @@
 //! Writes a log file and rotates it, for outputs in `--log-outputs` that are files. The thread that writes the log
-//! lines owns one [`LogFile`] for each. When a file reaches its maximum size, it is renamed, for example from
-//! `etcd.log` to `etcd-2006-01-02T15-04-05.000.log`, and a new file is begun. Renamed files ("backups") are removed
-//! when they are too old or too many.
+//! lines owns one [`LogFile`] for each such output. When a file reaches its maximum size, it is renamed, for example
+//! from `etcd.log` to `etcd-2006-01-02T15-04-05.000.log`, and a new file is begun. Renamed files ("backups") are
+//! removed when they are too old or too many.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -30,11 +30,11 @@ impl LogFile {
         Ok(Self { path, file, bytes, rotation })
     }
 
-    /// Appends `text`. Rotates the file first if `text` would make it exceed its maximum size.
+    /// Appends `text`. Rotates the file first if `text` would take the file beyond its maximum size.
     pub(super) fn write(&mut self, text: &[u8]) -> io::Result<()> {
         let bytes = self.bytes + text.len() as u64;
         if self.bytes > 0 && self.rotation.as_ref().is_some_and(|rotation| bytes > rotation.file_bytes_max) {
-            // If the file cannot be renamed it goes on growing: better a large log than none.
+            // If the file cannot be renamed it keeps growing: better a large log than none.
             let _ = self.rotate(SystemTime::now());
         }
         self.file.write_all(text)?;
