@@ -1,7 +1,7 @@
 //! Limits the memory used for replies to clients. A reply counts while it is built and while it waits to be sent.
 //!
-//! A member has one [`Budget`]. The code that builds or sends a reply holds a [`Share`] of the budget, and reports to
-//! the share how many bytes the reply needs. If the budget is exhausted, the request fails. This module only counts
+//! The code that builds or sends a reply holds a [`Share`] of a [`Budget`], which all threads use together. It reports
+//! to the share how many bytes the reply needs. If the budget is exhausted, the request fails. This module only counts
 //! bytes; it allocates no memory for replies.
 
 use std::sync::Arc;

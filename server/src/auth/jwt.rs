@@ -170,7 +170,8 @@ fn unix_secs(time: SystemTime) -> u64 {
 fn parse_ttl(text: &str) -> Result<Duration, TokenSpecError> {
     let wrong = || TokenSpecError(format!("jwt option ttl={text} is no duration; write one as in 5m, 90s or 1h30m"));
     let nanos = go_duration::parse_nanos(text).ok_or_else(wrong)?;
-    let is_usable = |ttl: &Duration| !ttl.is_zero() && SystemTime::now().checked_add(*ttl).is_some();
+    // A much longer life would overflow the clock when it is added to the time of a login.
+    let is_usable = |ttl: &Duration| !ttl.is_zero() && ttl.as_secs() < 1 << 62;
     Duration::try_from_secs_f64(nanos / 1e9).ok().filter(is_usable).ok_or_else(wrong)
 }
 
