@@ -1,7 +1,7 @@
-//! [`SimDisk`], an implementation of [`Disk`] in memory, for crash tests, simulated clusters and members that run
-//! without files. A test can make it fail, fill up or lose power at any chosen operation. After a power cut, an
-//! arbitrary part of the unsynced sectors and directory changes is lost. A seed decides which part, so the same seed
-//! and the same operations always give the same disk.
+//! [`SimDisk`], an implementation of [`Disk`] in memory. Crash tests and simulated clusters use it, and so do members
+//! that run without files. A test can make the disk fail, fill up or lose power at any chosen operation. After a power
+//! cut, an arbitrary part of the unsynced sectors and directory changes is lost. A seed decides which part, so the same
+//! seed and the same operations always give the same disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -19,9 +19,9 @@ pub const SECTOR_BYTES: usize = 512;
 
 /// A simulated disk. Clones are handles of the same disk.
 ///
-/// The disk has two layers: the *cache*, which writes change and reads see, and the *platter*, which is durable. A sync
-/// copies a file from the cache to the platter. Now and then the disk also copies some sectors without a sync. A power
-/// cut keeps the platter, and an arbitrary part of the sectors and directory changes that were not synced.
+/// The disk has two layers: the *cache* and the *platter*. Reads and writes use the cache. Only the platter is durable.
+/// A sync copies a file from the cache to the platter. Now and then the disk also copies some sectors without a sync. A
+/// power cut keeps the platter, and an arbitrary part of the sectors and directory changes that were not synced.
 #[derive(Clone)]
 pub struct SimDisk {
     inner: Arc<Mutex<Inner>>,
@@ -100,7 +100,7 @@ impl SimDisk {
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Sets the size of the disk, which is unlimited at first. A write that needs more fails with
+    /// Sets the size of the disk, which is unlimited at first. A write that would exceed this size fails with
     /// [`StorageError::Full`].
     pub fn set_capacity(&self, bytes: u64) {
         self.inner.lock().capacity = bytes;
@@ -134,7 +134,8 @@ impl SimDisk {
     }
 
     /// Makes the operation with the number `operation` fail. A failed write stores only a part of its bytes. A failed
-    /// sync loses some sectors but marks all of them as clean, as Linux does.
+    /// sync copies only some of the file's changed sectors to the platter, but marks all of them as clean, as Linux
+    /// does.
     pub fn fail_at(&self, operation: u64) {
         self.inner.lock().fail_at = Some(operation);
     }

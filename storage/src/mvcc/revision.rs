@@ -1,5 +1,5 @@
-//! [`Revision`], the position of one change in the history of the keyspace, as in etcd's MVCC store. Stored records and
-//! history are ordered by it. It is unrelated to the ids of raft's log entries.
+//! [`Revision`], the position of one change in the history of the keyspace, as in etcd's MVCC store. The history is
+//! ordered by revision. Revisions are unrelated to the ids of raft's log entries.
 
 use std::fmt;
 

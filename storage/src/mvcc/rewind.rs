@@ -1,9 +1,10 @@
 //! The lowest layer of every read of the keyspace: [`Source`] finds the state of a key at a given revision. Range
-//! reads, write transactions, history and hashes are built on it.
+//! reads, write transactions, history and hashes all use a `Source`.
 //!
-//! The column family `cur` has only the newest record of each key. For each change, the column family `log` has an undo
-//! record with what the change replaced. To *rewind* a key is to follow its undo records back to an older revision. The
-//! undo records that a read needs never change, so this takes neither a lock nor a snapshot of the backend.
+//! The backend (RocksDB) stores the state of a key as a *record*: a value with metadata, or a tombstone. The column
+//! family `cur` has only the newest record of each key. For each change, the column family `log` has an undo record
+//! with what the change replaced. To *rewind* a key is to follow its undo records back to an older revision. The undo
+//! records that a read needs never change, so rewinding needs neither a lock nor a snapshot of the backend.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -22,7 +23,7 @@ pub type IsWanted = dyn Fn() -> bool + Send + Sync;
 /// The number of steps (see [`Source`]) between two calls of [`IsWanted`].
 pub(super) const STEPS_PER_CHECK: usize = 256;
 
-/// The callback of a scan. It receives each key with its encoded record, and ends the scan by returning `Break` or an
+/// The callback of a scan. It receives each key with its encoded record. It can end the scan by returning `Break` or an
 /// error.
 pub(super) type Visit<'a, E> = dyn FnMut(&[u8], &[u8]) -> std::result::Result<ControlFlow<()>, E> + 'a;
 
@@ -46,7 +47,8 @@ const CHANGES_PER_STEP: usize = 16;
 pub(super) struct Source<'a> {
     /// The keyspace, with its backend.
     pub shared: &'a KeyspaceState,
-    /// The changes of the write batch in progress, which hide those in the backend. Only the writer has them.
+    /// The changes of the write batch in progress. They hide older records in the backend. `None` except in a write
+    /// transaction.
     pub overlay: Option<&'a Overlay>,
     /// Whether the blocks that the read loads should enter the backend's cache.
     pub fills_cache: bool,
@@ -75,19 +77,19 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Creates a source for background work that reads much data only once. It does not fill the cache with its scans.
+    /// Creates a source for background work that reads much data only once. Its scans do not fill the block cache.
     pub fn uncached(shared: &'a KeyspaceState) -> Self {
         Self { fills_cache: false, ..Self::new(shared, None) }
     }
 
-    /// Limits the read to `steps` steps. After those it continues only while `is_wanted` returns true. If that is
-    /// `None`, the read fails with `TooLong` at the limit.
+    /// Limits the read to `steps` steps. After those steps, the read continues only while `is_wanted` returns true. If
+    /// `is_wanted` is `None`, the read fails with `TooLong` at the limit.
     pub fn within(self, steps: usize, is_wanted: Option<&'a IsWanted>) -> Self {
         Self { steps_left: Cell::new(steps), is_wanted, ..self }
     }
 
-    /// Adapts the source to a read that counts keys. Large records then cost more steps, because no limit on the size
-    /// of the result ends such a read.
+    /// Adapts the source to a read that counts keys. Large records then cost more steps, because a count returns no
+    /// records, and so never reaches a limit on the size of its result.
     pub fn counting(self) -> Self {
         Self { bytes_per_step: BYTES_PER_STEP_OF_COUNT, ..self }
     }
@@ -201,8 +203,9 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Returns the record that `key` had at `revision`. Starts at the key's change `from`, which must be newer, and
-    /// undoes it and all earlier changes above `revision`. The result borrows from the buffer `scratch`.
+    /// Returns the record that `key` had at `revision`. `from` is a change of `key` that is newer than `revision`. The
+    /// method undoes that change, and then each earlier change of `key` that is newer than `revision`. The result
+    /// borrows from the buffer `scratch`.
     pub fn rewind<'b>(
         &self,
         key: &[u8],
@@ -228,8 +231,8 @@ impl<'a> Source<'a> {
         Ok(layout::decode_undo(at, scratch).map_or(Record::None, |undo| undo.previous))
     }
 
-    /// Returns the record that the put at the revision `at` wrote for `key`. That record is in `cur` while it is the
-    /// newest, and afterwards in the undo record of the change that replaced it. `revision` is used as in
+    /// Returns the record that the put at the revision `at` wrote for `key`. The record stays in `cur` until another
+    /// change replaces it. From then on, the undo record of that change holds it. `revision` is used as in
     /// [`Source::undo`].
     pub fn record_written_by<'b>(
         &self,
@@ -284,7 +287,8 @@ impl KeyspaceState {
         layout::decode_record(bytes).ok_or_else(|| undecodable(self, "record of", key))
     }
 
-    /// Decodes a revision as it is stored in the keys of the column families `log` and `fwd`.
+    /// Decodes a stored revision. The column family `log` has revisions as keys. The column family `fwd` maps the
+    /// revision of a put to the revision of the same key's next change.
     pub(super) fn decode_revision(&self, key: &[u8]) -> Result<Revision> {
         layout::decode_revision_key(key).ok_or_else(|| undecodable(self, "revision", key))
     }
@@ -303,7 +307,7 @@ pub(super) fn undecodable(shared: &KeyspaceState, kind: &str, whose: &[u8]) -> S
 
 /// Calls `visit` for the stored rows of `cursor` combined with the uncommitted rows `own`, in the order `direction`.
 /// `cursor` must already move in that direction, whereas `own` always ascends. A row of `own` replaces the stored row
-/// with the same key, or hides it if the value is `None`.
+/// with the same key. If the value in `own` is `None`, the key is skipped.
 pub(super) fn merge<'o, E: From<StorageError>>(
     mut cursor: Box<dyn Cursor + '_>,
     mut own: impl DoubleEndedIterator<Item = (&'o [u8], Option<&'o [u8]>)>,

@@ -1,10 +1,12 @@
 //! Detects long runs of old tombstones while a read or a delete scans a range.
 //!
-//! A deleted key leaves a tombstone in the column family `cur`. The tombstone is *old* once the history of the deletion
-//! has been compacted away. RocksDB drops old tombstones when it merges their files, but may never do so on its own.
-//! Until then every scan steps over them, and a scan in a write transaction delays all writes. So each scan reports the
-//! longest run that it meets, and a background thread calls `Keyspace::merge_tombstones` to merge just that range.
-//! Nothing searches for other runs, because a run that no scan meets slows nothing down.
+//! The column family `cur` holds the newest record of each key. For a deleted key, that record is a tombstone. It is
+//! Daymark's own marker, and an ordinary value to RocksDB. The tombstone is *old* once the history of the deletion has
+//! been compacted away. Old tombstones are dropped when RocksDB merges (compacts) the files that hold them, but RocksDB
+//! may never choose those files. Until such a merge, every scan steps over the tombstones, and a scan in a write
+//! transaction delays all writes. So each scan reports the longest run that it meets. A *run* is a key range with many
+//! old tombstones and few other records. A background thread calls `Keyspace::merge_tombstones` to merge just that run.
+//! Nothing searches for other runs, because a run costs time only when a scan meets it.
 
 use std::mem;
 use std::sync::Arc;
@@ -40,7 +42,7 @@ pub(super) struct TombstoneCounter {
 }
 
 impl TombstoneCounter {
-    /// Creates a counter for which the tombstones at or below the revision `floor` are old.
+    /// Creates a counter. It treats a tombstone as old if the tombstone's revision is at most `floor`.
     pub fn at(floor: i64) -> Self {
         Self { floor, longest: None, first: Vec::new(), last: Vec::new(), tombstones: 0, other_bytes: 0 }
     }

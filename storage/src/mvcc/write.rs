@@ -1,10 +1,10 @@
-//! The write side of the keyspace. The server's apply thread, which executes committed Raft entries, owns the only
-//! [`Writer`] and runs each command in a [`WriteTxn`]. A transaction that changes a key creates one new revision. The
-//! changes of many transactions are collected in one write batch. To *commit* means here to write that batch to the
-//! database (the backend) atomically; it is not Raft's commit.
+//! The write side of the keyspace. The server's apply thread executes the commands in Raft's log entries. That thread
+//! owns the only [`Writer`] and runs each command in a [`WriteTxn`]. A transaction that changes a key creates one new
+//! revision. The changes of many transactions are collected in one write batch. In this file, to *commit* is to write
+//! that batch atomically to the backend (RocksDB). This is unrelated to Raft's commit.
 //!
 //! The writer also stores the server's tables, such as leases and users. Their rows have no revisions and no history.
-//! In this file, a pair is a [`KeyValue`], and a record is the encoded form in which the database holds a key's state.
+//! In this file, a pair is a [`KeyValue`], and a record is the encoded form in which the backend holds a key's state.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -32,12 +32,14 @@ const CACHE_OVERHEAD_BYTES: usize = 128;
 
 /// The only way to change a keyspace.
 ///
-/// Transactions, compactions and table rows gather in a write batch. `commit` writes the batch with the applied log id
-/// to the backend; `publish` then makes it visible to readers. Between the two, readers may meet records that are newer
-/// than their revision, and find the older state through history.
+/// Transactions, compactions and table rows gather in a write batch. `commit` writes the batch to the backend, together
+/// with the id of the last applied Raft entry. `publish` then makes the changes visible to readers. Between the two
+/// calls, a reader may meet a record that is newer than the revision of the read. The reader then finds the older state
+/// in the key's history.
 ///
-/// Invariants: `published <= committed <= latest`, for the revision, the compact revision and the applied id alike;
-/// `compact revision <= revision`. A transaction that is dropped leaves nothing in the batch.
+/// Invariants: `published <= committed <= latest`, where `latest` includes the batch in progress. This holds for the
+/// revision, the compact revision and the applied id. The compact revision is at most the revision. A transaction that
+/// is dropped leaves nothing in the batch.
 pub struct Writer {
     keyspace: Arc<Keyspace>,
     /// The state that this writer changes. The keyspace may have replaced it since.
@@ -77,7 +79,8 @@ impl Weighter<Bytes, Bytes> for ByBytes {
 /// Options of a transaction.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnOptions {
-    /// Leaves [`TxnChanges::events`] empty, which saves memory if nobody watches: each event holds two pairs.
+    /// Leaves [`TxnChanges::events`] empty. Set this to save memory if nobody watches, because an event holds both the
+    /// new pair and the previous one.
     pub without_events: bool,
 }
 
@@ -86,14 +89,14 @@ pub struct TxnOptions {
 pub struct TxnChanges {
     /// The revision that the transaction created, or the previous revision if it changed nothing.
     pub revision: i64,
-    /// Its changes in order; empty with [`TxnOptions::without_events`].
+    /// One event for each change, in order; empty with [`TxnOptions::without_events`].
     pub events: Vec<Event>,
-    /// Bytes of the keys and values that it put.
+    /// Bytes of the keys and values that the transaction has put.
     pub put_bytes: u64,
 }
 
-/// A transaction in progress. Reads see its own writes. If it is dropped without
-/// [`WriteTxn::finish`], nothing of it remains.
+/// A transaction in progress. Its reads see its writes. If the transaction is dropped without [`WriteTxn::finish`], its
+/// changes are discarded.
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     mark: TxnMark,
@@ -112,8 +115,8 @@ pub struct WriteTxn<'a> {
 }
 
 impl Writer {
-    /// Creates the writer of `shared`, the current state of `keyspace`. `position` and `hash` are the revisions and the
-    /// hash of that state.
+    /// Creates the writer. `shared` is the current state of `keyspace`. `position` holds the revisions and the last
+    /// applied entry of that state, and `hash` is the hash of its keys and values.
     pub(super) fn new(
         keyspace: Arc<Keyspace>,
         shared: Arc<KeyspaceState>,
@@ -159,15 +162,15 @@ impl Writer {
         self.overlay.batch.byte_len()
     }
 
-    /// Measures the work that count-only range reads have done since the last commit. Each such read looks through all
-    /// creations and deletions in the batch, and this is the total number looked through. The caller should commit when
-    /// the number gets large.
+    /// Measures the work that count-only range reads have done since the last commit. Each such read examines all
+    /// creations and deletions in the batch. The result is the number of examined changes, summed over all those reads.
+    /// The caller should commit when the number gets large.
     pub fn counted_changes(&self) -> usize {
         self.counted_changes
     }
 
-    /// Prefetches the records of `keys`, which the caller is about to change, because one batched read costs less than
-    /// many single ones. The records are kept until the next call or the next commit.
+    /// Prefetches the records of `keys`, which the caller is about to change. One read of many keys costs less than
+    /// many single reads. The records are kept until the next call or the next commit.
     pub fn read_ahead(&mut self, keys: impl Iterator<Item = Bytes>) -> Result<()> {
         self.ahead.clear();
         let is_known = |key: &Bytes| self.overlay.newest(key).is_some() || self.cache.peek(key).is_some();
@@ -180,7 +183,7 @@ impl Writer {
         })
     }
 
-    /// Begins a transaction. If it changes anything, it makes the next revision.
+    /// Begins a transaction. If the transaction changes a key, it creates the next revision.
     pub fn begin(&mut self) -> WriteTxn<'_> {
         self.begin_with(TxnOptions::default())
     }
@@ -245,8 +248,8 @@ impl Writer {
         Ok(self.shared.backend.get(family, key, &mut value)?.then_some(value))
     }
 
-    /// Calls `visit` for each row from `start` up to `end`, or to the last row if `end` is empty,
-    /// in key order until it breaks. Includes the changes of this batch.
+    /// Calls `visit` for each row from `start` up to but not including `end`, in key order. An empty `end` means no
+    /// upper bound. Stops early if `visit` returns `Break`. Includes the changes of this batch.
     pub fn table_scan(&self, family: Family, start: &[u8], end: &[u8], visit: &mut VisitRow<'_>) -> Result<()> {
         let end = (!end.is_empty()).then_some(end);
         let own = self.overlay.table_rows(family, start, end).into_iter();
@@ -254,9 +257,10 @@ impl Writer {
         rewind::merge(cursor, own, Direction::Forward, &mut |key, value| Ok::<_, StorageError>(visit(key, value)))
     }
 
-    /// Like [`Writer::commit`], for a member that may apply entries before its own Raft log has synced them. `log_end`
-    /// is one past the last durable index of that log. If `applied` is not durable there yet, the batch records
-    /// `log_end`, so that a restart can tell a log that was merely behind from one that has lost entries.
+    /// Like [`Writer::commit`], for a member that may apply entries before they are durable in its own Raft log.
+    /// `log_end` is one past the last durable index of that log. If `applied` is not durable there yet, `log_end` is
+    /// stored with the batch. After a restart, that value shows whether a short log was merely behind or has lost
+    /// durable entries.
     pub fn commit_with_log(&mut self, applied: LogId, log_end: u64) -> Result<()> {
         if log_end <= applied.index {
             let row = layout::encode_log_end(applied.index, log_end);
@@ -265,9 +269,9 @@ impl Writer {
         self.commit(applied)
     }
 
-    /// Writes the batch to the backend, together with `applied`, the id of the last log entry that it contains. The
-    /// batch is durable only after a flush; after a crash the log is replayed after [`Keyspace::durable_applied`].
-    /// After an error nothing can be written any more.
+    /// Writes the batch to the backend, together with `applied`. That is the id of the last Raft entry whose changes
+    /// are in the batch. The batch becomes durable only when the backend is flushed. After a crash, the server replays
+    /// the entries that follow [`Keyspace::durable_applied`]. After an error nothing can be written any more.
     pub fn commit(&mut self, applied: LogId) -> Result<()> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -350,8 +354,8 @@ impl WriteTxn<'_> {
         Ok(pair(&Bytes::copy_from_slice(key), record, stored.as_ref()))
     }
 
-    /// The pairs of `range`: for a `revision` of 0 or less the current ones, including the transaction's own writes;
-    /// otherwise those at `revision`, which must be older than the transaction.
+    /// Returns the pairs of `range` at `revision`, which must be older than the transaction. A `revision` of 0 or less
+    /// selects the current pairs, including the transaction's own writes.
     pub fn range(&mut self, range: &KeyRange, options: &RangeOptions, revision: i64) -> ReadResult<RangeResult> {
         let revision = match revision {
             ..=0 => self.main,
@@ -375,8 +379,8 @@ impl WriteTxn<'_> {
         Ok(count + changes.sum(range, revision))
     }
 
-    /// Creates or overwrites `key`, and attaches it to `lease` unless that is 0. Returns the replaced pair, which this
-    /// transaction may have written itself, or `None` if the key is new.
+    /// Creates or overwrites `key`, and attaches it to `lease` (0 for no lease). Returns the replaced pair, or `None`
+    /// if the key is new. The replaced pair may come from an earlier write of this transaction.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<Option<KeyValue>> {
         assert!(!key.is_empty(), "keys are checked before they are proposed");
         let stored = self.writer.newest(&key)?;
@@ -414,9 +418,9 @@ impl WriteTxn<'_> {
         Ok(deleted)
     }
 
-    /// Deletes every key of `range`, in key order, and passes each deleted pair to `visit`; without
-    /// `want_values` the values may be missing. Returns the number of keys. Keeps neither pairs nor
-    /// keys, so that a large range needs little more memory than its records in the batch.
+    /// Deletes every key of `range`, in key order, and passes each deleted pair to `visit`. If `want_values` is false,
+    /// the values may be missing. Returns the number of deleted keys. The method builds no list of the deleted pairs,
+    /// so a large range needs little memory besides the batch and the events.
     pub fn delete_each(&mut self, range: &KeyRange, want_values: bool, visit: &mut dyn FnMut(KeyValue)) -> Result<i64> {
         let before = self.changes;
         let Some(span) = range.span() else {
@@ -453,7 +457,7 @@ impl WriteTxn<'_> {
         Ok(self.changes - before)
     }
 
-    /// Ends the transaction and keeps its changes in the writer's batch. Returns its revision and events.
+    /// Ends the transaction and keeps its changes in the writer's batch. Returns the transaction's revision and events.
     pub fn finish(mut self) -> TxnChanges {
         self.finished = true;
         if self.changed() {

@@ -1,6 +1,7 @@
-//! The manifest of a raft snapshot: which log entry the snapshot ends with, and which files it consists of. The sender
-//! makes the manifest and sends it first. The receiver uses it to resume an interrupted transfer and to verify the
-//! files. The format is described in `docs/formats/snapshot.md`.
+//! The manifest of a raft snapshot: which log entry the snapshot ends with, and which files it consists of. A snapshot
+//! is a directory with a copy of a member's RocksDB files. The sender makes the manifest and sends it before the files.
+//! The receiver uses the manifest to resume an interrupted transfer and to verify the files. The format is described in
+//! `docs/formats/snapshot.md`.
 
 use std::path::Path;
 
@@ -11,8 +12,8 @@ use crate::codec::{crc32c, put_varint, take_varint};
 use crate::disk::{Disk, OpenMode};
 use crate::{LogId, Result, StorageError};
 
-/// File name of the manifest. The file stays in the directory after the installation and records which snapshot the
-/// state began with.
+/// File name of the manifest. When a member installs a snapshot, the snapshot's directory becomes its database
+/// directory. The manifest stays there and records which snapshot the database came from.
 pub const MANIFEST_FILE: &str = "SNAPSHOT";
 /// Maximum size of an encoded manifest. The manifest of a store of many terabytes is far smaller.
 pub const MANIFEST_BYTES_MAX: usize = 16 << 20;
@@ -25,7 +26,7 @@ const NAME_BYTES_MAX: u64 = 255;
 /// The manifest's entry for one file of the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// Name of the file in the directory.
+    /// Name of the file in the snapshot's directory.
     pub name: String,
     /// Length of the file in bytes.
     pub bytes: u64,
@@ -33,7 +34,7 @@ pub struct SnapshotFile {
     pub crc: u32,
 }
 
-/// The description of a snapshot, which is a copy of the files of a member's backend.
+/// The description of a snapshot: its last log entry and its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     /// A unique id, so that a receiver does not mix two snapshots.

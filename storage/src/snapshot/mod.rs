@@ -1,10 +1,11 @@
-//! Raft snapshots on disk. A member that is too far behind for the leader's log receives the whole state, that is, the
-//! files of the leader's backend. (The snapshot file that clients save is a different thing, in bbolt's format.)
+//! Raft snapshots on disk. A member may need entries that the leader has already purged. That member then receives the
+//! whole *state*, that is, the files of the leader's backend (RocksDB). (The snapshot file that clients save is a
+//! different thing, in bbolt's format.)
 //!
 //! A snapshot is a directory with a RocksDB checkpoint and a [`Manifest`]. The raft crate moves the bytes between
-//! members, and uses [`SnapshotStore`] to make, read and receive snapshots. A received snapshot is installed by one
-//! rename, which makes it the next *generation* of the state directory. At startup, [`recover`] finds the newest
-//! generation.
+//! members, and uses [`SnapshotStore`] to make, read and receive snapshots. The directories that hold a member's state
+//! are numbered, and each is called a *generation*. To install a received snapshot is to rename its directory to the
+//! next generation. At startup, [`recover`] finds the newest generation.
 //!
 //! ```text
 //! member/db                the state, generation 0
@@ -38,18 +39,18 @@ const TRANSFERS: [&str; 2] = ["snapshot-in", OUTGOING_PREFIX];
 
 const REMEDY: &str = "restore the member from its peers or a snapshot";
 
-/// The result of [`recover`]: where the member's state is, and which snapshot it began with.
+/// The result of [`recover`]: where the member's state is, and which snapshot that state came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateDir {
     /// The directory of the backend. It does not exist yet if the member is new.
     pub dir: PathBuf,
-    /// The last log entry of the snapshot that this directory was installed from; `None` if it does not come from a
-    /// snapshot. After a crash during the installation, the member's log may still end before this entry.
+    /// The last log entry of the snapshot that this directory was installed from; `None` if the directory does not come
+    /// from a snapshot. After a crash during the installation, the member's log may still end before this entry.
     pub installed: Option<LogId>,
 }
 
-/// Finds the newest state in the directory `member` when a member starts. Removes older generations and the remains of
-/// interrupted transfers. An installation is one rename, so the newest generation is always complete.
+/// Finds the newest generation in the directory `member`. Call this at startup. Removes older generations and the
+/// remains of interrupted transfers. An installation is one rename, so the newest generation is always complete.
 pub fn recover(disk: &dyn Disk, member: &Path) -> Result<StateDir> {
     if !disk.exists(member)? {
         return Ok(StateDir { dir: member.join(STATE_DIR), installed: None });

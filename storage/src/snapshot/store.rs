@@ -1,7 +1,7 @@
-//! [`SnapshotStore`], through which the raft crate sends and receives snapshots of the state, that is, of the backend's
-//! files. For sending, the store makes a RocksDB checkpoint and keeps it for a while, so that an interrupted transfer
-//! can resume. For receiving, it writes the arriving bytes to a new directory and verifies them. The caller does the
-//! networking.
+//! [`SnapshotStore`], through which the raft crate sends and receives snapshots. A snapshot is a copy of the files of a
+//! member's backend (RocksDB), with a manifest that lists those files. For sending, the store makes a RocksDB
+//! checkpoint and keeps it for a while, so that an interrupted transfer can resume. For receiving, the store writes the
+//! arriving bytes to a new directory and verifies them. The caller does the networking.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ pub const KEPT_FOR: Duration = Duration::from_secs(60);
 /// interval between calls of [`SnapshotStore::tidy`], which renews the time of snapshots in use.
 const IN_USE_AFTER: Duration = Duration::from_secs(10);
 
-/// The outgoing and incoming snapshots of one member. Its methods may block on the disk.
+/// The outgoing and incoming snapshots of one member. The methods may block on the disk.
 ///
 /// A sender calls [`SnapshotStore::snapshot`] and then [`OutgoingSnapshot::read`]. A receiver calls
 /// [`SnapshotStore::receive`], [`SnapshotStore::write`] for each piece, [`SnapshotStore::complete`],
@@ -73,9 +73,10 @@ pub struct OutgoingSnapshot {
 
 impl SnapshotStore {
     /// Creates the store. `member` is the member's directory, which holds the backend's directory and the snapshots.
-    /// Snapshots are made of `keyspace`. `membership_row` is the key of raft's membership in the column family `meta`.
-    /// A snapshot is refused if receiving or copying its files would leave less than `free_bytes_min` of free disk
-    /// space. An outgoing snapshot normally consists of hard links, and may use that reserve.
+    /// Outgoing snapshots are checkpoints of the backend of `keyspace`. `membership_row` is the key of raft's
+    /// membership in the column family `meta`. A snapshot is refused if receiving or copying its files would leave less
+    /// than `free_bytes_min` of free disk space. An outgoing snapshot normally consists of hard links instead of
+    /// copies. It then needs much less free space, and may be made with less than `free_bytes_min`.
     pub fn new(
         disk: Arc<dyn Disk>,
         member: impl Into<PathBuf>,
@@ -99,9 +100,9 @@ impl SnapshotStore {
         })
     }
 
-    /// Returns a snapshot to send that contains at least the log entry `least`. Reuses the newest snapshot if it
-    /// contains that entry, or if `least` is `None`. Otherwise makes a new one, whose id is the random number `random`.
-    /// That takes a flush and reads all files once for their checksums.
+    /// Returns an outgoing snapshot whose last log entry is `least` or a later one. Reuses the newest snapshot if it
+    /// meets that condition, or if `least` is `None`. Otherwise makes a new one, whose id is the random number
+    /// `random`. Making a snapshot flushes the backend and reads all files once for their checksums.
     pub fn snapshot(&self, least: Option<LogId>, random: u64) -> Result<Arc<OutgoingSnapshot>> {
         let _making = self.making.lock();
         if let Some(made) = self.kept(least) {
@@ -119,8 +120,8 @@ impl SnapshotStore {
         made.last().filter(|made| Some(made.manifest.applied) >= least).cloned()
     }
 
-    /// Removes the outgoing snapshots that were not used for [`KEPT_FOR`], and an incoming one that has received
-    /// nothing for as long. Call this every few seconds.
+    /// Removes the outgoing snapshots that were not used for [`KEPT_FOR`], and an incoming one for which no bytes have
+    /// arrived for the same time. Call this every few seconds.
     pub fn tidy(&self) {
         let now = self.disk.now();
         let is_needed = |made: &Arc<OutgoingSnapshot>| {
@@ -244,9 +245,10 @@ impl SnapshotStore {
         Ok(Manifest { id, cluster_id, applied, revision, membership: membership.into(), files })
     }
 
-    /// Begins to receive the snapshot that `manifest` describes, or resumes an interrupted transfer of it. This cancels
-    /// any earlier transfer. Returns the `transfer_id` for [`SnapshotStore::write`] and [`SnapshotStore::complete`],
-    /// and the position from which the sender has to continue.
+    /// Begins to receive the snapshot that `manifest` describes, or resumes an interrupted transfer of it. The call
+    /// cancels any earlier transfer, but keeps the bytes received so far if the snapshot is the same. Returns the
+    /// `transfer_id` for [`SnapshotStore::write`] and [`SnapshotStore::complete`], and the position from which the
+    /// sender has to continue.
     ///
     /// Fails with [`StorageError::SnapshotBusy`] if this snapshot has already arrived and is being verified or
     /// installed.
@@ -305,7 +307,7 @@ impl SnapshotStore {
     }
 
     /// Opens a received snapshot as a database, and checks that its last applied entry, revision and membership are
-    /// those in its manifest. Returns the snapshot if they are, and otherwise removes its files.
+    /// those in its manifest. Returns the snapshot if they match. Otherwise fails and removes the snapshot's files.
     pub fn check(&self, received: Received) -> Result<Received> {
         let copy = self.keyspace.backend().open_copy(received.dir(), CopyMode::ReadOnly)?;
         received.check(&*copy, self.membership_row)?;
@@ -321,9 +323,9 @@ impl IncomingSlot {
 }
 
 impl OutgoingSnapshot {
-    /// Records that a receiver has accepted the snapshot, so that the snapshot counts as in use and the log after it is
-    /// kept. Do not call this for a receiver that refuses the snapshot: it may be offered the snapshot forever, and the
-    /// log must not be kept that long.
+    /// Records that a receiver has accepted the snapshot, so that the snapshot counts as in use for ten more seconds.
+    /// The log entries that follow a snapshot in use are kept. Do not call this for a receiver that refuses the
+    /// snapshot: the sender may repeat its offer forever, and the entries must not be kept that long.
     pub fn note_taken(&self) {
         *self.used.lock() = self.files.disk.now();
     }

@@ -1,6 +1,8 @@
-//! The receiving side of a raft snapshot, on disk. `SnapshotStore` passes the bytes from the leader to an `Incoming`,
-//! which writes the files in the order of the manifest, syncs them and verifies their checksums. The result is a
-//! [`Received`] snapshot. The server installs it as the member's new state by renaming its directory.
+//! The receiving side of a raft snapshot, on disk. A snapshot is a copy of the leader's RocksDB files, with a manifest
+//! that lists those files. `SnapshotStore` passes the arriving bytes to an `Incoming`. The `Incoming` writes the files
+//! in the order of the manifest, syncs them and verifies their checksums. The result is a [`Received`] snapshot. The
+//! server installs that snapshot by a rename, which makes the snapshot's directory the member's new database (its
+//! *state*).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ const SYNC_BYTES: u64 = 8 << 20;
 /// Bytes per read when a file is verified.
 const CHECK_BYTES: usize = 1 << 20;
 
-/// Owns the directory of an incoming or outgoing snapshot, and removes it with its content when it is dropped.
+/// Owns the directory of an incoming or outgoing snapshot, and removes the directory with its content on drop.
 pub(super) struct Files {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
@@ -56,7 +58,7 @@ pub(super) struct Incoming {
     open: Option<Arc<dyn DiskFile>>,
     /// The directory that the files are written to.
     pub files: Files,
-    /// When bytes last arrived or the transfer was resumed, as [`Disk::now`] returns it.
+    /// When bytes last arrived or the transfer was resumed, by the clock of [`Disk::now`].
     pub written: Duration,
 }
 
@@ -91,7 +93,7 @@ impl Incoming {
     }
 
     /// Appends `bytes`, which have passed [`Incoming::check_due`], to the current file. Moves on to the next file when
-    /// this one is complete.
+    /// the current file is complete.
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let at = self.at;
         let file = match &self.open {
@@ -169,8 +171,8 @@ impl Received {
         &self.files.dir
     }
 
-    /// Checks that `copy`, the snapshot opened as a backend, has the last applied entry, the revision and the
-    /// membership that the manifest names. `membership_row` is the key of the membership in the column family `meta`.
+    /// Checks that the last applied entry, the revision and the membership in `copy` match the manifest. `copy` is this
+    /// snapshot, opened as a database. `membership_row` is the key of the membership in the column family `meta`.
     pub(super) fn check(&self, copy: &dyn Backend, membership_row: &[u8]) -> Result<()> {
         let (position, membership) = read_position(copy, membership_row)?;
         let (applied, revision) = (Some(self.manifest.applied), self.manifest.revision);
@@ -186,9 +188,9 @@ impl Received {
         Err(StorageError::Invariant { what })
     }
 
-    /// Makes the snapshot the member's state by renaming its directory, and returns the new path. The new name has a
-    /// greater number than all earlier state directories, so from then on a restart uses this state. The directory of
-    /// the previous state stays, because reads may still use it.
+    /// Makes the snapshot the member's state by renaming its directory, and returns the new path. State directories are
+    /// numbered, and a restart uses the one with the greatest number. The snapshot's directory gets the next number.
+    /// The directory of the previous state stays, because reads may still use it.
     pub fn install(mut self) -> Result<PathBuf> {
         let Files { disk, dir, is_kept } = &mut self.files;
         let member = dir.parent().expect("it is a directory of the member's");

@@ -1,6 +1,7 @@
-//! The encoding of a frame, which is one record in a segment file of the write-ahead log: a header, a payload and
-//! padding. A frame holds either a raft entry or a control record, such as a truncation. The log's worker encodes
-//! frames, and the module `segment` reads them back.
+//! The encoding of frames. The write-ahead log is a series of numbered files, called segments. Each segment has a
+//! header, followed by checksummed records, called frames. A frame consists of its own header, a payload and padding.
+//! An entry frame holds a raft entry. A control frame records a truncation or a purge. The thread that writes the log
+//! encodes frames, and the module `segment` reads them back.
 //!
 //! A *position* is a byte offset into the whole log, as if all segments were one file. Values that are marked as frozen
 //! are part of the format on disk, see `docs/formats/wal.md`.
@@ -16,7 +17,8 @@ pub const FRAME_HEADER_BYTES: usize = 48;
 /// Frames start at multiples of this many bytes. Frozen.
 pub const FRAME_ALIGNMENT: usize = 8;
 
-/// What a frame holds: one of three kinds of raft entries, or one of three control records. The numbers are frozen.
+/// The type of a frame. The first three types are entry frames, and the others are control frames. The numbers are
+/// frozen.
 #[repr(u8)]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum FrameType {
@@ -30,7 +32,7 @@ pub enum FrameType {
     TruncateAfter = 16,
     /// Truncates the whole log.
     TruncateAll = 17,
-    /// Marks the entries up to the log id in the header as no longer needed (purged, in openraft's terms).
+    /// Releases (purges) the entries up to the log id in the header.
     Released = 18,
 }
 
@@ -74,13 +76,13 @@ pub struct FrameHeader {
     pub link: u32,
     /// The id of the entry, or the log id that a control frame refers to.
     pub id: LogId,
-    /// Everything before this position was durable when the frame was written. Recovery uses this to tell corruption
-    /// from a torn write. It is at most the frame's own position.
+    /// Everything before this position was durable when the frame was written. The value is at most the frame's own
+    /// position. Recovery treats a bad frame before `durable_before` as corruption and not as a torn write.
     pub durable_before: u64,
     /// Low 32 bits of the sequence number of the frame's segment.
     pub segment: u32,
     /// The epoch in which the frame was written. Each opening of the log begins a new epoch, so that recovery can
-    /// reject frames that an earlier torn write has left.
+    /// reject the remains of a torn write from an earlier epoch.
     pub epoch: u32,
 }
 
@@ -91,8 +93,8 @@ pub fn frame_bytes(payload: usize) -> usize {
 
 impl FrameHeader {
     /// Appends the whole frame to `out`, and returns its checksum. `seed` comes from the segment's header, and
-    /// `position` is where the frame will be written. Neither is stored, but both enter the checksum, so that the same
-    /// bytes are not valid at another place or in a recycled file.
+    /// `position` is where the frame will be written. The frame stores neither value, but its checksum covers both. So
+    /// the same bytes are not valid at another position, or in a file that is reused for a later segment.
     pub fn encode(&self, out: &mut Vec<u8>, seed: u64, position: u64, payload: &[u8]) -> u32 {
         let mut header = [0u8; FRAME_HEADER_BYTES];
         put_u32_at(&mut header, 4, self.length);
@@ -112,8 +114,8 @@ impl FrameHeader {
         crc
     }
 
-    /// Decodes the header at the front of `bytes`, which must have at least [`FRAME_HEADER_BYTES`]. `None` if the type
-    /// is unknown or a reserved byte is not zero. Does not verify the checksum.
+    /// Decodes the header at the front of `bytes`, which must be at least [`FRAME_HEADER_BYTES`] long. `None` if the
+    /// type is unknown or a reserved byte is not zero. Does not verify the checksum.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let frame_type = FrameType::from_byte(bytes[8])?;
         if bytes[9..12] != [0; 3] {

@@ -1,12 +1,13 @@
-//! The write-ahead log, which stores a member's Raft log and vote. The raft crate writes and reads it through [`Wal`].
+//! The write-ahead log, which stores a member's Raft log and vote. The raft crate writes and reads the log through
+//! [`Wal`].
 //!
 //! Appends, votes, truncations and releases enter one queue. (To release entries is to purge them from the start of the
 //! log.) A [`WalWorker`] takes many operations from the queue at once and makes them durable with one write and one
 //! sync. The log checks that log ids are in order, but enforces no other rule of Raft, and treats payloads as opaque
 //! bytes.
 //!
-//! On disk the log is a series of files, called segments, with one checksummed record, called a frame, for each entry.
-//! `docs/formats/wal.md` describes the format.
+//! On disk the log is a series of files, called segments, which hold checksummed records, called frames. Each entry,
+//! truncation and release is one frame. `docs/formats/wal.md` describes the format.
 
 mod frame;
 mod recovery;
@@ -42,8 +43,9 @@ pub const SEGMENT_BYTES_MIN: u64 = 4096;
 /// Maximum number of entries that are looked up at once before they are read from files.
 const COLD_READ_ENTRIES: usize = 256;
 
-/// The number of bounded buckets in the histograms of write and sync durations. The first ends at 250 us, and each
-/// further bound is twice the previous one, up to about 8 s. One more bucket has no upper bound.
+/// The number of buckets with an upper bound in the histograms of write and sync durations. The first bound is 250 us,
+/// and each further bound is twice the previous one, up to about 8 s. Each histogram has one more bucket for longer
+/// durations.
 pub const DURATION_BUCKETS: usize = 16;
 
 /// A member's vote. Raft forbids a second vote in the same term, so a vote is durable before any
@@ -52,7 +54,7 @@ pub const DURATION_BUCKETS: usize = 16;
 pub struct Vote {
     /// The newest term that the member has seen.
     pub term: u64,
-    /// The member id of the candidate that it voted for in that term; `None` if it has not voted.
+    /// The member id of the candidate that this member voted for in `term`; `None` if this member has not voted.
     pub voted_for: Option<u64>,
     /// Whether a quorum has elected that candidate, as far as the member knows. A change of only this flag is not
     /// synced, so a crash may lose it.
@@ -89,8 +91,9 @@ pub struct Identity {
     pub member_id: u64,
 }
 
-/// Called when an operation and everything queued before it are durable, or with the error that prevents it. Runs on
-/// the log's thread, in the order of the queue; must not block or call the log.
+/// The callback of an operation. It receives `Ok` once that operation and all earlier ones are durable, or an error if
+/// they cannot be made durable. Callbacks run on the worker's thread, in the order of the queue. They must not block or
+/// call the log.
 pub type Done = Box<dyn FnOnce(Result<()>) + Send>;
 
 /// Options of a log.
@@ -98,7 +101,7 @@ pub type Done = Box<dyn FnOnce(Result<()>) + Send>;
 pub struct WalOptions {
     /// Directory of the log's files; created if missing.
     pub dir: PathBuf,
-    /// Length of new segment files, which also bounds the size of an entry. At least 4 KiB, a multiple of 8.
+    /// Length of new segment files: at least 4 KiB, and a multiple of 8. An entry must fit into one segment.
     pub segment_bytes: u64,
     /// How many bytes of the newest entries are cached in memory.
     pub tail_bytes_max: u64,
@@ -109,8 +112,8 @@ pub struct WalOptions {
     /// Never sync. A power cut then loses acknowledged entries, and usually the log cannot be opened afterwards.
     pub unsafe_no_fsync: bool,
     /// A random number that enters each frame's checksum. The caller must set it; the default is 0. Without a random
-    /// salt a client could write a value that looks like a frame, and recovery would take it for one when it scans the
-    /// bytes after a torn write.
+    /// salt a client could write a value that looks like a frame, and recovery would accept that value as a frame while
+    /// scanning the bytes after a torn write.
     pub salt: u64,
 }
 
@@ -138,13 +141,13 @@ pub struct Recovered {
     pub released: Option<LogId>,
     /// The newest entry, or the newest released one if no entry is left; `None` for an empty log.
     pub last: Option<LogId>,
-    /// The incomplete write that a crash left at the end of the log and that was removed, if there was one.
+    /// The incomplete write that recovery has removed from the end of the log; `None` if it found no such write.
     pub cut: Option<CutTail>,
     /// The owner of the log.
     pub identity: Identity,
 }
 
-/// An incomplete (torn) write that was removed from the end of the log. It had never been acknowledged.
+/// An incomplete (torn) write that was removed from the end of the log. The write was never acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CutTail {
     /// The segment file.
@@ -171,7 +174,7 @@ pub struct WalStats {
     /// A histogram of the durations of syncs. The buckets end at 250 us, 500 us, ... 8 s, and the last one has no
     /// bound. The counts are not cumulative.
     pub sync_buckets: [u64; DURATION_BUCKETS + 1],
-    /// Bytes from the oldest needed segment to the end of the log.
+    /// Bytes from the start of the oldest segment that is still in use to the end of the log.
     pub live_bytes: u64,
     /// Operations that wait to be written.
     pub queue_depth: u64,
@@ -196,9 +199,9 @@ impl WalStats {
 ///      queue  --- WalWorker::step: drain, one write, one sync, Done in order
 /// ```
 ///
-/// Invariants: the log on disk has the order of the calls; what a call has added can be read when the call returns; a
-/// `Done` reports success only after everything before it is durable; after a failed write or sync nothing is written
-/// any more, and every waiting or later `Done` gets that error.
+/// Invariants: the log on disk has the order of the calls; entries and votes are readable as soon as the call that adds
+/// them returns; a `Done` reports success only after its operation and all earlier ones are durable; after a failed
+/// write or sync nothing is written any more, and every waiting or later `Done` gets that error.
 #[derive(Clone)]
 pub struct Wal {
     shared: Arc<SharedLog>,
@@ -206,10 +209,11 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the log, or creates it. Returns the handle, the worker, and the state that was found. Nothing is written
-    /// until the caller runs the worker, usually with [`run`].
+    /// Opens the log, or creates it. Returns the handle, the worker, and the state that was found. Operations stay in
+    /// the queue until the caller runs the worker, usually with [`run`].
     ///
-    /// Damage that a crash cannot explain fails with [`StorageError::Corrupt`], and leaves the files unchanged.
+    /// If the files have damage that a crash cannot explain, the call fails with [`StorageError::Corrupt`] and leaves
+    /// them unchanged.
     pub fn open(disk: Arc<dyn Disk>, options: WalOptions) -> Result<(Wal, WalWorker, Recovered)> {
         if options.segment_bytes < SEGMENT_BYTES_MIN || !options.segment_bytes.is_multiple_of(8) {
             let what = format!("segments of {} bytes: at least {SEGMENT_BYTES_MIN}, by 8", options.segment_bytes);
@@ -245,7 +249,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Saves the vote, after everything that was queued before. Fails if its term is below that of the previous vote.
+    /// Saves the vote, after everything that was queued before. Fails if the term of `vote` is below that of the
+    /// previous vote.
     pub fn save_vote(&self, vote: Vote, done: Done) -> Result<()> {
         let mut state = self.shared.lock_running()?;
         if let Some(current) = state.vote.as_ref().filter(|current| current.term > vote.term) {
@@ -266,8 +271,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Releases (purges) the entries up to `up_to`, which may be after the last entry if a snapshot was installed. Does
-    /// nothing if these entries are already released or lie before the start of the log.
+    /// Releases (purges) the entries up to and including `up_to`. After a snapshot was installed, `up_to` may be beyond
+    /// the last entry. Does nothing if these entries are already released or lie before the start of the log.
     pub fn release(&self, up_to: LogId) -> Result<()> {
         let mut state = self.shared.lock_running()?;
         let before_all = state.tail.first_index().is_some_and(|first| up_to.index + 1 < first);
@@ -279,7 +284,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Stops the worker after everything that was queued before. Later calls are refused.
+    /// Stops the worker once the operations in the queue are durable. The log refuses further operations.
     pub fn stop(&self, done: Done) {
         self.shared.stop(done);
     }
@@ -294,7 +299,7 @@ impl Wal {
         self.shared.state.lock().tail.released()
     }
 
-    /// The newest entry, which may not be durable yet; the newest released one if none is left.
+    /// The newest entry, which may not be durable yet. If no entry is left, returns the newest released one.
     pub fn last(&self) -> Option<LogId> {
         self.shared.state.lock().tail.last()
     }
@@ -304,8 +309,8 @@ impl Wal {
         self.shared.durable_end.load(Ordering::Acquire)
     }
 
-    /// Returns the log id at `index`, or `None` unless that entry is in the log or is the last released one. Reads no
-    /// file.
+    /// Returns the log id at `index`, if that entry is in the log or is the last released one. Otherwise returns
+    /// `None`. Reads no file.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         self.shared.state.lock().tail.log_id(index)
     }
@@ -320,8 +325,8 @@ impl Wal {
         }
     }
 
-    /// Returns how far the log can be released if at least `bytes` bytes are to remain: the newest entry that is
-    /// followed by that many, as [`Wal::bytes_after`] counts them. `None` if the log is shorter.
+    /// Returns how far the log can be released if at least `bytes` bytes are to remain. The result is the newest entry
+    /// for which [`Wal::bytes_after`] is at least `bytes`. `None` if the log is shorter.
     pub fn last_followed_by(&self, bytes: u64) -> Option<LogId> {
         let state = self.shared.state.lock();
         match bytes {
@@ -335,7 +340,8 @@ impl Wal {
         self.shared.state.lock().tail.entry(index).is_some()
     }
 
-    /// Frees the memory of those entries up to `index` that are on disk. Later reads of them use a file.
+    /// Drops the entries up to `index` from memory, except for those that are not on disk yet. Later reads of the
+    /// dropped entries use a file.
     pub fn evict_up_to(&self, index: u64) {
         self.shared.state.lock().tail.evict_up_to(index);
     }

@@ -1,15 +1,17 @@
 //! Reads the write-ahead log when it is opened, after a crash or a clean stop. `Wal::open` calls [`recover`], which
-//! checks all files, finds the end of the log, and reports any damage that a crash cannot explain as corruption. It
-//! changes nothing on disk; the module `setup` does that afterwards.
+//! checks all files, finds the end of the log, and reports any damage that a crash cannot explain as corruption.
+//! Recovery changes nothing on disk. Afterwards, the module `setup` prepares the files for writing.
 //!
-//! The log consists of segment files with frames (checksummed records), and a superblock file with its metadata. A
-//! position is a byte offset into the whole log, as if all segments were one file.
+//! The log consists of segment files with frames (checksummed records), and a superblock file with two copies of the
+//! log's metadata. Frames are chained: each one stores the checksum of the frame before it. A position is a byte offset
+//! into the whole log, as if all segments were one file.
 //!
 //! A bad frame at the position X counts as a torn write, and the log ends there, unless something proves that X was
-//! durable. The proof is either the superblock's `durable_floor`, or the `durable_before` of a valid later frame. Each
-//! records how far the log was synced when it was written, and is a proof if it is above X. Other valid frames after X
-//! prove nothing, because a power cut may keep any sectors of the one write that was not synced yet. Only the newest
-//! segment can have a torn write, because a segment is begun only after everything before it is durable.
+//! durable. Two fields can prove this: `durable_floor` in the superblock, and `durable_before` in a valid later frame.
+//! Both fields hold a position up to which the log had been synced. If that position is above X, then X was durable.
+//! Other valid frames after X prove nothing, because the last write may not have been synced, and any of its sectors
+//! may survive a power cut. Only the newest segment can have a torn write, because a new segment is begun only after
+//! all earlier segments are durable.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -33,19 +35,19 @@ pub struct LogOnDisk {
     /// The segments that are still needed, oldest first. Each comes with the greatest raft index of an entry in it, or
     /// `None` if it has no entry.
     pub segments: VecDeque<(Arc<Segment>, Option<u64>)>,
-    /// The positions of all entries that are not released (purged). Their payloads are not loaded.
+    /// The positions of all entries that are not released (purged). The payloads of the entries are not loaded.
     pub tail: Tail,
     /// Position after the last valid frame.
     pub end: u64,
-    /// The checksum that the next frame has to link to: that of the last valid frame, or that of the last segment's
-    /// header if the segment has no frames.
+    /// The checksum that the next frame must store to continue the chain. This is the checksum of the last valid frame,
+    /// or of the last segment's header if that segment has no frames.
     pub chain: u32,
     /// Everything before this position was durable when the last valid frame was written.
     pub durable_before: u64,
     /// The torn write after `end`, if any part of it was found.
     pub cut: Option<CutTail>,
-    /// Names of files that no longer belong to the log: released segments, a segment that was never
-    /// begun, temporary files.
+    /// Names of files that can be removed: segments whose entries are all released, an empty new segment that the
+    /// superblock does not list yet, and temporary files.
     pub leftovers: Vec<String>,
     /// Names of the spare files, which are allocated in advance to become segments.
     pub spares: Vec<String>,
@@ -379,7 +381,7 @@ impl LogOnDisk {
     }
 }
 
-/// Returns the cluster and the member that the log in `dir` belongs to, without reading its segments. `None` if no log
+/// Returns the cluster and the member that the log in `dir` belongs to, without reading any segment. `None` if no log
 /// has been created there yet.
 pub fn identity_on_disk(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>> {
     let path: PathBuf = dir.join(SUPERBLOCK_FILE);

@@ -1,9 +1,10 @@
 //! Prepares the files of the write-ahead log for writing when the log is opened. After the module `recovery` has read
 //! the directory, [`LogSetup`] either creates a new log or continues the existing one after its last valid frame
-//! (record). The log's worker then takes over the resulting [`ReadyLog`].
+//! (record). The `WalWorker`, which writes the log, then takes over the resulting [`ReadyLog`].
 //!
-//! The log consists of segment files, and a superblock file with its metadata. A position is a byte offset into the
-//! whole log, as if all segments were one file.
+//! The log consists of segment files, and a superblock file with the log's metadata. Each frame is chained to the
+//! previous one: it stores that frame's checksum in its field `link`. A position is a byte offset into the whole log,
+//! as if all segments were one file.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ use super::superblock::{Superblock, SuperblockFile};
 use super::tail::Tail;
 use super::{CutTail, WalOptions, invariant};
 
-/// Makes all changes on disk that opening a log needs.
+/// Makes all the changes on disk that are needed to open a log.
 pub struct LogSetup {
     disk: Arc<dyn Disk>,
     options: WalOptions,
@@ -39,7 +40,8 @@ pub struct ReadyLog {
     pub tail: Tail,
     /// Position of the next frame. Everything before it is durable.
     pub end: u64,
-    /// The checksum that the next frame stores as its `link`: that of the last frame, or of the segment's header.
+    /// The checksum that the next frame stores as its `link`: that of the last frame, or of the newest segment's header
+    /// if that segment has no frames.
     pub chain: u32,
     /// The torn write that was cut off the end of the log, if any part of it was found.
     pub cut: Option<CutTail>,
@@ -52,17 +54,17 @@ impl LogSetup {
         Self { disk, options, spares }
     }
 
-    /// Creates a new, empty log. The superblock is written first, so that segments without a superblock always mean
-    /// damage.
+    /// Creates a new, empty log. The superblock is written first, so a crash never leaves segments without a
+    /// superblock. Recovery can therefore report that state as corruption.
     pub fn create(&mut self) -> Result<ReadyLog> {
         let superblock = Superblock { epoch: self.next_epoch(0), ..Superblock::new(self.options.identity) };
         let superblock_file = SuperblockFile::create(&*self.disk, &self.options.dir, &superblock, self.sync())?;
         self.with_first_segment(superblock, superblock_file)
     }
 
-    /// Continues the log that recovery has `found`: makes it durable, removes leftover files, and starts a new epoch.
-    /// An epoch is a number that identifies one opening of the log. Every frame records its epoch, so the remains of a
-    /// torn write are never taken for valid frames again.
+    /// Continues the existing log, which recovery has described in `found`. Syncs the segments, removes leftover files,
+    /// and starts a new epoch. An epoch is a number that identifies one opening of the log. Every frame records its
+    /// epoch, so the remains of a torn write are never taken for valid frames again.
     pub fn reopen(&mut self, mut found: LogOnDisk) -> Result<ReadyLog> {
         if let Some((segment, _)) = found.segments.back() {
             self.rewrite_end(segment, &found)?;

@@ -1,9 +1,11 @@
-//! Spare files for the write-ahead log: files that wait to become segments, the fixed-size files of the log. They are
-//! filled with zeros in advance, or recycled from old segments. When the log later overwrites their blocks, fdatasync
-//! need not write any metadata of the file system, which makes each sync faster.
+//! Spare files for the write-ahead log. The log consists of files of a fixed size, called segments, and a *spare* is a
+//! file that waits to become a segment. A spare is either filled with zeros in advance, or recycled from an old
+//! segment. The log therefore overwrites blocks that already exist. This makes each sync faster, because fdatasync need
+//! not write any metadata of the file system.
 //!
-//! The log's worker calls [`Spares::want`] before its current segment is full, [`Spares::take`] to begin the next
-//! segment, and [`Spares::recycle`] for a segment that it no longer needs.
+//! The `WalWorker`, which writes the log, calls [`Spares::want`] before the current segment is full, and
+//! [`Spares::take`] to begin the next segment. It calls [`Spares::recycle`] for a segment whose entries have all been
+//! purged.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -17,7 +19,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::disk::{Disk, OpenMode};
 use crate::{Result, StorageError};
 
-/// Name of a spare file while it is filled.
+/// Name of a spare file while it is being filled with zeros.
 pub const SPARE_TMP_FILE: &str = "spare.tmp";
 
 /// Suffix of spare files that are ready.
@@ -51,8 +53,8 @@ pub fn spare_number(name: &str) -> Option<u64> {
     (spare_name(number) == name).then_some(number)
 }
 
-/// The stock of spare files. Normally the thread "wal-spare" makes them. Simulations start no thread, and the log's
-/// worker makes them in [`Spares::step`].
+/// The stock of spare files. Normally the thread "wal-spare" makes them. Simulations do not start that thread. There,
+/// the `WalWorker` makes spares by calling [`Spares::step`].
 pub struct Spares {
     maker: Arc<Maker>,
     thread: Option<thread::JoinHandle<()>>,
@@ -122,8 +124,9 @@ impl Spares {
         }
     }
 
-    /// Makes the spare that [`Spares::want`] has asked for, on the calling thread. Does nothing if the background
-    /// thread runs. A full disk is not returned as an error, but sets the flag of [`Spares::disk_full_flag`].
+    /// Makes the spare that [`Spares::want`] has asked for, on the calling thread. Does nothing if the thread
+    /// "wal-spare" was started. A full disk is not returned as an error, but sets the flag of
+    /// [`Spares::disk_full_flag`].
     pub fn step(&self) -> Result<()> {
         if self.thread.is_some() || !self.maker.stock.lock().is_wanted {
             return Ok(());
@@ -161,8 +164,8 @@ impl Spares {
         maker.disk.rename(&maker.dir.join(&spare), &maker.dir.join(name))
     }
 
-    /// Turns the segment file `name`, which is no longer needed, into a spare, or removes it if there are enough
-    /// spares. The caller must sync the directory.
+    /// Turns the obsolete segment file `name` into a spare. Removes the file instead if there are enough spares. The
+    /// caller must sync the directory.
     pub fn recycle(&self, name: &str) -> Result<()> {
         self.maker.add(&mut self.maker.stock.lock(), name)
     }

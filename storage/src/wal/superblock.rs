@@ -1,7 +1,8 @@
-//! The superblock: the small file with the metadata of the write-ahead log. It holds raft's vote, the ids of cluster
-//! and member, the range of segment files, and how much of the log is known to be durable. Recovery reads it first. The
-//! log's worker rewrites it for a vote or a change of segments, but not for ordinary appends. The file has two copies
-//! of the metadata, so that a torn write cannot destroy both.
+//! The superblock: the small file with the metadata of the write-ahead log. The log itself is a series of numbered
+//! files, called segments, which hold records, called frames. The superblock holds raft's vote, the ids of cluster and
+//! member, the range of segments in use, and how much of the log is known to be durable. Recovery reads the superblock
+//! first. A running log rewrites it when the vote or the range of segments changes, but not for ordinary appends. The
+//! file has two copies of the metadata, so that a torn write cannot destroy both.
 //!
 //! A *position* is a byte offset into the whole log, as if all segments were one file. Values that are marked as frozen
 //! are part of the format on disk, see `docs/formats/wal.md`.
@@ -17,9 +18,9 @@ use super::{Identity, Vote, corrupt};
 
 /// Name of the superblock file.
 pub const SUPERBLOCK_FILE: &str = "superblock";
-/// Name of the superblock file while it is created.
+/// Name of the superblock file while it is being created.
 pub const SUPERBLOCK_TMP_FILE: &str = "superblock.tmp";
-/// The offset of the second copy in bytes. It is so large that no disk tears both copies with one write. Frozen.
+/// The offset of the second copy in bytes. The copies are so far apart that one torn write cannot damage both. Frozen.
 pub const COPY_DISTANCE: u64 = 16 * 1024;
 /// Bytes of one copy: one sector. Frozen.
 pub const COPY_BYTES: usize = 512;
@@ -43,13 +44,13 @@ pub struct Superblock {
     pub write_number: u64,
     /// The cluster and the member that the log belongs to.
     pub identity: Identity,
-    /// Identifies the latest opening of the log. Each opening raises it by a random amount. Every frame (record) of the
-    /// log stores its epoch, so that recovery can reject the remains of earlier torn writes.
+    /// Identifies the latest opening of the log. Each opening raises the epoch by a random amount. Every frame stores
+    /// the epoch in which it was written, so that recovery can reject the remains of earlier torn writes.
     pub epoch: u32,
     /// The position where the log ended when it was last opened. Valid frames from there on belong to `epoch`.
     pub epoch_start: u64,
     /// Everything before this position is known to be durable, so a bad frame there is corruption and not a torn write.
-    /// The log may be durable further.
+    /// Later parts of the log may be durable, too.
     pub durable_floor: u64,
     /// The sequence number of the oldest segment that is still needed.
     pub first_segment: u64,
@@ -57,10 +58,10 @@ pub struct Superblock {
     pub last_segment: u64,
     /// The member's raft vote; `None` until one is saved.
     pub vote: Option<Vote>,
-    /// The newest entry that had been released (purged) when old segment files were last given up; `None` until that
-    /// first happens.
+    /// The newest released (purged) entry. This field is updated only when `first_segment` advances, and is `None`
+    /// before the first advance.
     pub released: Option<LogId>,
-    /// The log was stopped cleanly: this epoch has written nothing at or after `durable_floor`.
+    /// Whether the log was stopped cleanly. If so, no frame of `epoch` lies at or after `durable_floor`.
     pub is_stopped: bool,
 }
 
@@ -257,7 +258,7 @@ impl SuperblockFile {
         Ok(())
     }
 
-    /// Writes and syncs the second copy after `store_first`. Does nothing if no second copy is outstanding.
+    /// Writes and syncs the copy that `store_first` has left out. Does nothing if no such write is pending.
     pub fn store_rest(&mut self, sync: bool) -> Result<()> {
         match self.rest.take() {
             Some(bytes) => self.write_copy(1 - self.weak_copy, &bytes, sync),

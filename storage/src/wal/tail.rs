@@ -1,6 +1,7 @@
 //! The in-memory part of the write-ahead log. [`Tail`] records where each raft entry is on disk, and caches the newest
-//! entries, so that reads rarely need a file. Recovery fills it, the log's handle updates it with each append,
-//! truncation and release, and the log's worker adds the positions of the entries that it has written. It does no I/O.
+//! entries, so that reads rarely need a file. Despite its name, a `Tail` covers the whole log. It does no I/O. Recovery
+//! fills it when the log is opened. `Wal`, the log's public interface, updates it with each append, truncation and
+//! release. The `WalWorker` writes the entries to disk and then records their positions here.
 //!
 //! To *release* entries is to purge them from the front of the log. The remaining entries are *live*. A *position* is a
 //! byte offset into the whole log, as if all its files were one.
@@ -26,8 +27,8 @@ pub enum EntryLocation {
 
 /// The term and the position of every live entry, and a cache of the newest entries.
 ///
-/// Invariants: `released` is before the first live index; live indexes are consecutive and end with `last`; terms never
-/// decrease; `entries` is a suffix of the live entries and has every entry that is not on disk yet.
+/// Invariants: the newest released entry precedes all live entries; live indexes are consecutive and end with `last`;
+/// terms never decrease; the cache is a suffix of the live entries and includes every entry that is not on disk yet.
 #[derive(Debug)]
 pub struct Tail {
     released: Option<LogId>,
@@ -61,8 +62,8 @@ impl Tail {
         }
     }
 
-    /// Sets the entry that precedes all entries that will be pushed; `None` if there is no such entry. Recovery calls
-    /// this before it reads the oldest remaining file. Panics if there are live entries.
+    /// Sets the starting point of the log: the next appended entry follows `last`. `None` means that no entry precedes
+    /// it. Recovery calls this before it reads the oldest remaining log file. Panics if there are live entries.
     pub fn begin_after(&mut self, last: Option<LogId>) {
         assert!(self.slots.is_empty(), "only an empty log can begin");
         self.last = last;
@@ -100,7 +101,8 @@ impl Tail {
         Some(LogId { term: self.terms[run - 1].1, index })
     }
 
-    /// Checks that the entry `next` may follow `last`: its index must be one greater, and its term must not be lower.
+    /// Checks that the entry `next` may follow `last`. The index of `next` must be greater by one, and its term must
+    /// not be lower.
     pub fn check_next(last: Option<LogId>, next: LogId) -> Result<()> {
         match last {
             Some(last) if next.index != last.index + 1 || next.term < last.term => {
@@ -149,7 +151,7 @@ impl Tail {
         }
     }
 
-    /// Drops the oldest entries from memory while the entries take more than `entry_bytes_max`. Keeps those that are
+    /// Drops the oldest entries from the cache until its size is at most `entry_bytes_max`. Keeps the entries that are
     /// not on disk yet.
     pub fn evict(&mut self) {
         while self.entry_bytes > self.entry_bytes_max {
@@ -161,7 +163,7 @@ impl Tail {
         }
     }
 
-    /// Drops the entries up to `index` from memory. Keeps those that are not on disk yet.
+    /// Drops the entries up to `index` from the cache. Keeps those that are not on disk yet.
     pub fn evict_up_to(&mut self, index: u64) {
         loop {
             let oldest = self.slots.len() - self.entries.len();
@@ -250,7 +252,7 @@ impl Tail {
         self.log_id(self.first + count.checked_sub(2)? as u64)
     }
 
-    /// The entry with that index, if it is in memory.
+    /// The entry with that index, if it is in the cache.
     pub fn entry(&self, index: u64) -> Option<&LogEntry> {
         let at = index.checked_sub(self.first + (self.slots.len() - self.entries.len()) as u64)?;
         self.entries.get(at as usize)
@@ -267,8 +269,8 @@ impl Tail {
     }
 }
 
-/// Returns the size of an entry on disk in bytes, including header and padding. The limits of the cache and of reads
-/// count entries with this size.
+/// Returns the size of an entry on disk in bytes, including header and padding. This size is what an entry counts
+/// toward the byte limits of the cache and of reads.
 pub fn entry_cost(entry: &LogEntry) -> u64 {
     frame_bytes(entry.payload.len()) as u64
 }

@@ -1,9 +1,9 @@
-//! The writer of the write-ahead log. A `Wal` does not write to the disk itself: it puts its operations into a queue.
-//! The [`WalWorker`] takes a batch of them from the queue, writes it to the current log file (segment), syncs once, and
-//! calls each operation's callback. It also starts new segments and recycles those whose entries have all been released
-//! (purged).
+//! The writer of the write-ahead log. Callers use the log through a handle, `Wal`, which only puts operations such as
+//! appends and votes into a queue. The [`WalWorker`] takes a batch of operations from the queue, writes the batch to
+//! the current log file (segment), syncs once, and calls each operation's callback. The worker also starts new segments
+//! and recycles those whose entries have all been released (purged).
 //!
-//! A server runs the worker on its own thread with [`run`]. A simulation calls [`WalWorker::step`] directly.
+//! A server runs the worker on a dedicated thread with [`run`]. A simulation calls [`WalWorker::step`] directly.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,7 +36,7 @@ const BATCH_BYTES_MAX: u64 = 8 << 20;
 pub enum StepOutcome {
     /// The queue was empty.
     Idle,
-    /// The step made this many operations durable and notified their callers.
+    /// The step made this many operations durable and called their callbacks.
     Worked(usize),
     /// The log has been stopped.
     Stopped,
@@ -47,9 +47,10 @@ pub enum StepOutcome {
 /// The log consists of segment files, which hold checksummed records called frames. A small extra file, the superblock,
 /// stores the vote and says which segments are in use.
 ///
-/// Invariants: the synced position `durable` is at most the written position `end`; `buffer` holds the frames from
-/// `end` on; the superblock names a segment before the first frame of that segment is written; everything before a
-/// segment is durable before the segment is begun.
+/// A position is a byte offset into the whole log, as if all segments were one file. The log is written up to the
+/// position `end`, and synced up to the position `durable`. Invariants: `durable <= end`; `buffer` holds the frames
+/// from `end` on; the superblock lists a segment before the first frame of that segment is written; a new segment is
+/// begun only after all earlier segments are durable.
 pub struct WalWorker {
     // Fixed.
     shared: Arc<SharedLog>,
@@ -90,9 +91,9 @@ struct EntryPosition {
 }
 
 impl WalWorker {
-    /// Creates the worker for the log that recovery has `found`, or for a new log if that is `None`. The worker holds
-    /// `lock`, the lock of the log's directory, until it is dropped. Also returns the recovered state. All changes that
-    /// opening a log makes to its files happen here.
+    /// Prepares the log's files for writing, and returns the worker and the recovered state. `found` is the log as
+    /// recovery has read it from disk. If `found` is `None`, a new log is created. `lock` is the lock of the log's
+    /// directory, and is released when the worker is dropped.
     pub(super) fn start(
         disk: Arc<dyn Disk>,
         options: WalOptions,
@@ -163,9 +164,9 @@ impl WalWorker {
         &self.shared
     }
 
-    /// Takes a batch from the queue, writes it, syncs once and notifies every caller. A vote ends
-    /// the batch, because the log and the vote must become durable in the order of the calls. After
-    /// an error every later call returns that error.
+    /// Takes a batch from the queue, writes it, syncs once and calls each operation's callback. A vote ends the batch,
+    /// because entries and votes must become durable in the order of the queue. After an error, every later call of
+    /// `step` returns that error.
     pub fn step(&mut self) -> Result<StepOutcome> {
         if let Some(error) = &self.dead {
             return match error {
@@ -445,9 +446,9 @@ impl Drop for WalWorker {
     }
 }
 
-/// Runs the worker on its own thread, "wal", until the log is stopped; a second thread prepares empty segment files in
-/// advance. `on_fatal` is called once if the worker fails or panics. The thread releases the lock of the directory when
-/// it ends.
+/// Runs the worker on a new thread, "wal", until the log is stopped. A second thread prepares empty segment files in
+/// advance. `on_fatal` is called once if the worker fails or panics. The lock of the log's directory is released when
+/// the thread "wal" ends.
 pub fn run(mut worker: WalWorker, on_fatal: impl FnOnce(StorageError) + Send + 'static) -> thread::JoinHandle<()> {
     let shared = worker.shared.clone();
     let body = move || {
