@@ -1,6 +1,6 @@
-//! [`StorageError`], the error type of the disk, the log, the backend and snapshots. It is cheap to clone, because one
-//! failed write is reported to every caller that waits for it. The server decides whether an error stops the member,
-//! and what a client is told.
+//! [`StorageError`], the error type of the disk, the write-ahead log, the backend (RocksDB) and snapshots. The error is
+//! cheap to clone, because one failed write is reported to every caller that waits for it. The server decides whether
+//! an error stops the member, and which status a client gets.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ pub enum StorageError {
     /// The operating system refused the operation `what` on `path`.
     #[error("{what} failed on {}: {cause}{}", path.display(), remedy(cause))]
     Io { what: &'static str, path: PathBuf, cause: Arc<io::Error> },
-    /// The bytes on disk are not what was written. A torn write at the end of the raft log does not count as
+    /// The bytes on disk are not what was written. A torn write at the end of the write-ahead log does not count as
     /// corruption.
     #[error("corrupt data in {} at offset {offset}: {what}", path.display())]
     Corrupt { path: PathBuf, offset: u64, what: String },
@@ -32,14 +32,14 @@ pub enum StorageError {
     /// retried.
     #[error("the log's queue holds {bytes} bytes already: the disk is slower than the writers")]
     QueueFull { bytes: u64 },
-    /// The backend (RocksDB) reported an error, or no further snapshot of it can be made at the moment.
+    /// The backend (RocksDB) reported an error, or the member is already sending the maximum number of snapshots.
     #[error("backend: {what}")]
     Backend { what: String },
     /// A snapshot from another member cannot be accepted now, because the same or another snapshot has been received
-    /// and is still being checked or installed. The sender should offer it again later.
+    /// and is still being checked or installed. The sender should offer its snapshot again later.
     #[error("a snapshot that has been received is being checked or installed: ask again later")]
     SnapshotBusy,
-    /// Another process uses the directory.
+    /// Another process uses the directory `path`.
     #[error("{} is in use by another process", path.display())]
     InUse { path: PathBuf },
     /// The directory or file belongs to another program or has another format version.

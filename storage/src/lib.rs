@@ -1,6 +1,7 @@
-//! Everything that a Daymark member keeps on disk: the write-ahead log, and the multi-version keyspace in RocksDB. This
-//! is the lowest crate. The raft crate stores its log and vote here, and the server stores the keys and the other
-//! replicated tables. All interfaces are synchronous, and the contents of log entries are opaque bytes.
+//! Everything that a Daymark member keeps on disk: the write-ahead log, and the multi-version keyspace in RocksDB. The
+//! raft crate and the server build on this crate. The raft crate stores its log and vote here. The server stores the
+//! keys, and replicated tables such as leases and users. All interfaces are synchronous, and the contents of log
+//! entries are opaque bytes.
 //!
 //! Reading order: [`disk`] (the interface to the file system), [`wal`] (raft's log and vote), [`backend`] (the
 //! interface to RocksDB), [`mvcc`] (the keyspace that clients see), [`snapshot`] (a copy of the state for another
@@ -23,6 +24,6 @@ pub mod snapshot;
 pub use error::{Result, StorageError};
 pub use log_id::LogId;
 
-/// The allocator that RocksDB is linked with. The server uses it for Rust, too.
+/// The allocator that RocksDB is linked with. The server also uses it as Rust's global allocator.
 #[cfg(feature = "rocksdb")]
 pub use tikv_jemallocator::Jemalloc;

@@ -1,5 +1,5 @@
-//! [`LogId`], the id of an entry in raft's log. The log, the keyspace and snapshots use it to say which entries they
-//! contain. It is unrelated to the revisions of the keyspace.
+//! [`LogId`], the id of an entry in raft's log. The log, the keyspace and snapshots use such ids to say which entries
+//! they contain. A `LogId` is unrelated to the revisions of the keyspace.
 
 use std::fmt;
 

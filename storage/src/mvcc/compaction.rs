@@ -1,12 +1,14 @@
 //! Frees the space of the history below the compact revision. A Compact request only raises that revision. The server
 //! then calls [`Keyspace::drop_history`] from a background thread, while reads and writes continue.
 //!
-//! That call raises the *history floor*, the oldest revision whose records are kept, and deletes the files that lie
-//! wholly below it. RocksDB drops the remaining old records when it merges files. ("Merge" is RocksDB's compaction
-//! here; "compaction" is etcd's.) Where many tombstones of deleted keys slow down reads, this module asks for a merge.
+//! That call raises the *history floor*, the oldest revision whose records are kept. It deletes the files that lie
+//! wholly below the floor. RocksDB drops the remaining old records when it merges files. ("Merge" is RocksDB's
+//! compaction here; "compaction" is etcd's.) A deleted key leaves a record called a tombstone. Where many tombstones
+//! slow down reads, this module asks for a merge.
 //!
-//! The comments name three column families: `cur` has the newest record of each key, `log` has an undo record for each
-//! change, and `fwd` links each change to the next change of its key.
+//! The comments name three column families of the backend (RocksDB). `cur` has the newest record of each key. `log` has
+//! an undo record for each change, which holds the key's previous record. `fwd` links each put to the next change of
+//! its key.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,22 +29,20 @@ const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
 impl Keyspace {
     /// Drops the history that no read and no watch at or above the compact revision needs, except for what a
-    /// [`Pin`](super::Pin) protects. This may wait for a flush, so the apply thread, which executes all writes, must
-    /// not call it. Repeated calls are harmless; [`Keyspace::has_history_to_drop`] tells whether a call would do
+    /// [`Pin`](super::Pin) protects. The call may wait for a flush. The apply thread executes all writes, so it must
+    /// not make this call. Repeated calls are harmless; [`Keyspace::has_history_to_drop`] tells whether a call would do
     /// anything.
     ///
     /// With a history floor `F` this drops:
-    /// - records of `log` below `F`: a read at `R >= F` rewinds only changes above `R`, and history
-    ///   begins at `F`;
-    /// - the previous records in the records of `log` at `F`, which only a read below `F` would
-    ///   need;
-    /// - links of `fwd` from below `F`: they lead to values of events that history no longer has;
+    /// - undo records below `F`: a read at `R >= F` undoes only changes above `R`, and watches start at `F` or later;
+    /// - the previous record inside each undo record at `F`: only a read below `F` would need it;
+    /// - links of `fwd` from below `F`: they serve only to find the values of events below `F`;
     /// - tombstones of `cur` at or below `F`: at `R >= F` the key is deleted with or without them.
     ///   Watchers get the deletion at `F` from `log`.
     ///
-    /// The backend drops data durably and at once, whereas the compact revision becomes durable
-    /// only with a flush. So the floor follows the durable compact revision. Otherwise a crash
-    /// could bring back a state that still needs what is gone.
+    /// The backend drops data durably and at once, whereas the compact revision becomes durable only with a flush. So
+    /// the floor never exceeds the durable compact revision. Otherwise a crash could bring back a state that still
+    /// needs the dropped data.
     pub fn drop_history(&self) -> Result<()> {
         let compact = self.compact_revision();
         if compact <= 0 {
@@ -90,7 +90,7 @@ impl Keyspace {
     }
 
     /// Whether there is history that [`Keyspace::drop_history`] may drop. After a restart this is true until the first
-    /// call of that function, because the previous process may have been interrupted in it.
+    /// call of that function, because the previous process may have been interrupted during such a call.
     pub fn has_history_to_drop(&self) -> bool {
         let shared = self.shared.load();
         let pinned = shared.pins.lock().keys().next().copied();
@@ -99,8 +99,8 @@ impl Keyspace {
     }
 
     /// Does the work of a Defragment request: drops history, and rewrites all files that hold overwritten records, old
-    /// tombstones or old history, to free their space. Reads and writes continue, but share the disk with this work. It
-    /// takes long in a large store.
+    /// tombstones or old history, to free their space. Reads and writes continue, but share the disk with this work.
+    /// The call takes a long time in a large store.
     pub fn reclaim(&self) -> Result<()> {
         self.drop_history()?;
         let shared = self.shared();
@@ -109,20 +109,20 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether a read or a delete has reported such a long run of old tombstones (those at or below the history floor)
-    /// that [`Keyspace::merge_tombstones`] is worthwhile.
+    /// Whether [`Keyspace::merge_tombstones`] is worthwhile. That is the case once a read or a delete has met and
+    /// reported a long run of old tombstones. A tombstone is old if it is at or below the history floor.
     pub fn has_tombstones_to_merge(&self) -> bool {
         self.shared.load().old_tombstones.load().is_some()
     }
 
-    /// Discards the report of a run of tombstones without merging it. The next read or delete that meets the run
+    /// Discards the report of a run of old tombstones, and merges nothing. The next read or delete that meets the run
     /// reports it again.
     pub fn discard_tombstone_report(&self) {
         self.shared.load().old_tombstones.store(None);
     }
 
-    /// Makes RocksDB rewrite the part of `cur` with the longest reported run of old tombstones, which drops them. Reads
-    /// and writes continue, but share the disk with this work. It may take minutes.
+    /// Makes RocksDB rewrite the part of `cur` with the longest reported run of old tombstones. The rewrite drops these
+    /// tombstones. Reads and writes continue, but share the disk with this work. The call may take minutes.
     pub fn merge_tombstones(&self) -> Result<()> {
         let shared = self.shared();
         let Some(run) = shared.old_tombstones.load_full() else { return Ok(()) };

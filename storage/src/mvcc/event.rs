@@ -1,5 +1,5 @@
 //! [`KeyValue`] and [`Event`], the keyspace's counterparts of etcd's `mvccpb.KeyValue` and `mvccpb.Event`. Reads return
-//! key-value pairs. Write transactions and reads of history return events, which the server sends to watchers. The
+//! key-value pairs. Write transactions and reads of history return events. The server sends the events to watchers. The
 //! module `layout` defines how the same data is stored on disk.
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ pub struct KeyValue {
     pub key: Bytes,
     /// Revision of the put that created the key.
     pub create_revision: i64,
-    /// Revision of its last change.
+    /// Revision of the key's last change.
     pub mod_revision: i64,
     /// The number of puts since the key was created. It is 1 for a new key.
     pub version: i64,
@@ -44,7 +44,7 @@ pub struct Event {
 }
 
 impl Event {
-    /// Whether it is a put that created the key.
+    /// Whether the event is a put that created the key.
     pub fn is_create(&self) -> bool {
         self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
     }

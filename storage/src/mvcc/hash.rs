@@ -1,16 +1,18 @@
-//! The hash of the keyspace at a revision, which HashKV returns and which the corruption checks compare between
-//! members. The database holds the hash of the newest state, called the kept hash. Every write updates it, so a query
-//! need not read the keys. The hash is not a checksum of the bytes on disk, and it does not resist a client that
-//! chooses values to cause a collision.
+//! Computes the hash of the keyspace at a revision. HashKV returns this hash, and the corruption checks compare it
+//! between members. The backend (RocksDB) holds the hash of the newest state, called the kept hash. Every write updates
+//! the kept hash, so a query need not read the keys. The hash is not a checksum of the bytes on disk, and it does not
+//! resist a client that chooses values to cause a collision.
 //!
-//! A live record is the newest record of a key that is not deleted, as the column family `cur` stores it.
+//! The column family `cur` holds the newest record of each key. That record is live if the key exists, and a tombstone
+//! if the key was deleted.
 //!
 //! ```text
 //! hash of a state  = sum of the hashes of its live records, modulo 2^128
 //! hash of a record = XXH3-128 of: length of the key (u32, little-endian), key, record as `cur` holds it
 //! ```
 //! A sum does not depend on the order of its parts, so a change subtracts the hash of the old record and adds that of
-//! the new one. The hash at an older revision is computed from the current one by undoing the changes since.
+//! the new one. The hash at an older revision is computed from the kept hash by undoing the changes after that
+//! revision.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -32,7 +34,7 @@ const MET_MAX: usize = 1 << 16;
 /// Records between two calls of `give_up`.
 const GIVE_UP_RECORDS: u64 = 1024;
 
-/// A cancellation check that a long computation calls regularly. It returns true to cancel the computation.
+/// A cancellation check that a long computation calls regularly. The check returns true to cancel the computation.
 pub type GiveUp<'a> = dyn Fn() -> bool + 'a;
 
 /// The hash of the keyspace at one revision. `sum` is the same on every member, regardless of what each has compacted.
@@ -67,9 +69,9 @@ pub fn of_record(key: &[u8], record: &[u8], scratch: &mut Vec<u8>) -> u128 {
 }
 
 impl Keyspace {
-    /// Returns the hash at `revision`, or at the current revision if `revision` is 0 or less. It is derived from the
-    /// kept hash, so the cost depends only on the number of changes since `revision`. Returns `None` if `give_up`
-    /// cancelled the computation.
+    /// Returns the hash at `revision`, or at the current revision if `revision` is 0 or less. The result is derived
+    /// from the kept hash, so the cost depends only on the number of changes since `revision`. Returns `None` if
+    /// `give_up` cancelled the computation.
     pub fn hash(&self, revision: i64, give_up: &GiveUp<'_>) -> ReadResult<Option<KeyspaceHash>> {
         let shared = self.shared();
         let (revision, compact_revision) = hashable(&shared, revision)?;
@@ -85,10 +87,10 @@ impl Keyspace {
         Ok(Some(KeyspaceHash { revision, compact_revision, sum: unwind.sum }))
     }
 
-    /// Returns a CRC-32C of the whole backend, for the Hash request. It omits history and tombstones, which members
-    /// drop at different times, and the rows that each member keeps for itself. It reads all other rows, so the results
-    /// of two members are comparable only while nothing is written. Returns `None` if `give_up` cancelled the
-    /// computation.
+    /// Returns a CRC-32C of the whole backend, for the Hash request. The CRC omits history and tombstones, because
+    /// members drop them at different times. It also omits the bookkeeping rows that are not replicated. All other rows
+    /// are read in their newest state, so the results of two members are comparable only while nothing is written.
+    /// Returns `None` if `give_up` cancelled the computation.
     pub fn hash_everything(&self, give_up: &GiveUp<'_>) -> Result<Option<u32>> {
         let mut crc = 0;
         let shared = self.shared();
@@ -155,8 +157,8 @@ pub fn verify(keyspace: &Keyspace, revision: i64) -> ReadResult<KeyspaceHash> {
     Ok(kept)
 }
 
-/// Returns the kept hash. The keyspace calls this when it is opened. If the kept hash is missing or does not belong to
-/// `current_revision`, computes it from all records and stores it.
+/// Returns the kept hash. The keyspace calls this while it opens. If the kept hash is missing or does not belong to
+/// `current_revision`, this function computes the hash from all records and stores it.
 pub(super) fn open(shared: &KeyspaceState, current_revision: i64) -> Result<u128> {
     if let Some((revision, sum)) = stored(shared)?
         && revision == current_revision

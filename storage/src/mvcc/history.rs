@@ -1,8 +1,9 @@
 //! Reads past events from disk in revision order, with [`Keyspace::history`]. The server uses this for watchers that
 //! start at an old revision or have fallen behind the events that it keeps in memory.
 //!
-//! Each change of a key has an undo record, which is stored under its revision and holds what the change replaced. A
-//! scan reads these records in order and rebuilds the [`Event`] of each change whose key is wanted.
+//! Each change of a key has an undo record, which holds what the change replaced. The record is stored under the
+//! revision of the change. A scan reads these records in order and rebuilds the [`Event`] of each change whose key is
+//! wanted.
 
 use std::sync::atomic::Ordering;
 
@@ -26,13 +27,14 @@ pub struct HistoryChunk {
 }
 
 impl Keyspace {
-    /// Reads the events from `from_revision` to `to_revision_inclusive`, or to the current revision if that is lower.
-    /// Returns the events of the keys in `range`, or of all keys if it is `None`. `with_prev` fills in [`Event::prev`].
+    /// Reads the events from `from_revision` to `to_revision_inclusive`, but not beyond the current revision. Returns
+    /// the events of the keys in `range`, or of all keys if `range` is `None`. `with_prev` fills in [`Event::prev`].
     /// Fails with [`ReadError::Compacted`] if `from_revision` is below the compact revision.
     ///
-    /// Stops after the revision in which the events reach `bytes_max`, or in which the scanned undo records, including
-    /// those of other keys, reach several times that size. Revisions are always complete, and at least one is read. If
-    /// `from_revision` is above the current revision, the chunk is empty and its `next_revision` is `from_revision`.
+    /// Stops early once the returned events reach `bytes_max`. Also stops once the scanned undo records, including
+    /// those of unwanted keys, reach several times that size. The scan stops only at the end of a revision, and reads
+    /// at least one revision. If `from_revision` is above the current revision, the chunk is empty and its
+    /// `next_revision` is `from_revision`.
     pub fn history(
         &self,
         from_revision: i64,
@@ -66,7 +68,8 @@ impl Keyspace {
         chunk
     }
 
-    /// Returns how many records were read to find past events since the start, by scans and by key.
+    /// Returns how many records have been read to find past events since the keyspace was opened. This includes the
+    /// reads of `history`, `history_where` and `history_by_key`.
     pub fn history_records_read(&self) -> u64 {
         self.history_records_read.load(Ordering::Relaxed)
     }
@@ -85,8 +88,8 @@ pub(super) struct Scan<'a> {
     pub compact: i64,
 }
 
-/// Reads the events from `from_revision` up to and including `to`, which must have been written to the backend. Stops
-/// early at the size limit in `options`.
+/// Reads the events from `from_revision` up to and including `to`. The revision `to` must already be in the backend
+/// (RocksDB). Stops early at the size limit in `options`.
 pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &Scan<'_>) -> ReadResult<HistoryChunk> {
     let Scan { wants, with_prev, bytes_max, compact } = *options;
     // Revision 1 is the empty store: it has no events.
@@ -178,7 +181,7 @@ impl Reader<'_> {
     }
 
     /// Builds the event of the change at revision `at` from its undo record. `value` is the value that a put has
-    /// written; it is ignored for a delete.
+    /// written; `value` is ignored for a delete.
     pub fn event_with_value(&self, at: Revision, undo: &UndoRecord<'_>, value: &[u8]) -> ReadResult<Event> {
         let key = Bytes::copy_from_slice(undo.key);
         let (kind, kv) = match undo.op {

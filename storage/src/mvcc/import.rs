@@ -1,8 +1,8 @@
-//! Fills an empty backend with the keys and the history of another store. The server uses this to restore an etcd
-//! snapshot file: it decodes the file and passes each change to [`Import`], in the order of revisions.
+//! Fills an empty backend (the database of a member) with the keys and the history of another store. The server uses
+//! this to restore an etcd snapshot file. The server decodes the file and passes each change to [`Import`].
 //!
-//! The import writes records directly and not through transactions, because it has to keep the original revisions, and
-//! most changes before the compact revision are missing.
+//! The import writes records directly, because transactions could not reproduce the original revisions: most changes
+//! before the compact revision are missing from the imported store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub enum Imported<'a> {
     Put {
         /// The new value.
         value: &'a [u8],
-        /// Main revision of the put that created the key.
+        /// Revision of the put that created the key.
         create_revision: i64,
         /// The version of the key: 1 after the put that created it, and one more with each later put.
         version: i64,
@@ -41,8 +41,8 @@ pub enum Imported<'a> {
     Delete,
 }
 
-/// An import in progress. Create it with [`Import::begin`], add the changes and the rows of tables, and then call
-/// [`Import::finish`].
+/// An import in progress. Create it with [`Import::begin`], add the changes of keys and the rows of the server's tables
+/// (such as leases and users), and then call [`Import::finish`].
 ///
 /// Up to the compact revision, the caller need only supply the newest change of each key. Above it, the caller must
 /// supply every change.
@@ -108,9 +108,9 @@ impl Import {
         Ok(())
     }
 
-    /// A faster form of [`Import::change`] for the newest change of a key below the compact revision. These calls must
-    /// come before all calls of `change`, with each key at most once. Any order works, but key order is the fastest,
-    /// because the backend then need not merge its files.
+    /// A faster form of [`Import::change`] for a change below the compact revision. Of the key's changes below that
+    /// revision, it must be the newest. These calls must come before all calls of `change`, with each key at most once.
+    /// Any order works, but key order is the fastest, because the backend then need not merge its files.
     pub fn compacted_change(&mut self, at: Revision, key: &[u8], change: Imported<'_>) -> Result<()> {
         if self.last.is_some() || at.main >= self.compact_revision {
             return Err(self.wrong(&format!("revision {at} is not among the first, compacted ones")));
@@ -128,8 +128,8 @@ impl Import {
         if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Returns the revision of the last call of [`Import::change`]. Before the first call it is 1, the revision of an
-    /// empty store.
+    /// Returns the revision that was last passed to [`Import::change`]. Before the first such call the result is 1, the
+    /// revision of an empty store.
     pub fn revision(&self) -> i64 {
         self.last.map_or(1, |last| last.main)
     }

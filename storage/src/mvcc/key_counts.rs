@@ -1,10 +1,10 @@
-//! The key count index, which makes it cheap to compute the `count` of a Range response for a large range. It divides
-//! the keyspace into intervals, at most some tens of thousands, and stores the number of keys in each. A count adds up
-//! the intervals inside its range, and reads keys only at the two ends.
+//! The key count index makes it cheap to compute the `count` of a Range response for a large range. The index divides
+//! the keyspace into intervals, at most some tens of thousands, and stores the number of keys in each. A count query
+//! adds up the intervals inside its range, and reads keys only at the two ends of the range.
 //!
-//! The writer of the keyspace only reports the keys that it creates and deletes, through a queue (the feed). A
-//! background thread calls [`KeyCounts::maintain`] to apply these changes to the intervals, and every flush of the
-//! keyspace stores the index.
+//! The keyspace has one writer, which never updates the intervals. The writer reports the keys that it creates and
+//! deletes through a queue. A background thread calls [`KeyCounts::maintain`] to apply these changes to the intervals;
+//! this is called maintenance. Every flush of the keyspace stores the index in the backend (RocksDB).
 //!
 //! ```text
 //!  count of [start, end) at R:  [read at R) [interval) [interval) ... [interval) [read at R)
@@ -12,8 +12,8 @@
 //!                               added or subtracted, from memory or else from history
 //! ```
 //!
-//! A count never changes the intervals. If they cannot answer it, the count reads its whole range. So without
-//! maintenance, counts are slow but still correct.
+//! A count query never changes the intervals. If the intervals cannot answer a query, the query reads its whole range.
+//! So without maintenance, queries are slow but still correct.
 
 pub(super) mod changes;
 mod intervals;
@@ -122,7 +122,8 @@ impl Default for KeyCounts {
 }
 
 impl KeyCounts {
-    /// Returns the number of keys that a new interval gets, unless the store is so large that it needs larger ones.
+    /// Returns the number of keys that a new interval gets. In a very large store, a new interval gets more keys than
+    /// this.
     pub fn keys_per_interval(&self) -> usize {
         self.keys_per_interval.load(Ordering::Relaxed)
     }
@@ -142,8 +143,8 @@ impl KeyCounts {
         self.rebuilt.load(Ordering::Relaxed)
     }
 
-    /// Loads the stored index, or begins a new one. The keyspace calls this when it is opened at the revision
-    /// `current`, before the first write.
+    /// Loads the stored index, or begins a new one. The keyspace calls this while it opens at the revision `current`,
+    /// before the first write.
     pub fn open(&self, shared: &KeyspaceState, current: i64) -> Result<()> {
         self.feed.begin(current);
         let (stored, intervals) = stored(shared, current)?.unwrap_or((0, Intervals::unknown()));
@@ -193,8 +194,9 @@ impl KeyCounts {
         Ok(Some(RangeCount { count, at, covered: inside.covered, gaps: inside.gaps }))
     }
 
-    /// Returns a close upper bound for the current number of keys in `range`, without reading any key. `None` until
-    /// maintenance has counted all keys, and while the index lacks changes that the full queue has dropped.
+    /// Returns a close upper bound for the current number of keys in `range`, without reading any key. Returns `None`
+    /// until maintenance has counted all keys. Also returns `None` after the queue has overflowed, until maintenance
+    /// has read the dropped changes from history.
     pub fn at_most(&self, range: &KeyRange) -> Option<i64> {
         let state = self.newest()?;
         let changes: usize = state.between(state.revision, state.reached).map(|batch| batch.changes.len()).sum();
@@ -224,8 +226,8 @@ impl KeyCounts {
         self.bring_up_to_date(shared, reads_max)
     }
 
-    /// Applies the queued changes and writes the index to the backend, unless it is incomplete or unchanged. It becomes
-    /// durable with the next flush.
+    /// Applies the queued changes. Then writes the index to the backend, unless the index is unchanged or some keys are
+    /// not counted yet. The stored index becomes durable with the next flush.
     pub fn store(&self, shared: &KeyspaceState) -> Result<()> {
         let mut stored = self.stored.lock();
         self.bring_up_to_date(shared, 0)?;
@@ -245,8 +247,8 @@ impl KeyCounts {
     }
 
     /// Whether the index has to be stored again before the history below the revision `floor` is dropped. A restart
-    /// brings the stored index up to date from the history since it was stored. Without that history, all keys would
-    /// have to be counted again.
+    /// updates the stored index with the later changes, which it reads from history. Without that history, all keys
+    /// would have to be counted again.
     pub fn would_be_lost(&self, floor: i64) -> bool {
         *self.stored.lock() < floor && self.state.lock().intervals.is_complete()
     }

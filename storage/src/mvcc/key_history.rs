@@ -1,8 +1,10 @@
 //! Reads the past events of a small key range, with [`Keyspace::history_by_key`]. The module `history` finds events by
-//! scanning the changes of all keys in revision order, which is wasteful if the range has few keys and few changes.
+//! scanning the changes of all keys in revision order. Such a scan is wasteful if the range has few keys and few
+//! changes.
 //!
 //! This module starts at the newest record of each key in the range instead. Each change has an undo record, which
-//! holds the key's previous state and revision, so the changes of a key form a chain that can be followed backwards.
+//! holds the key's previous state and the revision of that state. So the changes of a key form a chain that can be
+//! followed backwards.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::Ordering;
@@ -21,8 +23,9 @@ const BYTES_PER_UNCHANGED_KEY: usize = 8 << 10;
 /// revision order may be cheaper then.
 #[derive(Copy, Clone, Debug)]
 pub struct KeyHistoryBounds {
-    /// The maximum number of keys in the range, including deleted ones, that have not changed since the first requested
-    /// revision. A key with a large value counts as several, because the value is read with it.
+    /// The maximum number of unchanged keys in the range, including deleted keys. A key is unchanged if its last change
+    /// is before the first requested revision. A key with a large value counts as several, because the value is read
+    /// with the key.
     pub unchanged_keys_max: usize,
     /// The maximum number of changes to look up.
     pub changes_max: usize,

@@ -1,11 +1,11 @@
-//! How the keyspace is encoded in the column families of the backend. The writer, the readers and the import all use
-//! these types and functions.
+//! How the keyspace is encoded in the column families of the backend (RocksDB). The keyspace's writer, its readers and
+//! the import of etcd snapshots all use these types and functions.
 //!
-//! `cur` maps each key to its newest [`Record`]. `log` maps the revision of each change to an [`UndoRecord`], which
-//! says what the change replaced; it is not the raft log. `fwd` maps the revision of a put to that of the next change
-//! of the same key. `meta` has a few rows of bookkeeping, such as the [`Position`].
+//! The column family `cur` maps each key to its newest [`Record`]. `log` maps the revision of each change to an
+//! [`UndoRecord`], which says what the change replaced. (`log` is not the raft log.) `fwd` maps the revision of a put
+//! to that of the next change of the same key. `meta` has a few rows of bookkeeping, such as the [`Position`].
 //!
-//! The encoding is frozen: a change needs a new format version. See `docs/formats/keyspace.md`.
+//! The encoding is frozen: any other encoding needs a new format version. See `docs/formats/keyspace.md`.
 
 use bytes::Bytes;
 
@@ -16,9 +16,9 @@ use crate::log_id::LogId;
 
 /// Format version of a new keyspace.
 pub const FORMAT_VERSION: u32 = 1;
-/// The newest format version that this program opens. A keyspace gets it with its first bookmark, a stored position
-/// from which a client can resume a watch. The encoding is the same, but older programs must refuse such a keyspace,
-/// because they would not keep the bookmarks up to date.
+/// The newest format version that this program opens. A keyspace gets this version when its first bookmark is created.
+/// A bookmark is a stored position from which a client can resume a watch. Both versions have the same encoding, but
+/// older programs must refuse such a keyspace, because they would not keep the bookmarks up to date.
 pub const FORMAT_VERSION_MAX: u32 = 2;
 /// Key in `meta` of the format version: four bytes, little-endian.
 pub const FORMAT_KEY: &[u8] = b"mvcc/format";
@@ -26,14 +26,14 @@ pub const FORMAT_KEY: &[u8] = b"mvcc/format";
 pub const POSITION_KEY: &[u8] = b"mvcc/position";
 /// Key in `meta` of the keyspace's hash, see [`encode_hash`].
 pub const HASH_KEY: &[u8] = b"mvcc/hash";
-/// Key in `meta` of the key count index, which holds the number of keys in each of many intervals.
+/// Key in `meta` of the key count index, which holds the number of keys in each of many key intervals.
 pub const KEY_COUNTS_KEY: &[u8] = b"mvcc/fences";
 /// Key in `meta` of the row that says how far the member's own raft log was durable, see [`encode_log_end`].
 pub const LOG_END_KEY: &[u8] = b"mvcc/log-end";
-/// Key in `meta` of the size of the largest record that `cur` has ever had, including its key: eight bytes,
-/// little-endian.
+/// Key in `meta` of a size: that of the largest record that `cur` has ever had, including the record's key. The size
+/// has eight bytes, little-endian.
 pub const LARGEST_KEY: &[u8] = b"mvcc/largest";
-/// Keys of the rows in `meta` that each member keeps for itself. They are ignored when members compare their data.
+/// Keys of the rows in `meta` that are not replicated. These rows are ignored when members compare their data.
 pub const OWN_KEYS: [&[u8]; 3] = [KEY_COUNTS_KEY, LOG_END_KEY, LARGEST_KEY];
 /// Prefix of the keys in `meta` that belong to the keyspace.
 pub const RESERVED_PREFIX: &[u8] = b"mvcc/";
@@ -52,7 +52,7 @@ const OP_DELETE: u8 = 2;
 pub struct Meta {
     /// Revision of the last change.
     pub modified: Revision,
-    /// Main revision of the put that created the key.
+    /// Revision of the put that created the key, without the sub-revision.
     pub create_revision: i64,
     /// The version of the key: 1 after the put that created it, and one more with each later put.
     pub version: i64,
@@ -71,8 +71,8 @@ impl Meta {
 /// The record of a key at some revision, borrowed from its stored bytes.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub enum Record<'a> {
-    /// The key did not exist, or its tombstone has been dropped. This is stored only as the `previous` of an undo
-    /// record.
+    /// The key did not exist, or its `Tombstone` record has been dropped. This variant is stored only as the `previous`
+    /// of an undo record.
     None,
     /// The key was deleted at this revision.
     Tombstone(Revision),
@@ -111,7 +111,7 @@ pub enum Op {
     Delete,
 }
 
-/// One row of `log`: a change, and the record that its key had before. A read at an older revision follows these
+/// One row of `log`: a change, and the record that its key had before. A read at an older revision follows the undo
 /// records backwards. The new value is not stored here, but in `cur` or in the undo record of the key's next change.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub struct UndoRecord<'a> {
@@ -264,10 +264,10 @@ pub fn decode_position(bytes: &[u8]) -> Option<Position> {
     Some(Position { applied, current_revision: field(2) as i64, compact_revision: field(3) as i64 })
 }
 
-/// Encodes the row under [`LOG_END_KEY`]. A member may apply entries that a quorum has stored before they are durable
-/// in its own raft log. It then writes this row, so that a restart can tell a log that was merely behind from one that
-/// has lost entries. `applied` is the index of the last applied entry, and `log_end` is one past the last durable index
-/// of the log. Both are little-endian.
+/// Encodes the row under [`LOG_END_KEY`]. A member may apply a committed entry before that entry is durable in the
+/// member's own raft log. In that case the member writes this row, so that a restart can tell a log that was merely
+/// behind from one that has lost entries. `applied` is the index of the last applied entry, and `log_end` is one past
+/// the last durable index of the log. Both are little-endian.
 pub fn encode_log_end(applied: u64, log_end: u64) -> [u8; 16] {
     ((u128::from(log_end) << 64) | u128::from(applied)).to_le_bytes()
 }

@@ -1,8 +1,9 @@
 //! etcd's multi-version keyspace: keys, values and their history by revision, stored in a [`Backend`].
 //!
-//! [`Keyspace::open`] returns a [`Keyspace`], which any thread may read, and its only [`Writer`]. The server's apply
-//! thread executes committed Raft entries with the writer. It commits their changes to the backend and then publishes
-//! them, that is, makes them visible to readers. Replication, lease expiry and watches are implemented elsewhere.
+//! [`Keyspace::open`] returns a [`Keyspace`] and its only [`Writer`]. Any thread may read the keyspace. The server's
+//! apply thread uses the writer to execute Raft entries. The writer first *commits* the changes: it writes them to the
+//! backend, where they become durable with the next flush. The writer then *publishes* the changes: it makes them
+//! visible to readers. Replication, lease expiry and watches are implemented elsewhere.
 //!
 //! Reading order: `revision`, `event`, `range`, `layout` (the stored bytes), `rewind` and `read` (reads at a revision),
 //! `write` with `overlay`, `history` with `key_history`, `pin`, `hash`, `compaction` with `tombstones`, `key_counts`,
@@ -60,7 +61,7 @@ pub enum ReadError {
     /// The revision is above the current one.
     #[error("the revision is a future one")]
     Future,
-    /// The read has exceeded its limit on work, or is no longer wanted. See [`ReadTxn::within`] and
+    /// The read has exceeded its limit on work, or the caller has cancelled it. See [`ReadTxn::within`] and
     /// [`ReadTxn::while_wanted`].
     #[error("the read takes too long")]
     TooLong,
@@ -91,11 +92,11 @@ impl From<ReadError> for StorageError {
 /// ```
 ///
 /// The column family `cur` holds the newest record of each key. `log` holds one undo record for each change, which says
-/// what the key was before. `fwd` links each put to the next change of its key. A reader takes a revision `R`, the
-/// published one or an older one, and undoes every change above `R` that it meets.
+/// what the key was before. `fwd` links each put to the next change of its key. A reader chooses a revision `R`, the
+/// published one or an older one. For each key that it reads, the reader undoes every change above `R`.
 ///
 /// The history floor is the oldest revision whose records are kept; it follows the compact revision. The key count
-/// index holds the number of keys in each of many key intervals, so that counting a range need not read it.
+/// index holds the number of keys in each of many key intervals, so a count need not read every key of its range.
 ///
 /// Invariants:
 /// - `history floor <= durable compact revision <= compact_revision <= read revision <=
@@ -103,8 +104,8 @@ impl From<ReadError> for StorageError {
 /// - every change above the history floor has its undo record, which never changes;
 /// - `durable applied <= applied`.
 ///
-/// The whole state can be replaced by a newer state of the same history, see [`Keyspace::replace`]. Reads that have
-/// already begun finish on the old state.
+/// A snapshot from another member can replace the whole state with a newer one, see [`Keyspace::replace`]. Reads that
+/// have already begun finish on the old state.
 pub struct Keyspace {
     shared: ArcSwap<KeyspaceState>,
     /// Replaced states. They are kept here until nobody else uses them, because closing one may
@@ -162,9 +163,10 @@ impl Keyspace {
         Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, cache_bytes_max)))
     }
 
-    /// Replaces the state by the one in `backend`, which must be a later state of the same history. This installs a
-    /// snapshot. Returns the new writer; the previous one must not be used any more. Reads that have begun continue in
-    /// the old state; [`Keyspace::close_replaced`] removes its files afterwards.
+    /// Replaces the state by the one in `backend`, which must be a later state of the same keyspace. The server
+    /// installs a snapshot this way. Returns the new writer; the previous writer must not be used any more. Reads that
+    /// have begun continue in the old state. [`Keyspace::close_replaced`] removes the files of the old state
+    /// afterwards.
     pub fn replace(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Result<Writer> {
         let (shared, position, hash) = KeyspaceState::open(backend)?;
         let current = self.current_revision();
@@ -207,7 +209,7 @@ impl Keyspace {
         self.shared.load().compact_revision.load(Ordering::Acquire)
     }
 
-    /// A read transaction at `revision`, or at the current revision for 0 or less.
+    /// A read transaction at `revision`, or at the current revision if `revision` is 0 or less.
     pub fn read(&self, revision: i64) -> ReadResult<ReadTxn> {
         let shared = self.shared.load();
         let (current, compact) = shared.revisions();
@@ -221,9 +223,9 @@ impl Keyspace {
         Ok(ReadTxn::new(shared.clone(), revision))
     }
 
-    /// Runs `read` at the current revision. If a later compaction drops history that `read` still
-    /// needs, runs it again at a newer revision, because a read of the current revision must not
-    /// fail as compacted. The result of the interrupted run must be discarded.
+    /// Runs `read` at the current revision. If a later compaction drops history that `read` still needs, runs `read`
+    /// again at a newer revision, because a read of the current revision must not fail as compacted. The result of the
+    /// interrupted run must be discarded.
     ///
     /// Returns [`ReadError::Compacted`] after [`Keyspace::READ_CURRENT_TRIES`] attempts. That is rare, because an
     /// attempt fails only if both a compaction and a flush finish while it runs.
@@ -238,12 +240,13 @@ impl Keyspace {
         read(&self.read(0)?)
     }
 
-    /// A close upper bound for the number of keys in `range`; none if the key count index is incomplete. Reads no keys.
+    /// A close upper bound for the number of keys in `range`. Reads no keys. Returns `None` if the key count index is
+    /// incomplete, that is, if it has not yet counted all keys or all changes.
     pub fn keys_at_most(&self, range: &KeyRange) -> Option<i64> {
         self.shared.load().key_counts.at_most(range)
     }
 
-    /// Number of keys; none if the key count index is incomplete. Reads no keys.
+    /// Number of keys; `None` if the key count index is incomplete. Reads no keys.
     pub fn key_count(&self) -> Option<u64> {
         self.shared.load().key_counts.total().and_then(|keys| u64::try_from(keys).ok())
     }
@@ -264,9 +267,10 @@ impl Keyspace {
         Ok(self.shared.load().durable_position()?.and_then(|position| position.applied))
     }
 
-    /// Returns where the member's Raft log durably ended (one past its last index) when the state was written, as
-    /// recorded by [`Writer::commit_with_log`]. Returns `None` if all applied entries were durable in that log. Call
-    /// this at the start, before the first commit.
+    /// Returns one past the last index that was durable in the member's Raft log at the time of the last commit. A
+    /// member may apply entries before they are durable in its own log, and [`Writer::commit_with_log`] then records
+    /// this number. Returns `None` if all applied entries were durable in that log. Call this after opening the
+    /// keyspace, before the writer commits again.
     pub fn log_end(&self) -> Result<Option<u64>> {
         let shared = self.shared.load();
         let mut bytes = Vec::new();
@@ -293,8 +297,9 @@ impl Keyspace {
         shared.key_counts.maintain(&shared, reads_max)
     }
 
-    /// Writes the key count index to the backend, so that the next checkpoint, or the next flush that the backend
-    /// starts by itself, contains a recent index. [`Keyspace::flush`] does this, too.
+    /// Writes the key count index to the backend, so that the next checkpoint (a copy of the backend) contains a recent
+    /// index. The same holds for the next flush that the backend starts by itself. [`Keyspace::flush`] writes the
+    /// index, too.
     pub fn store_key_counts(&self) -> Result<()> {
         let shared = self.shared();
         shared.key_counts.store(&shared)
@@ -311,8 +316,8 @@ impl Keyspace {
     }
 
     /// Returns an upper bound for the bytes on disk that are in use, given the result of [`Keyspace::size`]. For the
-    /// column family `cur`, it counts no more than the number of keys times the size of the largest record, because
-    /// RocksDB soon frees the space of overwritten records.
+    /// column family `cur`, the bound counts no more than the number of keys times the size of the largest record,
+    /// because RocksDB soon frees the space of overwritten records.
     pub fn in_use_bytes(&self, size: &BackendSize) -> u64 {
         let live_bytes = match self.keys_at_most(&KeyRange::all()) {
             Some(keys) => keys.unsigned_abs().saturating_mul(self.largest_record_bytes()),
@@ -326,8 +331,8 @@ impl Keyspace {
         self.shared().backend.uncompressed_bytes()
     }
 
-    /// Bytes of keys and values in all published write batches since the start. The number never decreases, and the
-    /// call is cheap.
+    /// Bytes of keys and values in all published write batches since the keyspace was opened. The number never
+    /// decreases, and the call is cheap.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Acquire)
     }
@@ -337,7 +342,7 @@ impl Keyspace {
         self.shared.load().largest_record_bytes.load(Ordering::Relaxed)
     }
 
-    /// The backend, for checkpoints.
+    /// The backend, so that the caller can make a checkpoint of it.
     pub fn backend(&self) -> Arc<dyn Backend> {
         self.shared.load().backend.clone()
     }
@@ -348,9 +353,9 @@ impl Keyspace {
         Ok(self.shared.load().backend.get(Family::Meta, key, &mut value)?.then_some(value))
     }
 
-    /// Calls `visit` for each committed row of a table from `start` up to `end`, or to the last row if `end` is empty,
-    /// in key order until `visit` breaks. A table is a set of rows that the server stores without history, such as
-    /// leases or users.
+    /// Calls `visit` for each committed row of a table in `start..end`, in key order, until `visit` breaks. An empty
+    /// `end` means up to the last row. A table is a set of rows that the server stores without history, such as leases
+    /// or users.
     pub fn table_scan(&self, family: Family, start: &[u8], end: &[u8], visit: &mut VisitRow<'_>) -> Result<()> {
         let span = Span { start, end: (!end.is_empty()).then_some(end) };
         backend::for_each(&*self.shared().backend, family, span, visit)

@@ -1,9 +1,10 @@
-//! [`Overlay`], the uncommitted changes of the keyspace's `Writer`. Many transactions share one write batch, and each
-//! must see the changes of the earlier ones before the batch reaches the database (the backend). The overlay therefore
-//! indexes the batch, and the writer looks here first. Other threads never see the overlay.
+//! [`Overlay`], the uncommitted changes of the keyspace. The keyspace has one `Writer`, which executes all write
+//! transactions. Many transactions share one write batch, and each must see the changes of the earlier ones before the
+//! batch reaches the database (the backend). The overlay therefore indexes the batch, and the writer looks in the
+//! overlay before it reads the backend. Other threads never see the overlay.
 //!
-//! A change of a key adds the key's new record, and an undo record with the key's previous state. The batch also holds
-//! rows of the server's tables, such as leases and users, which have no history.
+//! A change of a key adds the key's new record to the batch. It also adds an undo record, which holds the key's
+//! previous state. The batch also holds rows of the server's tables, such as leases and users, which have no history.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +20,7 @@ use crate::backend::{Family, Mark, ValueRef, WriteBatch};
 /// Capacity of `changes` that is kept for the next batch.
 const CHANGES_KEPT_MAX: usize = 1 << 14;
 
-/// A write batch with indexes to read its changes back. Its records are newer than those in the backend.
+/// A write batch with indexes to read its changes back. The records in the batch are newer than those in the backend.
 #[derive(Default)]
 pub(super) struct Overlay {
     /// The changes in the form in which they are written to the backend.
@@ -30,7 +31,7 @@ pub(super) struct Overlay {
     newest: BTreeMap<Bytes, usize>,
     /// Changed rows of tables; none for a deleted row.
     tables: BTreeMap<(Family, Vec<u8>), Option<ValueRef>>,
-    /// The keys that the batch creates or deletes, for keeping counts of keys up to date.
+    /// The keys that the batch creates or deletes. The keyspace needs them to update its counts of keys.
     pub key_changes: KeyChanges,
 }
 
@@ -73,9 +74,10 @@ impl Overlay {
         self.batch.rollback_to(mark.batch);
     }
 
-    /// Adds a change of `key` from the state `previous` to `newest`; `op` says whether it is a put or a delete. This
-    /// writes the new record, the undo record and, if the key existed, the row of [`Family::Next`] that leads from the
-    /// previous change to this one. Returns the new record as it is stored.
+    /// Adds a change of `key` from the state `previous` to `newest`; `op` says whether the change is a put or a delete.
+    /// Adds the new record and the undo record to the batch. If the key existed, also adds a row to the column family
+    /// [`Family::Next`]. That row maps the revision of the previous change to the revision of this one. Returns the new
+    /// record as it is stored.
     pub fn change(&mut self, key: &Bytes, newest: &Record<'_>, op: Op, previous: &Record<'_>) -> &[u8] {
         let revision = newest.modified().expect("a change leads to a live key or a tombstone");
         let undo = UndoRecord { key, op, previous: *previous };
@@ -132,8 +134,8 @@ impl Overlay {
         self.tables.insert((family, key.to_vec()), at);
     }
 
-    /// The value that the batch gives a row of a table. None if the batch does not change the row; `Some(None)` if the
-    /// batch deletes it.
+    /// The value that the batch gives a row of a table. `None` if the batch does not change the row; `Some(None)` if
+    /// the batch deletes it.
     pub fn table_row(&self, family: Family, key: &[u8]) -> Option<Option<&[u8]>> {
         let at = self.tables.get(&(family, key.to_vec()))?;
         Some(at.map(|at| self.batch.value(at)))
@@ -147,10 +149,10 @@ impl Overlay {
         inside.map(|((_, key), at)| (&key[..], at.map(|at| self.batch.value(at)))).collect()
     }
 
-    /// Prepares the commit. Calls `visit` with the key and newest record of each changed key that had a record before
-    /// its last change, so that the writer can cache it. New keys are left out, so that they do not evict keys that
-    /// change often. Then clears the overlay, except for `batch` and `key_changes`, which the writer still has to pass
-    /// on.
+    /// Prepares the commit. Calls `visit` with each changed key and its newest record, so that the writer can cache the
+    /// record. Skips a key that had no record before its last change, so that new keys do not evict keys that change
+    /// often. Then clears the overlay, except for `batch` and `key_changes`, which the writer still needs for the
+    /// commit.
     pub fn finish(&mut self, mut visit: impl FnMut(&[u8], &[u8])) {
         for (key, place) in std::mem::take(&mut self.newest) {
             if self.changes[place].had_record {

@@ -1,6 +1,6 @@
-//! Consistent reads of the keyspace that may take long, such as saving a snapshot or hashing all keys. A [`Pin`] keeps
+//! Support for long, consistent reads of the keyspace, such as saving a snapshot or hashing all keys. A [`Pin`] keeps
 //! history from being dropped, so such a read can finish although clients write and compact meanwhile. A pin also gives
-//! a point-in-time view of the server's tables, [`PinnedTables`].
+//! a point-in-time view of the server's tables (such as leases and users), [`PinnedTables`].
 //!
 //! Compacted history takes disk space for as long as a pin needs it, so a pin must not be held forever.
 
@@ -17,8 +17,9 @@ use crate::backend::{Direction, Family, Span, View, VisitRow};
 use crate::error::Result;
 use crate::log_id::LogId;
 
-/// A guard that keeps history readable until it is dropped. It protects every revision from the one that was the
-/// compact revision when the pin was created. Clients can still compact; only the removal of the data is delayed.
+/// A guard that keeps history readable for as long as the guard exists. A pin notes the compact revision when it is
+/// created, and protects that revision and all later ones. Clients can still compact; only the removal of the data is
+/// delayed.
 pub struct Pin {
     shared: Arc<KeyspaceState>,
     floor: i64,
@@ -32,7 +33,7 @@ pub struct PinnedTables<'a> {
 }
 
 impl Keyspace {
-    /// Returns a [`Pin`]. Every revision that can be read now stays readable through it, regardless of later
+    /// Returns a [`Pin`]. Every revision that can be read now stays readable through the pin, regardless of later
     /// compactions.
     pub fn pin(&self) -> Pin {
         let shared = self.shared();
@@ -57,8 +58,8 @@ impl Pin {
         Ok(PinnedTables { view, position })
     }
 
-    /// Begins a read transaction at `revision`, which must have been written to the backend. Panics if `revision` was
-    /// already compacted when the pin was created.
+    /// Begins a read transaction at `revision`, which must have been written to the backend (RocksDB). Panics if
+    /// `revision` was already compacted when the pin was created.
     pub fn read(&self, revision: i64) -> ReadTxn {
         assert!(revision >= self.floor, "a pin holds what is above {}", self.floor);
         ReadTxn::new(self.shared.clone(), revision)
@@ -103,7 +104,7 @@ impl PinnedTables<'_> {
         self.position.current_revision
     }
 
-    /// Returns the compact revision when the view was taken; -1 if there was no compaction.
+    /// Returns the compact revision at the time of the view; -1 if there was no compaction.
     pub fn compact_revision(&self) -> i64 {
         self.position.compact_revision
     }

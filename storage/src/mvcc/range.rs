@@ -76,7 +76,7 @@ impl KeyRange {
         matches!(&self.end, RangeEnd::Before(end) if end <= &self.start)
     }
 
-    /// Returns the bounds for a scan of the backend; `None` for a single key, which needs only a lookup.
+    /// Returns the bounds for a scan of the database; `None` for a single key, which needs only a lookup.
     pub(super) fn span(&self) -> Option<Span<'_>> {
         match &self.end {
             RangeEnd::Point => None,
@@ -89,7 +89,7 @@ impl KeyRange {
 /// Options of a range read. The default returns everything in key order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeOptions {
-    /// Maximum number of pairs, after the filters; 0 for no limit.
+    /// Maximum number of key-value pairs, counted after the revision filters below; 0 for no limit.
     pub limit: usize,
     /// Omit the values.
     pub keys_only: bool,
@@ -129,7 +129,8 @@ impl RangeOptions {
 pub struct RangeResult {
     /// The key-value pairs, in the requested order.
     pub kvs: Vec<KeyValue>,
-    /// The number of keys in the range, regardless of limits and filters, unless `without_count` was set.
+    /// The number of keys in the range, regardless of limits and filters. With `without_count`, it is only the number
+    /// of keys that were read.
     pub count: i64,
     /// Whether pairs were omitted because of `limit` or `bytes_max`.
     pub more: bool,

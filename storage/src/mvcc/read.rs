@@ -1,9 +1,11 @@
 //! Reads of keys and ranges at one revision. The server gets a [`ReadTxn`] from the keyspace to answer a Range request,
-//! on any thread. Write transactions read through the free functions of this file. These take a `Source`, which gives
-//! access to the backend and, for the writer, to its overlay of uncommitted changes.
+//! on any thread. The keyspace has one writer, whose transactions use the free functions of this file to read. These
+//! functions take a `Source`, which gives access to the backend (RocksDB). The writer's `Source` also has an overlay,
+//! which holds the uncommitted changes.
 //!
-//! A read never blocks the writer. It finds the newest record of a key. If that record is newer than the wanted
-//! revision, the read follows the key's undo records, which say what each change replaced, back to that revision.
+//! A read never blocks the writer. The read first finds the newest record of a key. If that record is newer than the
+//! wanted revision, the read follows the key's undo records back to that revision. An undo record says what one change
+//! replaced.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,9 +21,10 @@ use crate::backend::Direction;
 
 /// A read transaction: the keyspace at one revision. It is cheap to create and keeps nothing open in the backend.
 ///
-/// The revision stays readable until its history is dropped, which follows a compaction above it. Reads then return
-/// [`Compacted`](super::ReadError::Compacted), even if the revision was the current one when the transaction began. To
-/// read whatever is current, use [`Keyspace::read_current`](super::Keyspace::read_current).
+/// The revision stays readable until its history is dropped. That happens some time after a compaction at a higher
+/// revision. Reads then return [`Compacted`](super::ReadError::Compacted), even if the revision was the current one
+/// when the transaction began. To read whatever is current, use
+/// [`Keyspace::read_current`](super::Keyspace::read_current).
 #[derive(Clone)]
 pub struct ReadTxn {
     shared: Arc<KeyspaceState>,
@@ -74,7 +77,8 @@ impl<'a> KvRef<'a> {
 }
 
 impl ReadTxn {
-    /// The number of steps between two calls of the [`IsWanted`] callback. [`ReadTxn::within`] defines a step.
+    /// The number of steps between two calls of the [`IsWanted`] callback of `while_wanted`. [`ReadTxn::within`]
+    /// defines a step.
     pub const STEPS_PER_CHECK: usize = rewind::STEPS_PER_CHECK;
 
     pub(super) fn new(shared: Arc<KeyspaceState>, revision: i64) -> Self {
@@ -82,14 +86,15 @@ impl ReadTxn {
     }
 
     /// Limits the work of each read to `steps` steps; a longer read fails with [`TooLong`](super::ReadError::TooLong).
-    /// Each record that a read visits is one step, including tombstones. Undo records and large records count as
-    /// several steps.
+    /// Each record that a read visits is one step, including the records of deleted keys. Undo records and large
+    /// records count as several steps.
     pub fn within(self, steps: usize) -> Self {
         Self { steps_max: steps, is_wanted: None, ..self }
     }
 
     /// Makes reads cancellable: each read calls `is_wanted` regularly, and fails with
-    /// [`TooLong`](super::ReadError::TooLong) once it returns false. This replaces a limit set by [`ReadTxn::within`].
+    /// [`TooLong`](super::ReadError::TooLong) once `is_wanted` returns false. This replaces a limit set by
+    /// [`ReadTxn::within`].
     pub fn while_wanted(self, is_wanted: Arc<IsWanted>) -> Self {
         Self { steps_max: Self::STEPS_PER_CHECK, is_wanted: Some(is_wanted), ..self }
     }
@@ -115,14 +120,14 @@ impl ReadTxn {
         read_range(&self.source(), range, options, self.revision)
     }
 
-    /// Returns the number of keys in `range`. Once the keyspace has built its index of key counts, this reads only the
-    /// two ends of the range.
+    /// Returns the number of keys in `range`. The keyspace builds an index that holds the number of keys in each of
+    /// many key intervals. Once that index is complete, this call reads only the two ends of the range.
     pub fn count(&self, range: &KeyRange) -> ReadResult<i64> {
         count(&self.source().counting(), range, self.revision)
     }
 
-    /// Calls `visit` for each pair of `range` in key order until `visit` breaks. If this returns an error, the caller
-    /// must discard the pairs that were visited.
+    /// Calls `visit` for each pair of `range` in key order until `visit` breaks. If `for_each` returns an error, the
+    /// caller must discard the pairs that were visited.
     pub fn for_each(
         &self,
         range: &KeyRange,
@@ -185,7 +190,7 @@ pub(super) fn read_range(
 }
 
 /// Returns the number of keys in `range` at `revision`, with the help of the index of key counts. That index covers
-/// only committed changes, so `source` must have no overlay unless `range` is a single key or empty.
+/// only committed changes, so `source` may have an overlay only if `range` is a single key or is empty.
 pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
     if range.span().is_none_or(|span| span.is_empty()) {
         return count_by_reading(source, range, revision);
@@ -207,7 +212,7 @@ pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: 
 }
 
 /// Calls `visit` for each key that exists in `range` at `revision`, in the order `direction`, until `visit` breaks. If
-/// this returns an error, the caller must discard the pairs that were visited.
+/// `scan` returns an error, the caller must discard the pairs that were visited.
 pub(super) fn scan(
     source: &Source<'_>,
     range: &KeyRange,

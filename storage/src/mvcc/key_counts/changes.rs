@@ -1,6 +1,7 @@
-//! The queue through which the writer of the keyspace tells the key count index which keys it has created and deleted.
-//! (The index counts keys by interval, so that counting a range need not read it.) The writer collects the changes of a
-//! write batch in [`KeyChanges`], and pushes them to the [`ChangeFeed`] once the batch is committed.
+//! The queue through which the writer of the keyspace reports created and deleted keys to the key count index. (The
+//! index stores the number of keys in each of many intervals, so a count need not read every key of its range.) The
+//! writer collects the changes of a write batch in [`KeyChanges`], and pushes them to the [`ChangeFeed`] once the batch
+//! is committed.
 //!
 //! The queue is bounded, and the writer never waits. Changes that do not fit are dropped, and the index reads them from
 //! the history on disk instead.
@@ -73,8 +74,8 @@ impl KeyChanges {
 
 /// One item of the queue: the keys that one committed write batch has created and deleted.
 pub(super) struct PublishedChanges {
-    /// The `last` of the previous batch that created or deleted keys. If the index has not reached this revision, it
-    /// has missed a dropped batch.
+    /// The last revision of the previous batch that created or deleted keys. If the index has not reached this
+    /// revision, the changes of an earlier batch were dropped.
     pub after: i64,
     /// The last revision of the batch.
     pub last: i64,
@@ -85,7 +86,8 @@ pub(super) struct PublishedChanges {
 
 /// The queue between the writer and the key count index.
 ///
-/// Invariant: the changes of every committed write batch have been pushed or dropped, and `last` includes them.
+/// Invariant: the changes of every committed write batch have been queued or dropped, and none of them has a revision
+/// above `last`.
 #[derive(Default)]
 pub(in crate::mvcc) struct ChangeFeed {
     batches: SegQueue<PublishedChanges>,
@@ -101,8 +103,8 @@ impl ChangeFeed {
     }
 
     /// Queues the changes in `noted`, or drops them if the queue is full, and empties `noted`. `last` is the newest
-    /// revision of their write batch. The writer calls this after the batch is in the backend, and before readers can
-    /// see its revisions.
+    /// revision of their write batch. The writer calls this after the batch is in the database, and before readers can
+    /// see the revisions of the batch.
     pub fn push(&self, last: i64, noted: &mut KeyChanges) {
         if noted.changes.is_empty() {
             return;

@@ -1,8 +1,10 @@
-//! The data structure of the key count index: a sorted list of adjacent intervals that cover all possible keys, each
-//! with the number of keys in it. With it, a count of a large range reads only the two ends of the range.
+//! The data structure of the key count index: a sorted list of adjacent intervals that cover all possible keys. Each
+//! interval stores how many keys exist in it. With this list, a count of a large range reads only the two ends of the
+//! range.
 //!
-//! This file only does the arithmetic and the encoding. The parent module reads the keys, supplies the changes, and
-//! tracks the revision at which the counts are valid.
+//! This file only does the arithmetic and the encoding. The parent module reads the keys, reports created and deleted
+//! keys, and tracks the revision at which the counts are valid. A new list has counted no keys; the parent module
+//! counts them step by step, in key order.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -31,8 +33,8 @@ impl Interval {
 
 /// The list of all intervals, in key order.
 ///
-/// Invariants: the first one starts with the empty key; `total` is the sum of all counts; the `before` of an interval
-/// is the sum of the counts of all earlier intervals.
+/// Invariants: the first interval starts with the empty key; `total` is the sum of all counts; the `before` of an
+/// interval is the sum of the counts of all earlier intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Intervals {
     list: Vec<Interval>,
@@ -80,8 +82,9 @@ impl Intervals {
         self.total
     }
 
-    /// Applies a series of changes to the counts. Calls `change` once, with a callback that takes a key and either 1
-    /// (the key was created) or -1 (it was deleted). Returns the result of `change`.
+    /// Applies a series of changes to the counts. Calls the closure `change` once and passes it a callback. The closure
+    /// calls the callback for each key, with 1 if the key was created or -1 if it was deleted. Returns the result of
+    /// `change`.
     pub fn update<T>(&mut self, change: impl FnOnce(&mut dyn FnMut(&[u8], i64)) -> T) -> T {
         let changed = change(&mut |key, change| {
             if self.uncounted.as_ref().is_none_or(|uncounted| key < uncounted) {
@@ -115,7 +118,7 @@ impl Intervals {
         Some(Inside { count: self.before(last) - self.before(first), covered: KeyRange { start, end }, gaps })
     }
 
-    /// Returns the number of keys in the intervals that overlap `range`, which is an upper bound for the keys in
+    /// Returns the number of keys in the intervals that overlap `range`. This number is an upper bound for the keys in
     /// `range`.
     pub fn around(&self, range: &KeyRange) -> i64 {
         if range.is_empty() {
@@ -129,9 +132,10 @@ impl Intervals {
         self.before(last) - self.before(self.place_of(&range.start))
     }
 
-    /// Returns the range whose keys the caller should read next, to pass the result to [`Intervals::split`]. If some
-    /// keys are not counted yet, that is their range, without a count. Otherwise it is the largest interval with its
-    /// count, if that count exceeds `count_max`. `None` if nothing has to be read.
+    /// Returns the range that the caller should read next. The caller divides the keys of that range into new intervals
+    /// and passes these to [`Intervals::split`]. If some keys are not counted yet, returns their range without a count.
+    /// Otherwise returns the interval with the most keys and its count, if that count exceeds `count_max`. Returns
+    /// `None` if nothing has to be read.
     pub fn next_to_read(&self, count_max: i64) -> Option<(KeyRange, Option<i64>)> {
         if let Some(start) = &self.uncounted {
             return Some((KeyRange { start: start.clone(), end: RangeEnd::Open }, None));
@@ -187,7 +191,7 @@ impl Intervals {
         out
     }
 
-    /// Decodes the revision and the intervals; none if the bytes are not valid.
+    /// Decodes the revision and the intervals; `None` if the bytes are not valid.
     pub fn decode(bytes: &[u8]) -> Option<(i64, Self)> {
         let (bytes, sum) = bytes.split_last_chunk()?;
         let (format, rest) = bytes.split_first()?;
