@@ -1,5 +1,6 @@
-//! Helpers that encode and decode varints and little-endian integers, and compute checksums. The formats of the log,
-//! the keyspace and snapshots are built from them. Each of these modules defines the layout of its own records.
+//! Helpers that encode and decode varints and little-endian integers, and compute checksums. The modules that store the
+//! Raft log, the key-value data and snapshots use these helpers. Each of those modules defines the layout of its own
+//! records.
 
 /// Maximum size in bytes of an encoded `u64` varint.
 pub const VARINT_BYTES_MAX: usize = 10;

@@ -1,7 +1,7 @@
 //! The file system interface of the storage crate: the traits [`Disk`] and [`DiskFile`], and [`RealDisk`], which
-//! implements them with system calls. The write-ahead log and the snapshot code access files only through these traits,
-//! so tests can substitute a simulated disk that fails, fills up or loses unsynced data. RocksDB accesses its own files
-//! directly.
+//! implements them with system calls. The Raft log (the write-ahead log) and the snapshot code access files only
+//! through these traits, so tests can substitute a simulated disk that fails, fills up or loses unsynced data. RocksDB
+//! accesses its own files directly.
 
 #![allow(clippy::disallowed_methods, reason = "this is the disk interface")]
 
@@ -41,8 +41,8 @@ pub enum OpenMode {
     CreateNew,
 }
 
-/// The operations on directories and file names. A crash may undo names that were created, renamed or removed since the
-/// last [`sync_dir`](Disk::sync_dir) of their directory.
+/// The operations on directories and file names. A crash may undo any creation, renaming or removal since the last
+/// [`sync_dir`](Disk::sync_dir) of the affected directory.
 pub trait Disk: Send + Sync + 'static {
     /// Creates `dir` and its missing parents, durably.
     fn create_dir_all(&self, dir: &Path) -> Result<()>;
@@ -56,7 +56,7 @@ pub trait Disk: Send + Sync + 'static {
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> Result<()>;
-    /// Removes a directory with its content. A crash may leave a part of it.
+    /// Removes a directory with its content. A crash during the removal may leave a part of the directory.
     fn remove_dir(&self, dir: &Path) -> Result<()>;
     /// Makes the names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
@@ -66,8 +66,8 @@ pub trait Disk: Send + Sync + 'static {
     fn volume_bytes(&self, _dir: &Path) -> Result<u64> {
         Ok(u64::MAX)
     }
-    /// Whether `bytes` bytes seem to be free. This is only a hint: it is true if the free space is
-    /// unknown, and a write may still find the disk full.
+    /// Whether `bytes` bytes seem to be free. This is only a hint: a write may still find the disk full. Returns true
+    /// if the free space is unknown.
     fn has_space(&self, dir: &Path, bytes: u64) -> bool {
         self.free_bytes(dir).map_or(true, |free| free >= bytes)
     }
@@ -75,11 +75,11 @@ pub trait Disk: Send + Sync + 'static {
     /// directory is already locked.
     fn lock(&self, dir: &Path) -> Result<DirLock>;
     /// Returns the monotonic time since an arbitrary start, for measuring how long operations take. The simulated disk
-    /// derives it from the number of its operations.
+    /// derives this time from the number of its operations.
     fn now(&self) -> Duration;
 }
 
-/// Creates a file without a name in `dir`. It disappears when it is closed, also if the process is killed.
+/// Creates a file in `dir` and removes its name. The file disappears when it is closed or the process is killed.
 pub fn unnamed_file(disk: &dyn Disk, dir: &Path) -> Result<Arc<dyn DiskFile>> {
     static MADE: AtomicU64 = AtomicU64::new(0);
     loop {
@@ -94,7 +94,8 @@ pub fn unnamed_file(disk: &dyn Disk, dir: &Path) -> Result<Arc<dyn DiskFile>> {
     }
 }
 
-/// An open file. A crash may undo writes and length changes since the last sync, sector by sector.
+/// An open file. A crash may undo writes and length changes since the last sync. Each sector may keep or lose its new
+/// content independently of the others.
 pub trait DiskFile: Send + Sync {
     /// Length in bytes.
     fn len(&self) -> Result<u64>;
@@ -120,7 +121,8 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// Wraps `held`, a value that holds the actual lock and releases it when dropped. For implementations of [`Disk`].
+    /// Wraps `held`, which owns the actual lock. Dropping `held` must release the lock. For implementations of
+    /// [`Disk`].
     pub fn new(held: impl Any + Send + Sync) -> Self {
         Self { _held: Box::new(held) }
     }

@@ -1,11 +1,12 @@
 //! Delivers events to watchers. Each net thread (a thread that serves client connections) has one [`Engine`], which
 //! owns the watchers of its connections. The Watch service passes the requests of clients to the engine, and the
-//! thread's event loop passes it the events of committed writes through [`WatchTurn`]. The engine pushes encoded
-//! responses into the [`Sink`] of each watch stream, from which the transport sends them.
+//! thread's event loop hands the engine the events of committed writes through [`WatchTurn`]. Each watch stream has a
+//! send queue, its [`Sink`]. The engine pushes encoded responses into the sink, and the transport sends them.
 //!
 //! Reading order: [`ring`] (recent events) and [`watcher`] (the state of a watcher), [`encode`] (from events to bytes),
 //! [`Engine`] (streams and requests), [`deliver`] (watchers that are up to date), [`chunk`] and [`catch_up`] (watchers
-//! that are behind), [`progress`] (progress notifications), [`bookmark`] (watchers of bookmarks).
+//! that are behind), [`progress`] (progress notifications), [`bookmark`] (watchers for bookmarks, which are stored
+//! positions from which clients resume).
 
 pub mod bookmark;
 pub mod catch_up;
@@ -50,11 +51,11 @@ use watcher::{Flags, Groups, Interest, Watcher, WatcherState};
 
 /// The methods with which the event loop of a net thread drives the [`Engine`].
 ///
-/// The apply thread puts the events of each write batch, as an [`AppliedBatch`], into the net thread's queue, the
-/// [`Mailbox`], and wakes the loop. The loop calls [`WatchTurn::handle_applied`] for as many batches as it has time
-/// for, and then [`WatchTurn::turn`] once. When its periodic timer fires, it calls [`WatchTurn::on_tick`] before
-/// `turn`. If `turn` leaves work undone, it wakes the loop again, so the loop must let other tasks run between two
-/// calls.
+/// The apply thread applies committed writes to the store in batches. It puts the events of each batch, as an
+/// [`AppliedBatch`], into the net thread's queue, the [`Mailbox`], and wakes the loop. The loop calls
+/// [`WatchTurn::handle_applied`] for as many batches as it has time for, and then [`WatchTurn::turn`] once. When the
+/// periodic timer fires, the loop calls [`WatchTurn::on_tick`] before `turn`. A `turn` that leaves work undone wakes
+/// the loop again, so the loop must let other tasks run between two calls of `turn`.
 pub trait WatchTurn {
     /// Delivers a batch to the watchers that are up to date, and advances the engine to the batch's last revision.
     fn handle_applied(&mut self, batch: Arc<AppliedBatch>);
@@ -66,8 +67,8 @@ pub trait WatchTurn {
 }
 
 slotmap::new_key_type! {
-    /// Identifies a stream, a group or a watcher within one engine. This is a slot map key, not a key of the store. The
-    /// key of a removed entry never finds a later entry that reuses its slot.
+    /// Identifies a stream, a watcher or a group of watchers within one engine. This is a slot map key, not a key of
+    /// the store. The key of a removed entry never finds a later entry that reuses its slot.
     pub struct SlotKey;
 }
 
@@ -87,13 +88,13 @@ pub struct StreamId(SlotKey);
 pub struct Options {
     /// The maximum size of the [`Ring`], which keeps recent events in memory for watchers that fall slightly behind.
     pub ring_bytes_max: usize,
-    /// Responses of at least this size are split if the watcher has asked for fragments. A member sets this to
-    /// `max_request_bytes` + 512 KiB.
+    /// Responses of at least this size are split if the watcher has asked for fragments. The server sets this to its
+    /// request size limit, `max_request_bytes`, plus 512 KiB.
     pub fragment_bytes: usize,
-    /// The limit on the responses that wait in all streams together. Above it, a stream gets its next response only
-    /// after the transport has taken the previous ones.
+    /// The limit on the total size of the responses that wait in all streams. Above this limit, a stream gets its next
+    /// response only after the transport has taken the previous ones.
     pub backlog_bytes_max: usize,
-    /// The time between periodic progress responses. Each stream adds a random jitter of up to a tenth.
+    /// The time between periodic progress responses. Each stream adds a random jitter of up to a tenth of this time.
     pub progress_interval: Duration,
 }
 
@@ -104,9 +105,9 @@ pub struct Stats {
     pub watchers: usize,
     /// The number of groups. Watchers with the same key range and options form one group.
     pub groups: usize,
-    /// Watchers that are not up to date. They wait to be served, for a read of history, or for their client to read.
+    /// Watchers that are not up to date. Each waits for the engine, for a read of history, or for a slow client.
     pub behind: usize,
-    /// The number of revisions that readers can already see, but that the engine has not delivered yet.
+    /// The number of revisions that are already visible to reads, but that the engine has not delivered yet.
     pub pending: u64,
     /// Events handed to streams since the start, counted once per watcher.
     pub events_sent: u64,
@@ -117,9 +118,9 @@ pub struct Stats {
 /// Owns the watch streams and watchers of one net thread, and delivers events to them.
 ///
 /// The *cursor* is the last revision that the engine has processed. A watcher is *live* if it has received all of its
-/// events up to the cursor, and gets new events as they arrive. A stream has *credit* while its [`Sink`] has room for
-/// more responses. A watcher whose stream has no credit is *parked* and falls *behind*. It catches up later from the
-/// [`Ring`] of recent events, or from history on disk, which a thread pool reads.
+/// events up to the cursor. A live watcher gets new events as they arrive. A stream has *credit* while its [`Sink`] has
+/// room for more responses. A watcher whose stream has no credit is *parked* and falls *behind*. It catches up later
+/// from the [`Ring`] of recent events, or from history on disk. A thread pool reads that history.
 ///
 /// ```text
 ///   mailbox -> handle_applied -> ring
@@ -254,7 +255,7 @@ impl Engine {
         Rc::new(RefCell::new(engine))
     }
 
-    /// Sets the callback that stops the member if history cannot be read. It gets the reason.
+    /// Sets the callback that stops the member if history cannot be read. The callback receives the reason.
     pub fn on_fatal(&mut self, call: Arc<dyn Fn(&str) + Send + Sync>) {
         self.on_fatal = call;
     }
@@ -332,8 +333,8 @@ impl Engine {
         }
     }
 
-    /// Handles a create, cancel or progress request. The response is queued even if the stream has no credit. The queue
-    /// stays bounded, because the caller reads no further requests until there is credit again.
+    /// Handles a create, cancel or progress request. The response is queued even if the stream has no credit. The
+    /// caller must read no further requests until there is credit again, so that the queue stays bounded.
     pub fn handle_request(&mut self, stream: StreamId, request: pb::WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.handle_create(stream, &create),

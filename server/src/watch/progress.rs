@@ -1,8 +1,10 @@
 //! Progress responses (etcd's progress notifications), which tell a client up to which revision it has received all
-//! events. The [`Engine`] sends them on request, periodically, and after a linearizable read of a watched range.
+//! events. The watch [`Engine`] sends these responses on request, periodically, and after a linearizable read of a
+//! watched range.
 //!
-//! A progress response carries the engine's *cursor*, the last revision whose events it has delivered. It never carries
-//! the store's current revision, which may be newer. Only watchers that are up to date get one.
+//! A progress response carries the engine's *cursor*, the last revision whose events the engine has delivered. The
+//! store's current revision may be newer, and is not used. Only watchers that have received all of their events up to
+//! the cursor get a progress response.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -13,9 +15,9 @@ use hashbrown::DefaultHashBuilder;
 use super::watcher::{Flags, Interest};
 use super::{Engine, NO_ID, SlotKey, StreamId};
 
-/// An index with which [`Engine::on_read`] finds the watchers that a read concerns. It holds the watchers that have set
-/// `progress_notify` and watch a range rather than a single key. They are indexed by their *reader hash*, a hash of the
-/// client's address and the start of the range.
+/// An index with which [`Engine::on_read`] finds the watchers to notify after a read. The index holds the watchers that
+/// have set `progress_notify` and watch a range rather than a single key. They are indexed by their *reader hash*, a
+/// hash of the client's address and the start of the range.
 #[derive(Default)]
 pub(super) struct Readers {
     /// Pairs of a reader hash and a watcher.
@@ -39,9 +41,9 @@ impl Readers {
 
 impl Engine {
     /// Called after the client at address `peer` has made a linearizable read of a range that begins at `key`. Sends a
-    /// progress response to that connection's watchers that have set `progress_notify` and whose range begins at the
-    /// same key. The client is probably waiting for its cache to reach the revision of the read, and would otherwise
-    /// have to request progress.
+    /// progress response to each watcher of that connection that has set `progress_notify` and whose range begins at
+    /// the same key. Such a client probably fills a cache from the watch, and waits for the cache to reach the revision
+    /// of the read. Without this response, the client would have to request progress.
     pub fn on_read(&mut self, peer: SocketAddr, key: &[u8]) {
         if self.readers.watchers.is_empty() {
             return;
@@ -72,10 +74,11 @@ impl Engine {
         }
     }
 
-    /// Called at the end of each progress interval of a stream. Sends a progress response to each of its watchers that
-    /// has set `progress_notify`, is up to date, and has received no event during the interval. Sends none while the
-    /// stream's send queue is full, because the client still has responses to read. The queue is checked only once, and
-    /// these responses may overfill it, because stopping halfway would skip the same watchers each time.
+    /// Called when the periodic progress timer of a stream fires. Sends a progress response to each of the stream's
+    /// watchers that has set `progress_notify`, is up to date, and has received no event since the previous call. Sends
+    /// none while the stream's send queue is full, because the client still has responses to read. The queue is checked
+    /// only once, so these responses may overfill it. A check before each response would skip the same watchers each
+    /// time.
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
         let Some(state) = self.streams.get(stream.0) else { return };
         let wants = |(_, key): &(&i64, &SlotKey)| self.watchers[**key].flags.has(Flags::PROGRESS);

@@ -1,6 +1,6 @@
-//! A buffer of the most recent events. The watch engine of each thread adds every [`AppliedBatch`] (the events of one
-//! write batch) to its [`Ring`]. Watchers that have fallen slightly behind catch up from the ring; those that need
-//! older events have to read history from disk.
+//! A buffer of the most recent events. Each thread that serves clients has a watch engine, which delivers events to
+//! watchers. The engine adds every [`AppliedBatch`] (the events of one write batch) to its [`Ring`]. Watchers that have
+//! fallen slightly behind catch up from the ring; those that need older events have to read history from disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ impl Ring {
         Self { batches: VecDeque::new(), bytes: 0, bytes_max }
     }
 
-    /// Adds the next batch. If revisions are missing before it, the ring is emptied first, so that it has no gaps.
+    /// Adds the next batch. If revisions are missing before the batch, the ring is emptied first, so that the ring has
+    /// no gaps.
     pub fn push(&mut self, batch: Arc<AppliedBatch>) {
         if self.batches.back().is_some_and(|newest| newest.last_revision + 1 != batch.first_revision) {
             self.clear();

@@ -1,9 +1,10 @@
-//! The data that the watch engine keeps about its watchers. An [`Interest`] is what a client watches: a key range and
-//! options. Watchers with the same interest form a [`Group`], so that an event is matched and encoded once for all of
-//! them. A [`Watcher`] records how far one of them has received its events.
+//! The watch engine delivers events to watchers. This module defines the data that the engine keeps about them. An
+//! [`Interest`] is what a client watches: a key range and options. Watchers with the same interest form a [`Group`], so
+//! that an event is matched and encoded once for all of them. A [`Watcher`] records up to which revision a single
+//! watcher has received its events.
 //!
-//! The engine's *cursor* is the last revision that it has processed. A watcher is *live* if it has received all of its
-//! events up to the cursor, and *behind* if it still needs some of them.
+//! The engine's *cursor* is the last revision that the engine has processed. A watcher is *live* if it has received all
+//! of its events up to the cursor, and *behind* if it still needs some of them.
 
 use std::num::NonZeroU32;
 
@@ -34,17 +35,17 @@ impl Flags {
     pub const FRAGMENT: Self = Self(8);
     /// Watcher: the client has set `progress_notify`.
     pub const PROGRESS: Self = Self(16);
-    /// Watcher: it has received no event in the current progress interval, so a progress response is due at the end of
-    /// the interval.
+    /// Watcher: it has received no event in the current interval between periodic progress responses. If it also has
+    /// `PROGRESS`, a progress response is due at the end of the interval.
     pub const QUIET: Self = Self(32);
-    /// Watcher: it begins at a revision that did not exist when it was created, and has neither
-    /// been behind nor received an event yet.
+    /// Watcher: its start revision did not exist yet when the watcher was created. The bit is cleared when the watcher
+    /// receives an event or falls behind.
     pub const FUTURE: Self = Self(64);
     /// Watcher: it is behind, and looking up the history of its keys one by one has proved too expensive. Until it is
     /// live again, its events are found by scanning all changes.
     pub const SCANS: Self = Self(128);
     /// Watcher: it serves a bookmark (a stored position from which a client resumes) and gets events only while it is
-    /// live. The bookmark service sends the missed events from its own stored copy.
+    /// live. The bookmark service keeps a stored copy of the events, and sends any missed events from that copy.
     pub const BOOKMARK: Self = Self(256);
 
     /// Whether all bits of `other` are set.
@@ -69,15 +70,15 @@ impl Flags {
 /// Where the next events of a watcher come from.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum WatcherState {
-    /// It is up to date and receives every applied batch.
+    /// It is up to date and receives new events as soon as they reach the engine.
     Live,
     /// Its start revision is later than the revision after the cursor, so there is nothing to deliver yet.
     Future,
     /// It is behind, and waits in the queue of `CatchUp` to be served from recent events in memory or from disk.
     Queued,
-    /// It is behind and belongs to a read of history, which is being prepared, running or being delivered.
+    /// It is behind, and gets its events from a read of history. That read may be in preparation, running or finished.
     Scanned,
-    /// It is behind, and waits for its client to read, because the send queue of its stream is full.
+    /// It is behind, and the send queue of its stream is full. The watcher waits until its client reads responses.
     Parked,
     /// A compaction cancelled it. Only its id is still in use.
     Compacted,
@@ -89,8 +90,8 @@ pub enum WatcherState {
 /// One watcher of a watch stream. It takes only tens of bytes, because it has no queue of events: it records which
 /// revision it needs next.
 ///
-/// Invariants: `next_revision` only grows; every matching event below it was handed to the stream; a live watcher has
-/// received everything up to the engine's cursor.
+/// Invariants: `next_revision` only grows; every matching event below `next_revision` was handed to the stream; a live
+/// watcher has received everything up to the engine's cursor.
 #[derive(Debug)]
 pub struct Watcher {
     // These fields never change.
@@ -111,8 +112,9 @@ pub struct Watcher {
 
 impl Watcher {
     /// Whether the watcher is live and has received every event up to `cursor`, so that it may get a progress response
-    /// with that revision. False if `cursor` is below a future start revision of the watcher, or below the revision in
-    /// the response that confirmed its creation.
+    /// with that revision. False if the watcher has `Flags::FUTURE` and `cursor` is below its start revision. Also
+    /// false if the watcher was created without a start revision and `cursor` is below the revision in its `created`
+    /// response.
     pub fn has_seen(&self, cursor: i64) -> bool {
         let is_future = self.flags.has(Flags::FUTURE);
         let least = if is_future { self.next_revision } else { self.next_revision - 1 };
@@ -120,8 +122,8 @@ impl Watcher {
     }
 }
 
-/// What the watchers of a group have in common: a key range and options. The range is stored in a third of the size of
-/// a [`KeyRange`], which matters because most groups have only one watcher.
+/// What the watchers of a group have in common: a key range and options. The range takes a third of the memory of a
+/// [`KeyRange`]. This matters because most groups have only one watcher.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Interest {
     /// The start of the range, followed by its end if that is [`End::Before`].
@@ -147,7 +149,7 @@ pub struct EmptyRange;
 
 impl Interest {
     /// Creates an interest in `range` with the group options in `flags`. The keys are copied, because they are slices
-    /// of a request, which may be large and would otherwise stay in memory as long as the watcher.
+    /// of a request. Otherwise the whole request, which may be large, would stay in memory as long as the watcher.
     pub fn new(range: &KeyRange, flags: Flags) -> Self {
         let (end, end_key) = match &range.end {
             RangeEnd::Point => (End::Point, &[][..]),
@@ -207,7 +209,8 @@ impl Interest {
         self.flags.lets_through(event.kind) && self.contains(&event.kv.key)
     }
 
-    /// An upper bound on the memory of one watcher with this interest, which counts against the limits on watchers.
+    /// An upper bound on the memory of one watcher with this interest. This amount counts against the memory limits for
+    /// the watchers of a stream and of an engine.
     pub fn bytes(&self) -> usize {
         limits::WATCHER_BYTES + self.keys.len()
     }
@@ -220,8 +223,8 @@ pub struct Group {
     pub live: SmallVec<[SlotKey; 1]>,
     /// The number of all its watchers. The group is removed with the last one.
     pub watchers: u32,
-    /// Scratch space for the delivery of one revision: the position of this group's encoded events in the list that is
-    /// being built, counted from 1. `None` at all other times.
+    /// While the engine delivers a revision, it builds a list with the encoded events of each matching group. This is
+    /// the position of this group in that list, counted from 1. `None` at all other times.
     pub payload: Option<NonZeroU32>,
 }
 
@@ -237,7 +240,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Counts one more watcher in the group of an interest, which is created if needed. Returns the key of the group.
+    /// Counts one more watcher in the group of `interest`, and creates that group if needed. Returns the group's key.
     pub fn join(&mut self, interest: Interest) -> SlotKey {
         let range = interest.range();
         if let Some(key) = self.matcher.similar(&range).find(|key| self.rows[*key].interest == interest) {
@@ -249,7 +252,8 @@ impl Groups {
         key
     }
 
-    /// Returns the size from which responses to `group` are split, or `usize::MAX` if it has not asked for fragments.
+    /// Returns the size at which a response to `group` is split, or `usize::MAX` if the group has not asked for
+    /// fragments.
     pub fn fragment_bytes(&self, group: SlotKey, options: &Options) -> usize {
         let splits = self.rows[group].interest.flags.has(Flags::FRAGMENT);
         if splits { options.fragment_bytes } else { usize::MAX }

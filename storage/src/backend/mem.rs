@@ -1,6 +1,6 @@
 //! [`MemBackend`], an implementation of [`Backend`] that keeps all data in memory. Unit tests, simulated clusters and
-//! the in-memory test server use it in place of RocksDB. It can simulate a crash, which loses everything since the last
-//! flush, and has hooks to inject faults and count reads.
+//! the in-memory test server use it in place of RocksDB. The backend can simulate a crash, which loses everything since
+//! the last flush. It also has hooks to inject faults and count reads.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -26,7 +26,7 @@ type Map = Arc<BTreeMap<Bytes, Bytes>>;
 type IterationHook = (Family, Box<dyn FnOnce() + Send>);
 
 /// A backend with one `BTreeMap` for each column family, all behind one lock. While a cursor uses a map, the next write
-/// copies the whole map, which is simple but slow.
+/// copies the whole map. This design is simple but slow.
 #[derive(Default)]
 pub struct MemBackend {
     state: RwLock<Families>,
@@ -149,7 +149,7 @@ impl Backend for MemBackend {
         Ok(())
     }
 
-    /// Also drops the old tombstones and rows of `Family::Next` that [`Backend::set_history_floor`] has given up.
+    /// Also drops those tombstones and rows of `Family::Next` that [`Backend::set_history_floor`] allows it to drop.
     /// RocksDB drops them only some time later.
     fn flush(&self) -> Result<()> {
         let mut state = self.state.write();

@@ -1,10 +1,11 @@
 //! The interface to the database that stores a member's state. A [`Backend`] is an ordered key-value store with five
 //! column families ([`Family`]), changed by atomic [`WriteBatch`]es. The module `mvcc` builds etcd's revisioned
-//! keyspace on top of it. `RocksBackend` is the implementation for production, and [`MemBackend`] the one for tests.
+//! keyspace on top of a backend. `RocksBackend` is the implementation for production, and [`MemBackend`] the one for
+//! tests.
 //!
-//! A backend does not sync its writes; after a crash the server replays the lost ones from the Raft log. Keys and
-//! values are opaque to it, with one exception: it may discard history and tombstones (the records of deleted keys) up
-//! to the history floor, a revision that `mvcc` raises after a Compact request.
+//! Writes become durable only with a flush; after a crash the server replays the lost writes from the Raft log. Keys
+//! and values are opaque to a backend, with one exception: the backend may discard history and tombstones (the records
+//! of deleted keys) up to the history floor. The floor is a revision that `mvcc` raises after a Compact request.
 
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
@@ -30,8 +31,8 @@ pub(crate) const FLUSH_SPARE_BYTES: u64 = 32 << 20;
 /// full member delete its history and its log.
 const FLUSH_SPARE_BYTES_MIN: u64 = 4 << 20;
 
-/// A column family: an ordered map from bytes to bytes. The numbers are indexes into arrays and are not stored; the
-/// names are stored.
+/// A column family: an ordered map from bytes to bytes. The number of a variant is only an index into arrays. On disk,
+/// a family is identified by the string that `Family::name` returns.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Family {
@@ -43,7 +44,8 @@ pub enum Family {
     Next = 2,
     /// Leases and the keys attached to them.
     Lease = 3,
-    /// Small rows: the applied log id and revisions, the format version, and the server's tables, such as users.
+    /// Small rows: the id of the last applied Raft log entry, the current and the compact revision, the format version,
+    /// and the server's tables, such as users.
     Meta = 4,
 }
 
@@ -92,8 +94,8 @@ impl Span<'_> {
     }
 }
 
-/// A position in an iteration over a consistent view, which is taken when the cursor is created. A cursor points at an
-/// item or is at the end. A failed read returns an error; it never looks like the end of the iteration.
+/// A position in an iteration. A cursor sees the data as it was when the cursor was created. A cursor points at an item
+/// or is at the end. A failed read returns an error; it never looks like the end of the iteration.
 pub trait Cursor {
     /// The current key and value, or none at the end.
     fn item(&self) -> Option<(&[u8], &[u8])>;
@@ -101,8 +103,8 @@ pub trait Cursor {
     fn advance(&mut self) -> Result<()>;
 }
 
-/// A read-only snapshot of the backend. Later writes do not affect it, but history and tombstones that fall below the
-/// history floor may disappear from it.
+/// A read-only view of the backend at one moment. Later writes do not affect the view, but history and tombstones that
+/// fall below the history floor may disappear from it.
 pub trait View {
     /// As [`Backend::get`].
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
@@ -130,15 +132,15 @@ impl BackendSize {
     }
 }
 
-/// An ordered store of bytes. Writes are atomic but not synced: after a crash the store is at some
-/// earlier write batch, and the raft log replays the rest.
+/// An ordered store of bytes. Writes are atomic but not synced: a crash leaves the state after some earlier write
+/// batch, and the server replays the rest from the Raft log.
 pub trait Backend: Send + Sync + 'static {
     /// The backend's directory, for messages only.
     fn path(&self) -> &Path;
     /// Replaces `out` by the value of `key`. Returns false and empties `out` if there is none.
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
-    /// Looks up `keys`, which must be sorted. Calls `visit` with each key's index in `keys` and its value, if it has
-    /// one. This is cheaper than a call of [`Backend::get`] for each key.
+    /// Looks up `keys`, which must be sorted. Calls `visit` for each key, with the key's index in `keys` and with its
+    /// value or `None`. This is cheaper than a call of [`Backend::get`] for each key.
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()>;
     /// As [`Backend::get`], but reads only what would survive a crash now.
     fn get_durable(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
@@ -150,8 +152,9 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// A consistent view of all families.
     fn view(&self) -> Box<dyn View + '_>;
-    /// Applies all changes of `batch` atomically, across families. The batch is emptied even if the write fails, so
-    /// that a large batch need not be in memory twice. The changes are visible on return and durable after a flush.
+    /// Applies all changes of `batch` atomically, across families. The call empties `batch` as it reads the changes, so
+    /// that a large batch need not be in memory twice. The batch is empty even if the write fails. The changes are
+    /// visible on return and durable after a flush.
     fn write(&self, batch: &mut WriteBatch) -> Result<()>;
     /// Makes everything written so far durable. Fails with [`StorageError::Full`](crate::StorageError::Full) if the
     /// disk lacks the space; the call may be repeated later.
@@ -159,11 +162,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Deletes the files that hold only keys below `key`. This cannot be undone, so the caller must
     /// first store durably that these keys are not read any more.
     fn drop_files_below(&self, family: Family, key: &[u8]) -> Result<()>;
-    /// Allows the backend to drop tombstones at or below `revision`, and rows of [`Family::Undo`] and [`Family::Next`]
-    /// below it. As with [`Backend::drop_files_below`], this cannot be undone.
+    /// Sets the history floor. The backend may then drop tombstones at or below `revision`, and rows of
+    /// [`Family::Undo`] and [`Family::Next`] below `revision`. As with [`Backend::drop_files_below`], this cannot be
+    /// undone.
     fn set_history_floor(&self, revision: i64);
     /// Merges the files that overlap with `span` (RocksDB calls this a compaction), and so discards overwritten rows
-    /// and those below the history floor. Slow; reads and writes continue.
+    /// and rows below the history floor. Slow; reads and writes continue.
     fn merge(&self, family: Family, span: Span<'_>) -> Result<()>;
     /// Like [`Backend::merge`], for all files that may hold dropped or overwritten rows, to free their space. Slow;
     /// reads and writes continue.
@@ -173,17 +177,17 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the uncompressed size of the keys and values in all files, including overwritten ones. This is an upper
     /// bound for what a read can return from the files. The call may open every file.
     fn uncompressed_bytes(&self) -> Result<u64>;
-    /// Writes a consistent copy of everything written so far into the new directory `dir`.
+    /// Writes a checkpoint, a consistent copy of everything written so far, into the new directory `dir`.
     fn checkpoint(&self, dir: &Path) -> Result<()>;
-    /// Whether a checkpoint in the new directory `dir` would copy the data files, because it cannot share them through
-    /// hard links. Such a checkpoint takes as much disk space as the state.
+    /// Whether a checkpoint in the new directory `dir` would copy the data files, because hard links to them are not
+    /// possible. Such a checkpoint takes as much disk space as the backend itself.
     fn checkpoint_copies_files(&self, _dir: &Path) -> Result<bool> {
         Ok(false)
     }
     /// Opens the copy that `checkpoint` has written into `dir`, with the settings of this backend.
     fn open_copy(&self, dir: &Path, mode: CopyMode) -> Result<Arc<dyn Backend>>;
-    /// Marks the backend as replaced by a snapshot: when its last user drops it, its files are removed and unflushed
-    /// changes are discarded.
+    /// Marks the backend as obsolete, because a Raft snapshot has replaced the member's state. When the last reference
+    /// to the backend is dropped, its files are removed and unflushed changes are discarded.
     fn retire(&self);
 }
 

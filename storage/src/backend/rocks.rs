@@ -1,5 +1,6 @@
-//! [`RocksBackend`], the implementation of [`Backend`] that stores a member's state in RocksDB. The server opens it at
-//! the start and passes it to the keyspace (`mvcc`). No other module calls RocksDB.
+//! [`RocksBackend`], the implementation of [`Backend`] that stores a member's state in RocksDB. The server opens the
+//! backend at startup and passes it to the module `mvcc`, which builds etcd's revisioned keyspace on top. No other
+//! module calls RocksDB.
 //!
 //! RocksDB's own write-ahead log is off, because the Raft log is replayed after a crash instead. All column families
 //! are flushed atomically, so a crash leaves exactly the state after some earlier write batch.
@@ -82,8 +83,8 @@ impl Drop for Retired {
 }
 
 impl RocksBackend {
-    /// Opens or creates a database. Fails if an existing database lacks its `CURRENT` file or a column family, where
-    /// RocksDB alone would silently create an empty one.
+    /// Opens or creates a database. Fails if an existing database lacks its `CURRENT` file or a column family. Without
+    /// this check, RocksDB would silently create an empty database or an empty family.
     pub fn open(options: RocksOptions) -> Result<Arc<Self>> {
         Self::open_in(&RealDisk::new(), options)
     }
@@ -142,8 +143,8 @@ impl RocksBackend {
         waited.map_err(|error| explain(&self.dir, error))
     }
 
-    /// Compacts all of `Family::Current`. This removes the records of all keys that were deleted at or below the
-    /// revision given to [`Backend::set_history_floor`].
+    /// Compacts all of `Family::Current`, the column family with the newest record of each key. This removes the
+    /// tombstones of all keys that were deleted at or below the revision given to [`Backend::set_history_floor`].
     pub fn drop_old_tombstones(&self) {
         self.db.compact_range_cf(self.family(Family::Current), None::<&[u8]>, None::<&[u8]>);
     }

@@ -1,13 +1,14 @@
-//! [`WriteBatch`], an ordered list of puts and deletes in any column families. The writer of the keyspace collects the
-//! changes of many transactions in one batch, and passes it to `Backend::write`, which applies them atomically.
+//! [`WriteBatch`], an ordered list of puts and deletes in any column families. Each put or delete is a *change*. The
+//! module `mvcc` collects the changes of many transactions in one batch, and passes the batch to `Backend::write`,
+//! which applies all changes to the database atomically.
 //!
-//! The batch is independent of the database. Unlike with RocksDB's own batch, the writer can read values back from it
-//! and roll back to a [`Mark`].
+//! The batch is independent of the database. It lets the caller read values back and roll back to a savepoint, a
+//! [`Mark`].
 
 use super::Family;
 
-/// The location of a value in a write batch, for [`WriteBatch::value`]. It is valid until the value is removed from the
-/// batch.
+/// The location of a value in a write batch, for [`WriteBatch::value`]. The location is valid until the value is
+/// removed from the batch.
 #[derive(Copy, Clone, Debug)]
 pub struct ValueRef {
     block: u32,
@@ -64,8 +65,8 @@ impl WriteBatch {
         self.put_with(family, key, value.len(), |out| out.extend_from_slice(value))
     }
 
-    /// Like [`WriteBatch::put`], for a value of at most `bytes_max` bytes that `write` appends to
-    /// its argument. The value is encoded where it is stored, without a copy.
+    /// Like [`WriteBatch::put`], but `write` encodes the value directly into the batch, which saves a copy. `write`
+    /// must append at most `bytes_max` bytes to the buffer that it receives.
     pub fn put_with(
         &mut self,
         family: Family,
@@ -116,9 +117,9 @@ impl WriteBatch {
         self.clear();
     }
 
-    /// Moves the changes of `family` after all others and sorts them by key; changes of one key keep their order. This
-    /// only makes the write faster. It does nothing if the batch has several blocks, because [`WriteBatch::drain`]
-    /// frees block after block and so needs the changes in their original order.
+    /// Moves the changes of `family` after all others and sorts them by key; changes of one key keep their order.
+    /// Sorting only makes `Backend::write` faster. The call does nothing if the batch has several blocks, because
+    /// [`WriteBatch::drain`] frees block after block and so needs the changes in their original order.
     pub fn sort(&mut self, family: Family) {
         if self.blocks.len() != 1 {
             return;
@@ -165,7 +166,7 @@ impl WriteBatch {
         self.byte_len = mark.byte_len;
     }
 
-    /// Removes every change. The capacity of an unusually large batch is freed.
+    /// Removes every change. If the batch was unusually large, its extra memory is freed.
     pub fn clear(&mut self) {
         self.blocks.truncate(1);
         if let Some(first) = self.blocks.first_mut() {

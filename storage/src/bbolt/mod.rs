@@ -1,8 +1,9 @@
-//! The file format of bbolt, etcd's database. Daymark does not keep its own data in it. The server uses this module to
-//! save and restore snapshot files that etcd's tools understand, and decides what the buckets contain.
+//! The file format of bbolt, etcd's database. Daymark does not keep its own data in this format. The server uses this
+//! module to save and restore snapshot files that etcd's tools understand.
 //!
-//! A file consists of named buckets of sorted keys, each a B+ tree of pages. [`BboltWriter`] writes such a file,
-//! [`BboltReader`] reads one, and [`Sorter`] sorts records that do not fit into memory.
+//! A file consists of named buckets, whose content the caller chooses. Each bucket is a B+ tree of pages with sorted
+//! key-value pairs. [`BboltWriter`] writes such a file, [`BboltReader`] reads one, and [`Sorter`] sorts records that do
+//! not fit into memory. The table shows the layout of every page, and then the content by page number:
 //!
 //! ```text
 //! page    = id u64, flags u16, count u16, overflow u32, content; 4096 bytes, times 1 + overflow
@@ -12,7 +13,8 @@
 //! 3..     leaf:   flags, distance to key, key length, value length (u32 each); then keys and values
 //!         branch: distance to key u32, key length u32, page u64; then keys
 //! ```
-//! All numbers are little-endian. The root bucket holds each bucket's root page and sequence under its name.
+//! All numbers are little-endian. The root bucket maps the name of every other bucket to that bucket's root page and
+//! sequence (a counter that bbolt keeps for each bucket).
 
 mod reader;
 mod sorter;

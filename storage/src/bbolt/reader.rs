@@ -1,7 +1,8 @@
-//! Reads the buckets of a file in bbolt's format. The server uses this to restore or inspect an etcd snapshot file.
+//! Reads a file in the format of bbolt, etcd's database. The file consists of named buckets, and each bucket is a B+
+//! tree of pages with sorted key-value pairs. The server uses this module to restore or inspect an etcd snapshot file.
 //!
-//! A file may be damaged or forged. So every length, page number and key order is checked before it is used, a scan
-//! visits no page twice, and the size of a read is bounded. Pages that no bucket uses are ignored.
+//! A file may be damaged or forged. So the reader checks every length and page number before use, and checks the order
+//! of the keys. A scan visits no page twice, and the size of a read is bounded. Pages that no bucket uses are ignored.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=65_536;
 const LEVELS_MAX: usize = 64;
 const META_BYTES: usize = 64;
 
-/// The callback of a scan. It receives the key and the value of each pair, and can end the scan with an error.
+/// The callback of a scan. The callback receives the key and the value of each pair, and can end the scan with an
+/// error.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<()> + 'a;
 
 /// Like [`Visit`], with the flags of the element.
@@ -53,7 +55,8 @@ enum BucketRoot {
 
 impl BboltReader {
     /// Opens the database in the first `length` bytes of the file at `path`. Later bytes, such as the checksum at the
-    /// end of an etcd snapshot, are ignored. Fails if neither of the two meta pages is valid.
+    /// end of an etcd snapshot, are ignored. A database begins with two meta pages, each of which locates the list of
+    /// buckets. The call fails if neither meta page is valid.
     pub fn open(disk: &dyn Disk, path: &Path, length: u64) -> Result<Self> {
         let file = disk.open(path, OpenMode::Read)?;
         let what = match read_meta(&file, path, 0, length)? {
@@ -110,7 +113,8 @@ impl BboltReader {
         })
     }
 
-    /// Returns the greatest key of a bucket, or `None` if the bucket is empty. Reads only the pages that lead to it.
+    /// Returns the greatest key of a bucket, or `None` if the bucket is empty. Reads only the pages on the path to that
+    /// key.
     pub fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>> {
         let mut place = bucket.place.clone();
         for _ in 0..LEVELS_MAX {

@@ -1,9 +1,9 @@
 //! An external merge sort for more records than fit into memory. The server needs it to save and restore etcd snapshot
 //! files, because etcd orders key-value pairs by revision and Daymark orders them by key.
 //!
-//! [`Sorter`] writes sorted batches of records (runs) to temporary files, and [`Sorted`] merges the runs each time it
-//! is read. If disk space is short, a run holds only the beginning of each record, and the caller has to fetch the rest
-//! from its source again.
+//! [`Sorter`] writes sorted batches of records (runs) to temporary files, and returns a [`Sorted`]. Each pass over the
+//! `Sorted` merges the runs. If disk space is short, a run holds only the beginning of each record, and the caller has
+//! to read the rest from the original data.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -41,7 +41,7 @@ pub type Key = (i64, u32);
 
 /// A key by which a [`Sorter`] can order records.
 pub trait SortKey: Ord + Clone {
-    /// Appends the key to `out`, in the form in which it is stored in a temporary file.
+    /// Encodes the key for a temporary file, and appends the result to `out`.
     fn encode(&self, out: &mut Vec<u8>);
     /// Reads what [`SortKey::encode`] has written.
     fn decode(bytes: &[u8]) -> Self;
@@ -132,8 +132,8 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         Ok(())
     }
 
-    /// Whether one more record of `bytes` bytes fits, with the buffered ones, into the memory or the remaining disk
-    /// space. If not, only its beginning may be stored.
+    /// Whether a new record of `bytes` bytes and the records that are still in memory fit together into the memory
+    /// limit or the remaining disk space. If not, the sorter might store only the beginning of these records.
     pub fn has_space_for(&self, bytes: usize) -> bool {
         let waiting = self.waiting_bytes() + bytes;
         (self.runs.is_empty() && waiting <= self.memory_bytes) || waiting as u64 <= self.space_bytes

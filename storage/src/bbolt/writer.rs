@@ -1,9 +1,11 @@
-//! Produces a file in bbolt's format from sorted keys, so that the server can stream an etcd snapshot to a client. The
-//! bytes come out from front to back, and only one page for each level of a tree is in memory. The caller takes the
-//! finished pages and sends or stores them; this module does no I/O.
+//! Produces a file in the format of bbolt, etcd's database, so that the server can stream an etcd snapshot to a client.
+//! The file consists of named buckets, and each bucket is a B+ tree of pages with sorted key-value pairs. The bytes
+//! come out from front to back, and only one page for each level of a tree is in memory. The caller takes the finished
+//! pages and sends or stores them; this module does no I/O.
 //!
-//! The meta pages at the start of the file contain the root's page number, but the root is written last. So the caller
-//! supplies all data twice: first to a *draft*, which only counts pages, and then to the real writer.
+//! The file begins with two meta pages. They contain the page number of the *root*, the top page of the list of
+//! buckets. But the root is written last. So the caller supplies all data twice: first to a *draft*, which only counts
+//! pages, and then to the real writer.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,7 @@ const FREE_LIST: u16 = 0x10;
 const FREE_LIST_PAGE: u64 = 2;
 const FIRST_PAGE: u64 = 3;
 
-/// The result of a draft: the page number of the root and the number of pages, which the real writer needs for the meta
+/// The result of a draft: the page number of the root and the number of pages. The real writer needs both for the meta
 /// pages.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
@@ -71,8 +73,8 @@ impl BboltWriter {
         BucketWriter { tree: Tree::new(self, 0), name: name.to_vec() }
     }
 
-    /// Completes the file. Returns its extent, and the last bytes of the file: all that [`BucketWriter::take_finished`]
-    /// has not returned.
+    /// Completes the file. Returns its extent, and all bytes of the file that [`BucketWriter::take_finished`] has not
+    /// returned yet.
     pub fn finish(mut self) -> (Extent, Vec<u8>) {
         let roots = std::mem::take(&mut self.roots);
         let mut tree = Tree::new(&mut self, IS_BUCKET);
@@ -124,7 +126,7 @@ impl BucketWriter<'_> {
         self.tree.out.finished.len()
     }
 
-    /// Removes and returns the complete pages, which are the next bytes of the file.
+    /// Removes and returns the finished pages, which are the next bytes of the file.
     pub fn take_finished(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.tree.out.finished)
     }

@@ -1,6 +1,6 @@
 //! Retries system calls that fail only temporarily: because a signal interrupted them, or because the system is short
-//! of file descriptors or memory. The real implementation of `Disk` wraps its calls in these functions, so that the
-//! rest of the program sees only lasting failures.
+//! of file descriptors or memory. `RealDisk`, the storage crate's interface to the file system, wraps its operations on
+//! directories and file names in these functions, so that the rest of the program sees only lasting failures.
 
 use std::io;
 use std::thread;
@@ -13,7 +13,8 @@ const TRIES_MAX: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs `call` until it succeeds or fails with a lasting error. An interrupted call is repeated at once, although it
-/// may have taken effect already. A shortage of resources is retried for ten seconds, which blocks the thread.
+/// may have taken effect already. If resources are short, the call is repeated for up to ten seconds, and the thread is
+/// blocked meanwhile.
 pub(super) fn repeat<T, E: Into<io::Error>>(mut call: impl FnMut() -> Result<T, E>) -> io::Result<T> {
     let mut tries = 1;
     loop {

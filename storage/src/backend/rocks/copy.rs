@@ -1,6 +1,6 @@
 //! The fallback for checkpoints on file systems that refuse hard links. RocksDB creates a checkpoint by linking its
-//! files, and copies them instead only after the errors EXDEV and ENOTSUP. If linking fails with another error,
-//! `RocksBackend::checkpoint` calls [`copy_database`].
+//! files, and falls back to copying them only if linking fails with EXDEV or ENOTSUP. If linking fails with another
+//! error, `RocksBackend::checkpoint` calls [`copy_database`].
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +19,8 @@ pub(super) fn is_link_refused(message: &str) -> bool {
     message.contains("while link file") && !super::is_full(message)
 }
 
-/// Tries whether files of the database in `from` can be linked into the new directory `to`, which is removed again.
+/// Tests whether files of the database in `from` can be linked into the directory `to`. The test creates `to` and
+/// removes it again.
 pub(super) fn can_link(disk: &dyn Disk, from: &Path, to: &Path) -> Result<bool> {
     disk.create_dir_all(to)?;
     let is_linked = fs::hard_link(from.join(CURRENT), to.join(CURRENT)).is_ok();
@@ -28,7 +29,7 @@ pub(super) fn can_link(disk: &dyn Disk, from: &Path, to: &Path) -> Result<bool> 
 }
 
 /// Copies the open database in the directory `from` to the new directory `to`. The copy contains everything that was
-/// flushed before. The caller must keep RocksDB from removing files meanwhile.
+/// flushed before the call. The caller must keep RocksDB from removing files meanwhile.
 pub(super) fn copy_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
     disk.create_dir_all(to)?;
     // Copy the manifest first, because every table in it is complete and tables never change. Newer

@@ -1,7 +1,7 @@
 //! The configuration of RocksDB. [`RocksOptions`] holds the few settings that the server chooses. When `RocksBackend`
-//! opens a database, `database_options` and `family_options` turn them into RocksDB's options: the sizes of files and
-//! caches, the pace of compactions, and the compaction filters that discard old history. In this file a compaction is
-//! RocksDB's merging of files, not etcd's Compact request.
+//! opens a database, `database_options` and `family_options` turn these settings into RocksDB's options: the sizes of
+//! files and caches, the pace of compactions, and the compaction filters that discard old history. In this file a
+//! compaction is RocksDB's merging of files, not etcd's Compact request.
 
 use std::ffi::{CStr, c_char};
 use std::path::PathBuf;
@@ -69,21 +69,23 @@ pub struct RocksOptions {
     /// The directory; created if missing.
     pub dir: PathBuf,
     /// Size of the block cache and the memtables together. Index and filter blocks are in the cache, and memtables are
-    /// charged to it, so RocksDB uses no more memory except for open iterators and compaction buffers.
+    /// charged to it. Beyond this budget, RocksDB needs memory only for open files, iterators and compaction buffers.
     pub memory_budget_bytes: usize,
     /// Maximum number of open files. Each one takes a few kilobytes in addition to the budget.
     pub files_open_max: i32,
-    /// Whether writes wait for free space after a flush or a compaction found none. Otherwise they
-    /// fail with [`StorageError::Full`](crate::StorageError::Full) at once.
+    /// Whether writes wait for free space once a flush or a compaction has found the disk full. If false, writes fail
+    /// with [`StorageError::Full`](crate::StorageError::Full) at once.
     pub waits_for_space: bool,
-    /// Whether flushed files of `Family::Current` are compressed like all others. Normally they are not, because a
-    /// compaction soon rewrites them. This is for imports, which write keys in order: RocksDB can then move the files
-    /// to deeper levels without rewriting them, but only if they have the same compression.
+    /// Whether flushed files of `Family::Current`, the column family with the newest record of each key, are
+    /// compressed. Normally they are not, because a compaction soon rewrites them. The import of an etcd snapshot sets
+    /// this option, because it writes keys in order. RocksDB can then move the flushed files to deeper levels without
+    /// rewriting them, but only if all levels use the same compression.
     pub compresses_flushes: bool,
 }
 
 impl RocksOptions {
-    /// The default of `memory_budget_bytes`. In small stores nearly all of it caches the current values of keys.
+    /// The default of `memory_budget_bytes`. In a small store, nearly all of the budget is used to cache current
+    /// values.
     pub const MEMORY_BUDGET_BYTES: usize = 256 << 20;
     /// Maximum size of the memtables. After a crash their content is replayed from the Raft log. At this size that is
     /// some 200,000 puts of 256 B, which take half a second. Larger memtables mean fewer compactions, smaller ones
@@ -107,9 +109,9 @@ impl RocksOptions {
     }
 
     /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, between
-    /// `MEMTABLE_BYTES_MIN` and `MEMTABLE_BYTES_MAX`. Large memtables mean fewer flushes and thus fewer compactions,
-    /// each of which may rewrite the whole first level. But a small file system gets smaller memtables, because it
-    /// lacks the space for larger compactions.
+    /// `MEMTABLE_BYTES_MIN` and `MEMTABLE_BYTES_MAX`. Large memtables mean fewer flushes and thus fewer compactions.
+    /// Each compaction may rewrite the whole first level below the flushed files. But a small file system gets smaller
+    /// memtables, because it lacks the space for larger compactions.
     pub(super) fn memtable_bytes(&self, volume_bytes: u64) -> usize {
         let of_volume = usize::try_from(volume_bytes / Self::MEMTABLE_VOLUME_DIVISOR).unwrap_or(usize::MAX);
         let bytes_max = Self::MEMTABLE_BYTES_MAX.min(of_volume).max(Self::MEMTABLE_BYTES_MIN);
@@ -174,8 +176,8 @@ fn no_waiting() -> String {
 }
 
 /// Builds the options of one column family. `memtable_bytes` and the block `cache` are shared by all families. `floor`
-/// is the history floor, the oldest revision whose records must be kept. The compaction filters read it to discard
-/// older history and tombstones.
+/// is the history floor, the oldest revision whose records must be kept. The compaction filters read `floor` to discard
+/// older history and older tombstones (the records of deleted keys).
 pub(super) fn family_options(
     options: &RocksOptions,
     family: Family,
