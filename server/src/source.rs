@@ -1,5 +1,6 @@
-//! Client calls that `daymark backup`, `daymark migrate` and `daymark mirror` share to read the cluster that they copy,
-//! the source. The source may be Daymark, or etcd 3.4 or later. These functions use only etcd's API.
+//! Client functions for `daymark backup`, `daymark migrate` and `daymark mirror`. Each of these commands copies data
+//! from a cluster, which is called the *source*. The source may be Daymark, or etcd 3.4 or later. These functions use
+//! only etcd's API.
 
 use std::collections::BTreeSet;
 
@@ -13,32 +14,32 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::client_flags::new_client;
 
-/// The smallest possible key. It serves for reads in which the key does not matter, such as a read that only fetches
+/// The smallest possible key. It is used for reads in which the key does not matter, such as a read that only fetches
 /// the response header.
 pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// The maximum number of concurrent lease calls to one cluster.
 pub const LEASE_CALLS_MAX: usize = 64;
 
-/// The TTL that the copy gives to a lease that had ended in the source before its TTL could be read. The exact value
-/// matters little, because later events delete the keys of that lease.
+/// The TTL for the copy of a lease whose real TTL is unknown, because the lease has already ended in the source. The
+/// exact value matters little: the source has deleted the keys of that lease, and these deletions are copied later.
 pub const ENDED_LEASE_TTL_SECS: i64 = 60;
 
-/// Creates a client that requires a leader, so that its watches move to another member if theirs is cut off from the
-/// cluster. If there is a `token`, the client authenticates with it. Must be called within a tokio runtime.
+/// Creates a client that requires a leader, so that a watch moves to another member if its current member is cut off
+/// from the cluster. If there is a `token`, the client authenticates with it. Must be called within a tokio runtime.
 pub fn connect(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
     new_client(Config { require_leader: true, ..config }, token)
 }
 
-/// Returns the header of a linearizable read, which has the cluster id and the current revision.
+/// Makes a linearizable read and returns the response header, which has the cluster id and the current revision.
 pub async fn header(client: &Client) -> Result<ResponseHeader, ClientError> {
     let options = GetOptions { count_only: true, ..GetOptions::default() };
     let answer = client.kv().get_with(KeyRange::Key(ANY_KEY), options).await?;
     answer.header.ok_or(ClientError::Protocol("an answer without a header"))
 }
 
-/// Combines etcd's auth revision and whether authentication is enabled into one number, the auth version. It changes
-/// whenever users or roles change, and also when authentication is enabled, which does not raise the auth revision.
+/// Combines etcd's auth revision and the flag `is_enabled` into one number, the *auth version*. The auth revision rises
+/// whenever users or roles change, but not when authentication is turned on. The auth version changes in both cases.
 pub fn auth_version_of(revision: u64, is_enabled: bool) -> u64 {
     2 * revision + u64::from(is_enabled)
 }
@@ -83,7 +84,7 @@ pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i6
     stream::iter(ids).map(ask).buffer_unordered(LEASE_CALLS_MAX).try_collect().await
 }
 
-/// Whether `error` is a refusal by the server whose message contains `words`.
+/// Whether `error` is a refusal by the server, and the error message contains `words`.
 pub fn says(error: &ClientError, words: &str) -> bool {
     matches!(error, ClientError::Refused { message, .. } if message.contains(words))
 }

@@ -2,7 +2,7 @@
 //! cluster version, and Daymark's own version. All are constants; unlike in etcd, members do not negotiate a cluster
 //! version.
 
-/// The etcd release whose API is served. Shown by Status, `/version`, metrics and `--version`.
+/// The etcd release whose API Daymark serves. It is shown by the `Status` call, `/version`, metrics and `--version`.
 pub const ETCD_VERSION: &str = "3.7.1";
 /// The cluster version and storage version that belong to [`ETCD_VERSION`]. The patch number is always 0.
 pub const CLUSTER_VERSION: &str = "3.7.0";
@@ -16,7 +16,7 @@ pub fn git_sha() -> &'static str {
     option_env!("DAYMARK_GIT_SHA").unwrap_or("Not provided")
 }
 
-/// The text of `--version`: the four lines of etcd, which tools parse, and Daymark's version.
+/// The text of `--version`: four lines in etcd's format, which tools parse, and a fifth line with Daymark's version.
 pub fn text() -> String {
     let (sha, system, machine) = (git_sha(), std::env::consts::OS, machine());
     format!(

@@ -1,5 +1,5 @@
-//! etcd's Lease service: grants, revokes, renews and lists leases. The front end passes authorized requests to
-//! [`Leases`].
+//! etcd's Lease service: grants, revokes, renews and lists leases. The front end, the layer that validates and
+//! authorizes client requests, calls [`Leases`].
 //!
 //! Grants and revocations go through Raft, so every member knows which leases exist. Renewals do not: only the leader
 //! tracks deadlines, in its [`Lessor`]. Other members therefore forward renewals and `TimeToLive` requests to the
@@ -35,8 +35,8 @@ const OVER_POLL: Duration = Duration::from_millis(50);
 
 /// The Lease service. Each net thread (a thread that serves client connections) has its own instance.
 ///
-/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
-/// authentication is disabled.
+/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. Both parameters are
+/// `None` while authentication is disabled.
 pub struct Leases {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
@@ -48,8 +48,9 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Grants a lease. It chooses a random id if the request has none, and raises the TTL to the minimum. Both happen
-    /// before the command is proposed, because applying it must not depend on random numbers or settings.
+    /// Grants a lease. Chooses a random id if the request has none, and raises a TTL that is below the minimum. Both
+    /// steps happen before the grant is proposed to Raft, because applying the grant must not depend on random numbers
+    /// or settings.
     pub async fn grant(&self, identity: Option<Identity>, mut request: pb::LeaseGrantRequest) -> Result<Reply, Error> {
         while request.id == 0 {
             request.id = (rand::random::<u64>() >> 1) as i64;
@@ -99,7 +100,7 @@ impl Leases {
     }
 
     /// The leader's part of [`Leases::time_to_live`]: returns [`PeerReply::LeaseTime`] for lease `id`, with a TTL of -1
-    /// if it does not exist. Fails if this member is not the leader.
+    /// if the lease does not exist. Fails if this member is not the leader.
     pub async fn remaining(&self, id: i64) -> Result<PeerReply, Error> {
         let term = self.reader.confirm_leadership().await?;
         Ok(match self.lessor.remaining(id, term)? {
@@ -118,8 +119,8 @@ impl Leases {
         Ok(pb::LeaseLeasesResponse { header: self.reader.current_header(), leases })
     }
 
-    /// Answers a keep-alive stream, with one answer for each request, in order. It ends when the client has sent its
-    /// last request.
+    /// Answers a keep-alive stream, with one answer for each request, in order. Returns when the client's last request
+    /// has been answered.
     pub async fn keep_alive_stream(
         &self,
         context: &Context,
@@ -140,8 +141,8 @@ impl Leases {
         Ok(())
     }
 
-    /// Answers one message of a keep-alive stream. The TTL is 0 if the lease does not exist or has
-    /// expired; an error ends the stream.
+    /// Answers one request of a keep-alive stream. The TTL is 0 if the lease does not exist or has expired; an error
+    /// ends the stream.
     pub async fn keep_alive(
         &self,
         context: &Context,
@@ -180,7 +181,7 @@ impl Leases {
     /// `context` is `None` if another member has forwarded the renewal and has already checked the caller's
     /// permissions.
     ///
-    /// If possible, the lease is renewed without waiting for a quorum, because it could expire during that wait.
+    /// If possible, the lease is renewed without waiting for a quorum, because the lease could expire during that wait.
     pub async fn renew(&self, context: Option<&Context>, id: i64) -> Result<PeerReply, Error> {
         let (raft, published) = (&self.reader.raft, &self.reader.published);
         // If the permission is missing here, an entry that is not applied yet may still grant it. The second check,
@@ -281,8 +282,8 @@ impl Leases {
         raft.read_barrier_now().is_some() || raft.status().is_leader
     }
 
-    /// Runs the loop that revokes expired leases and replicates remaining TTLs (etcd's lease checkpoints) while this
-    /// member leads. It returns only if the storage fails. One net thread of each member runs it.
+    /// Runs the expiry loop. While this member leads, the loop revokes expired leases and replicates the remaining TTLs
+    /// (etcd's lease checkpoints). Returns only if the storage fails. One net thread of each member calls this method.
     pub async fn run_lessor(&self) -> daymark_storage::StorageError {
         let propose = async |proposal: Proposal| match proposal {
             Proposal::Expire(expire) => self.expire(expire).await,

@@ -1,8 +1,9 @@
-//! etcd's Lock service: `Lock` and `Unlock`. Each client that wants a lock puts a key, its candidate, under the name of
-//! the lock, see [`queue`](super::queue). The candidate with the oldest key holds the lock.
+//! etcd's Lock service: `Lock` and `Unlock`. Each client that wants a lock writes a key whose prefix is the name of the
+//! lock. Such a key is called a *candidate*, and the candidates of one lock form a [`queue`](super::queue). The client
+//! with the oldest candidate holds the lock.
 //!
-//! As in etcd, the service is a client of the KV and Lease services: each step is a request with the caller's identity.
-//! If such a request fails, the caller gets its error with the code `Unknown`.
+//! As in etcd, the Lock service is a client of the KV and Lease services: it sends requests to them with the caller's
+//! identity. If such a request fails, the caller gets the error of that request with the code `Unknown`.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -12,8 +13,9 @@ use crate::error::Error;
 use crate::request::{Context, Reply, Request};
 
 impl Queues {
-    /// Adds the caller as a candidate and waits, without a timeout, until it holds the lock. If the caller disconnects
-    /// first, its key is deleted, except in the cases that [`Withdrawal`](super::queue::Withdrawal) lists.
+    /// Writes a candidate for the caller and waits, without a timeout, until the caller holds the lock. If the caller
+    /// disconnects first, the candidate is deleted, except in the cases that [`Withdrawal`](super::queue::Withdrawal)
+    /// lists.
     pub async fn lock(&self, context: &Context, request: LockRequest) -> Result<LockResponse, Error> {
         let lease = self.session(context, request.lease).await?;
         let candidate = Candidate::new(&request.name, lease);

@@ -1,5 +1,5 @@
 //! etcd's Maintenance service: status, alarms, defragmentation, hashes, leadership transfer and downgrades. The front
-//! end calls [`Maintenance`] after it has authorized a request. The `Snapshot` method is in
+//! end, the layer that validates and authorizes client requests, calls [`Maintenance`]. The `Snapshot` method is in
 //! [`snapshot`](super::snapshot).
 
 use std::rc::Rc;
@@ -21,8 +21,8 @@ use crate::read::{Reader, header};
 use crate::request::Reply;
 use crate::{CLUSTER_VERSION, ETCD_VERSION};
 
-/// The Maintenance service. Each net thread (a thread that serves client connections) has its own instance, but all of
-/// them share `snapshots` and the two job queues.
+/// The Maintenance service. Each net thread (a thread that serves client connections) has its own instance, but all
+/// instances share `snapshots` and the job queues `defragmentations` and `exports`.
 pub struct Maintenance {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
@@ -95,7 +95,8 @@ impl Maintenance {
         Ok(pb::DefragmentResponse { header: None })
     }
 
-    /// Answers `Hash` with a checksum of all stored data except the history of keys. It reads all of that data.
+    /// Answers `Hash` with a checksum of all stored data except the history of keys. Each call reads all the data that
+    /// the checksum covers.
     pub async fn hash_all(&self) -> Result<pb::HashResponse, Error> {
         let begun = Instant::now();
         let revision = self.reader.keyspace().current_revision();
@@ -135,8 +136,8 @@ impl Maintenance {
         Ok(pb::MoveLeaderResponse { header: None })
     }
 
-    /// Answers `Downgrade`. It validates the target version as etcd does, but refuses to enable a downgrade, because no
-    /// earlier version of Daymark can read this data.
+    /// Answers `Downgrade`. Validates the target version as etcd does, but refuses to enable a downgrade, because no
+    /// earlier version of Daymark can read the data that this version stores.
     pub async fn downgrade(&self, request: &pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownAction)?;
         let (cluster_major, cluster_minor) = major_minor(CLUSTER_VERSION).ok_or(Error::ClusterVersionUnavailable)?;

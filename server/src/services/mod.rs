@@ -1,9 +1,11 @@
 //! The gRPC services of the API: etcd's KV, Watch, Lease, Cluster, Maintenance, Auth, Lock and Election, and Daymark's
-//! Bookmarks. Some files hold a part of a service, or code that several services use.
+//! Bookmarks. Most submodules implement one service. The others hold a part of a service, or code that several services
+//! use.
 //!
-//! The front end validates and authorizes each request, and then calls a service with the decoded message. A service
-//! reads through a [`Reader`](crate::read::Reader), and writes through a [`Proposer`](crate::propose::Proposer), which
-//! sends commands to Raft. It does not depend on whether the request came by gRPC or as JSON.
+//! The front end is the layer between the transport and the services. It validates and authorizes each request, and
+//! then passes the request to a service. A service reads through a [`Reader`](crate::read::Reader), and writes through
+//! a [`Proposer`](crate::propose::Proposer), which sends commands to Raft. A service works in the same way whether the
+//! request came by gRPC or as JSON.
 
 pub mod auth;
 pub mod bookmark;

@@ -1,10 +1,10 @@
-//! The waiting queues on which the Lock and Election services are built. `lock.rs` and `election.rs` add the methods of
+//! The queues in which clients of the Lock and Election services wait. `lock.rs` and `election.rs` add the methods of
 //! those services to [`Queues`].
 //!
 //! As in etcd, a queue consists of ordinary keys `<name>/<lease id>`, ordered by create revision. Each key is a
 //! candidate, and the first candidate holds the lock or is the leader. Every other candidate waits until the key before
-//! its own is deleted, so a deletion wakes only one waiter. Clients that write such keys themselves take part in the
-//! same queue.
+//! its own is deleted, so a deletion wakes only one waiter. A client can also join a queue by writing such a key
+//! through the KV service.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -48,8 +48,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// The candidate that `lease` has in the queue of `name`. Its key ends with the lease id in hexadecimal, as Go
-    /// prints it.
+    /// Returns the candidate for `lease` in the queue of `name`. The key ends with the lease id in hexadecimal. As in
+    /// etcd, a negative id has a minus sign.
     pub fn new(name: &[u8], lease: i64) -> Self {
         let prefix = prefix(name);
         let sign = if lease < 0 { "-" } else { "" };
@@ -80,12 +80,12 @@ pub fn first(prefix: &Bytes) -> pb::RangeRequest {
 pub struct Entered {
     /// The header of the transaction that created or found the key.
     pub header: pb::ResponseHeader,
-    /// The create revision of the key, which determines its position in the queue.
+    /// The create revision of the key, which determines the candidate's position in the queue.
     pub create_revision: i64,
     /// The context in which the candidate waits. It does not depend on the caller's token, which may expire during the
     /// wait. Otherwise the caller could get an error while its key stays and keeps all others out.
     user: Context,
-    /// Removes the candidate if its caller goes away.
+    /// Removes the candidate if its client disconnects.
     pub withdrawal: Withdrawal,
 }
 
@@ -138,17 +138,18 @@ impl Drop for WaitingEntry<'_> {
     }
 }
 
-/// A guard that deletes a candidate's key when it is dropped, which happens when the client of a waiting call
-/// disconnects. The key stays in two cases:
+/// A guard for a candidate's key: dropping the guard deletes the key. The guard is dropped if the client disconnects
+/// while its `Lock` or `Campaign` call waits. The key stays in two cases:
 ///
 /// - The client has called again with the same lease, and now waits with the same key. This can happen because a lost
 ///   connection may be noticed late. The later call has rewritten the key, so the mod revision shows which call owns
-///   it.
+///   the key.
 /// - The candidate is the first in its queue. Its client may have got the lock or the leadership through another call,
-///   and may rely on it. The key then stays until the lease ends, as in etcd.
+///   and may rely on holding it. The key then stays until the lease ends, as in etcd.
 ///
-/// There is no guard if the write of the key returns an error, although the key may exist, as after a timeout. Its mod
-/// revision is unknown then, so it cannot be told from a key that a later call with the same lease has written.
+/// If the write of the key returns an error, no guard is created, although the key may exist (after a timeout, for
+/// example). The mod revision of that write is unknown, so a guard could not detect that a later call with the same
+/// lease has rewritten the key.
 pub struct Withdrawal {
     queues: Weak<Queues>,
     context: Context,
@@ -163,8 +164,8 @@ impl Withdrawal {
         self.candidate = None;
     }
 
-    /// Removes the candidate now, and waits for the removal at most as long as a request may take. After that time, or
-    /// if the call is dropped, the removal continues in the background.
+    /// Starts to remove the candidate, and waits for the removal, at most for the request timeout. After that time,
+    /// or if the returned future is dropped, the removal continues in the background.
     pub async fn run(mut self) {
         let timeout = self.queues.upgrade().map_or(Duration::ZERO, |queues| queues.reader.settings.request_timeout());
         if let Some(withdrawing) = self.begin() {
@@ -257,7 +258,8 @@ fn is_temporary(context: &Context, error: &Error) -> bool {
     )
 }
 
-/// Lets a service make requests to other services on behalf of a client. The front end implements it.
+/// Lets a service make requests to other services on behalf of a client. The front end, the layer that validates and
+/// authorizes client requests, implements this trait.
 pub trait Execute {
     /// Validates, authorizes and answers `request` as if the client that `context` describes had sent it.
     fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>>;
@@ -268,7 +270,7 @@ pub trait Execute {
 pub struct Queues {
     reader: Rc<Reader>,
     access: Rc<Access>,
-    /// The watch engine of this thread, with which candidates wait for changes of keys.
+    /// The watch engine of this thread. Candidates use it to wait until a key changes.
     pub(super) engine: Rc<RefCell<Engine>>,
     /// The front end, which owns this.
     requests: Weak<dyn Execute>,
@@ -303,7 +305,7 @@ impl Queues {
         requests.execute(context, request).await
     }
 
-    /// Returns the lease for a candidate: `lease` itself or, if that is 0, a newly granted lease of 60 seconds.
+    /// Returns the lease for a candidate: `lease` itself or, if that is 0, a new lease with a TTL of 60 seconds.
     pub async fn session(&self, context: &Context, lease: i64) -> Result<i64, Error> {
         if lease != 0 {
             return Ok(lease);
@@ -404,12 +406,12 @@ impl Queues {
         Ok(header.filter(|_| is_there).map(|header| header.revision))
     }
 
-    /// Waits until the candidate is the first in its queue. Returns the header of a response that shows it as the
-    /// first, or `None` if its key was deleted meanwhile.
+    /// Waits until the candidate is the first in its queue. Returns a response header with a revision at which the
+    /// candidate is the first. Returns `None` if the candidate's key was deleted during the wait.
     ///
     /// Temporary errors do not end the wait. Otherwise the caller could get an error although its candidate has become
-    /// the first, and the key would keep all others out. The exception is [`Error::NoLeader`] for a caller that has set
-    /// [`Context::requires_leader`].
+    /// the first, and the key would block all other candidates. The one exception is [`Error::NoLeader`], which ends
+    /// the wait if the caller has set [`Context::requires_leader`].
     pub async fn wait_for_turn(
         &self,
         context: &Context,

@@ -1,9 +1,10 @@
 //! The `RangeStream` method of the KV service. It answers a `Range` request with a stream of responses, called pieces
-//! here, so that neither side needs memory for the whole result. All pieces are read at the same revision.
+//! here, so that neither the server nor the client needs memory for the whole result. All pieces are read at the same
+//! revision.
 //!
-//! Keys come in ascending order. The exception is a request with a sort target but no sort order: as in etcd, its
-//! result is sorted if it fits into one piece. With several pieces, etcd sorts each one and loses keys; Daymark keeps
-//! the key order and returns all keys.
+//! Keys come in ascending order. The exception is a request that has a sort target but no sort order. If the result of
+//! such a request fits into one piece, Daymark sorts the result by that target, as etcd does. If the result needs
+//! several pieces, etcd sorts each piece and loses keys, whereas Daymark returns all keys in ascending order.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
@@ -35,8 +36,8 @@ struct Progress {
 
 impl Kv {
     /// Pushes the result of `request` into `sink`, a piece at a time and no faster than the client reads. Only the last
-    /// piece has the header, the count and `more`. If the request is linearizable, the front end has already waited for
-    /// a read barrier.
+    /// piece has the header, the count and `more`. If the request is linearizable, this member must have applied the
+    /// entries up to Raft's read index before this method is called.
     ///
     /// `caller` is the authorized user, or `None` while authentication is disabled. The stream fails with
     /// [`Error::OldAuthRevision`] if users or permissions change before the last piece is sent.

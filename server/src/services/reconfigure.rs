@@ -2,7 +2,7 @@
 //! [`Change`] to the leader, which runs [`Cluster::lead_change`].
 //!
 //! The leader checks the change against etcd's [`Rules`], in etcd's order, and proposes it to Raft. If another change
-//! is committed first, the rules are checked again with the new member list.
+//! is committed first, the leader checks the rules again with the new member list.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use crate::published::members::MemberList;
 const REMOVAL_WAIT: Duration = Duration::from_secs(2);
 
 /// etcd's rules for membership changes, with the facts about the cluster on which they depend. A member has *started*
-/// once it has published its name. It is *healthy* if it is the member that checks the rules, or has answered that
-/// member for [`limits::STEADY_MEMBER_TIME`] without interruption.
+/// if it has a name in the member list. The member that checks the rules is always *healthy*. Any other member is
+/// healthy if it has answered the checking member for [`limits::STEADY_MEMBER_TIME`] without interruption.
 pub struct Rules<'a> {
     /// The current members.
     pub list: &'a MemberList,
@@ -36,17 +36,17 @@ pub struct Rules<'a> {
     pub learners_max: usize,
     /// Whether changes that endanger the quorum are refused (`--strict-reconfig-check`).
     pub strict: bool,
-    /// The ids of the members that vote in Raft now. This can be fewer than the voters in `list`, because a member that
-    /// was added as a voter gets its vote only after it has caught up.
+    /// The ids of the members that vote in Raft now. A *voter* is any member of `list` that is not a learner. A voter
+    /// may be missing here, because a new voter gets its vote only after it has caught up with the log.
     pub votes: &'a [u64],
-    /// Returns how long the member with this id has answered the leader without interruption, or `None` if it does not
-    /// answer.
+    /// Returns how long the member with this id has answered the checking member without interruption, or `None` if it
+    /// does not answer.
     pub answering_for: &'a dyn Fn(u64) -> Option<Duration>,
 }
 
 impl Rules<'_> {
-    /// Checks whether a member may be added. With `strict`, the healthy voters must form a quorum even of a cluster
-    /// with one more voter. A cluster with a single voter is exempt.
+    /// Checks whether a member may be added. With `strict`, there must be enough healthy voters for a quorum, even if
+    /// the cluster had one more voter. A cluster with a single voter is exempt.
     pub fn add(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Result<(), Error> {
         let voters = self.voters();
         if self.strict {
@@ -74,7 +74,7 @@ impl Rules<'_> {
     }
 
     /// Checks whether a member may be removed. With `strict`, a voter may be removed only if a quorum of the remaining
-    /// voters has started. Enough voters must also be healthy, unless the removed one does not answer.
+    /// voters has started. If the voter to be removed still answers, enough voters must also be healthy.
     pub fn remove(&self, id: u64) -> Result<(), Error> {
         let is_learner = self.list.get(id).is_some_and(|member| member.is_learner);
         if self.strict && !is_learner {
@@ -100,8 +100,8 @@ impl Rules<'_> {
         if self.list.get(id).is_none() { Err(Error::MemberNotFound) } else { Ok(()) }
     }
 
-    /// Checks whether a learner may be promoted. `matched` is the last log index that it is known to have, or `None` if
-    /// the leader does not know the member. `last` is the leader's last log index.
+    /// Checks whether a learner may be promoted. `matched` is the last log index that the learner is known to have, or
+    /// `None` if the leader does not know the learner. `last` is the leader's last log index.
     pub fn promote(&self, id: u64, matched: Option<u64>, last: u64) -> Result<(), Error> {
         let Some(matched) = matched else { return Err(Error::MemberNotFound) };
         // etcd considers a learner in sync if it has nine tenths of the log.
@@ -158,9 +158,9 @@ async fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
 }
 
 impl Cluster {
-    /// Checks and makes a membership change as the leader, and waits until it is applied here. Returns the id of the
-    /// affected member and the log index of the change. [`Error::NotLeader`] means that nothing was proposed, so the
-    /// caller may ask another member.
+    /// Checks and makes a membership change as the leader, and waits until this member has applied the change. Returns
+    /// the id of the affected member and the log index of the change. [`Error::NotLeader`] means that nothing was
+    /// proposed, so the change may be sent to another member.
     pub async fn lead_change(&self, caller: Option<&Identity>, change: &Change) -> Result<Changed, Error> {
         let (raft, published) = (&self.reader.raft, &self.reader.published);
         let _turn = self.changes.lock().await;
@@ -241,7 +241,7 @@ impl Cluster {
     }
 
     /// Checks a change while there is no leader. Fails only if too few members are healthy or have started, as
-    /// [`Rules`] defines these words. The leader checks all other rules.
+    /// [`Rules`] defines these words. The other rules are checked later, once there is a leader.
     pub fn refuse_without_leader(&self, change: &Change) -> Result<(), Error> {
         // Only a leader knows how much of the log a learner has.
         if matches!(change, Change::Promote { .. }) {

@@ -1,8 +1,9 @@
 //! The `Snapshot` method of the Maintenance service. It streams the whole state as a database file in etcd's format,
-//! followed by its SHA-256 checksum.
+//! followed by the file's SHA-256 checksum.
 //!
-//! The file is generated on separate threads, as fast as the client reads it, and is never stored as a whole. Only its
-//! preparation may write temporary files.
+//! A snapshot is made in two steps, each on a thread of its own. The first step reads the state to plan the database
+//! file, and may write temporary files. The second step generates the database file no faster than the client reads, so
+//! that file is never stored as a whole.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,13 +36,13 @@ pub struct Snapshots {
     pub dir: PathBuf,
     /// The free space that temporary files must leave on the volume of `dir`.
     pub free_bytes_min: u64,
-    /// How long there may be too little disk space before a running snapshot is ended.
+    /// A running snapshot is aborted if disk space stays low for this long.
     pub low_space_max: Duration,
     turns: Semaphore,
 }
 
 impl Snapshots {
-    /// Snapshots with temporary files in `dir`, which leave `free_bytes_min` on its volume.
+    /// Creates the settings. Temporary files go into `dir`, and must leave `free_bytes_min` bytes free on that volume.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, free_bytes_min: u64) -> Self {
         let turns = Semaphore::new(limits::SNAPSHOTS_MAX);
         Self { disk, dir, free_bytes_min, low_space_max: limits::SNAPSHOT_LOW_SPACE_MAX, turns }
@@ -49,7 +50,7 @@ impl Snapshots {
 }
 
 impl Maintenance {
-    /// Pushes a snapshot into `sink`. It first waits if too many snapshots are running. Fails with
+    /// Pushes a snapshot into `sink`. First waits if too many snapshots are running. Fails with
     /// [`Error::NoSpaceForSnapshot`] if the disk is too full.
     pub async fn snapshot(&self, sink: &Sink) -> Result<(), Error> {
         // Held to the end of the stream, because a snapshot keeps history and may use disk space until then.
@@ -86,9 +87,9 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Completes once disk space has been low for [`Snapshots::low_space_max`]. A snapshot or another long read must
-    /// then be aborted, because it keeps compactions from freeing space. Shorter periods are tolerated, because RocksDB
-    /// briefly needs extra space whenever it merges files.
+    /// Completes once disk space has been low for [`Snapshots::low_space_max`]. The caller must then abort its snapshot
+    /// or other long read, because such a read keeps compactions from freeing space. A shorter period of low space is
+    /// tolerated, because RocksDB briefly needs extra space whenever it merges files.
     pub async fn disk_space_stays_low(&self) {
         let low_space_max = self.snapshots.low_space_max;
         let mut ample = Instant::now();

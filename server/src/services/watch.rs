@@ -1,6 +1,8 @@
-//! etcd's Watch service. The front end calls [`serve_permitted`] for each call of the Watch RPC. That function checks
-//! the caller's permission for each new watcher, passes the requests to the thread's watch [`Engine`], and runs the
-//! timer for progress notifications. The engine pushes responses and events into the call's send queue, the [`Sink`].
+//! etcd's Watch service. The front end, the layer that receives client requests, calls [`serve_permitted`] for each
+//! call of the Watch RPC. That function checks the caller's permission for each new watcher, passes the requests to the
+//! watch [`Engine`], and runs the timer for progress notifications. Each thread that serves client connections has one
+//! engine, which owns the watchers of those connections. The engine pushes responses and events into the call's send
+//! queue, the [`Sink`].
 //!
 //! While that queue is full, requests are read only as fast as the client reads responses. So a client that does not
 //! read cannot make the queue grow without limit.
@@ -26,8 +28,8 @@ use crate::watch::{Engine, StreamId};
 /// with events before this task runs. Without this allowance, a client could not cancel the watcher that floods it.
 const REQUESTS_PER_REFILL: usize = 32;
 
-/// A function that checks whether the caller may read the key range of a create request. It is asynchronous, because
-/// verifying the caller's auth token may have to wait.
+/// A function that checks whether the caller may read the key range of a create request. The function is asynchronous,
+/// because it may have to wait while the caller's auth token is verified.
 pub type Permission =
     dyn for<'a> Fn(&'a Context, &'a pb::WatchCreateRequest) -> LocalBoxFuture<'a, Result<(), Refusal>>;
 
@@ -44,7 +46,7 @@ pub async fn serve(
 /// Serves one call of the Watch RPC, and creates only the watchers that `permission` allows.
 ///
 /// Returns when the connection is closed, a request cannot be decoded, the caller cannot be identified, or the engine
-/// ends the stream. As in etcd, the call continues after the client has sent its last request.
+/// ends the call. As in etcd, the call continues after the client has sent its last request.
 pub async fn serve_permitted(
     engine: Rc<RefCell<Engine>>,
     context: Context,

@@ -1,9 +1,10 @@
-//! Delivers new events to the client of a bookmark. A bookmark is a named position in the events of a key range, which
-//! the cluster stores so that a client can resume from it.
+//! Delivers new events to the client of a bookmark. A bookmark is a named position in the events of a key range. The
+//! cluster stores that position, so that a client can resume from there.
 //!
-//! The service that streams a bookmark starts a [`BookmarkWatcher`], and the watch [`Engine`] then sends events to the
-//! client as to any watcher that is up to date. If the client falls behind, the engine does not read history, which may
-//! be compacted. Instead, the service reads the missed events from the bookmark's journal, a stored copy of its events.
+//! The service that streams a bookmark starts a [`BookmarkWatcher`]. The watch [`Engine`] then serves this watcher like
+//! any other watcher that is up to date. If the watcher falls behind, the engine does not read history, which may be
+//! compacted. Instead, the service reads the missed events from the bookmark's *journal*, a stored copy of the events
+//! of the key range.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use super::watcher::{Flags, Interest, WatcherState};
 use super::{Engine, SlotKey, StreamId};
 use crate::request::{Backlog, Sink};
 
-/// A stream in the [`Engine`] with a single watcher, which receives the events after revision
+/// A watcher that has a watch stream of its own in the [`Engine`]. The watcher receives the events after revision
 /// [`BookmarkWatcher::after`] until it falls behind. Dropping the watcher removes the stream from the engine, but does
 /// not end the client's call.
 pub struct BookmarkWatcher {
@@ -24,15 +25,15 @@ pub struct BookmarkWatcher {
     stream: StreamId,
     watcher: SlotKey,
     changed: Rc<Notify>,
-    /// The current revision when the watcher started. The engine sends only later events. To keep events in order, the
-    /// caller must push those up to this revision into the sink before it awaits anything. If it cannot, it must drop
-    /// the watcher.
+    /// The revision that was current when the watcher started. The engine sends only later events. To keep events in
+    /// order, the caller must push the events up to this revision into the sink (the client's send queue) before its
+    /// next `await`. If the caller cannot do so, it must drop the watcher.
     pub after: i64,
 }
 
 impl BookmarkWatcher {
-    /// Starts to send the events of `range` after the current revision to `sink`, with their previous values if
-    /// `prev_kv` is set. `sink` must have been passed to [`share_backlog`] before.
+    /// Starts a watcher that sends to `sink` the events of `range` after the current revision. The events include their
+    /// previous values if `prev_kv` is set. `sink` must have been passed to [`share_backlog`] before.
     pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool) -> Self {
         let mut flags = Flags::default();
         flags.set(Flags::PREV_KV, prev_kv);
@@ -69,8 +70,8 @@ impl Drop for BookmarkWatcher {
     }
 }
 
-/// Adds `sink`, which must be empty, to the engine's [`Backlog`], the shared limit on the unsent responses of all its
-/// watch streams. Returns the backlog, so that the caller can count its own buffers in it.
+/// Adds `sink`, which must be empty, to the engine's [`Backlog`], which counts and limits the unsent bytes of all watch
+/// streams of the engine. Returns the backlog, so that the caller can add its own buffers to the count.
 pub fn share_backlog(engine: &Engine, sink: &Sink) -> Arc<Backlog> {
     sink.join_backlog(&engine.backlog);
     engine.backlog.clone()

@@ -1,12 +1,14 @@
-//! Delivers events to watchers that are behind, because they started at an old revision or their client read too
-//! slowly. The event loop of the thread runs this code in *turns*, each of which does a bounded amount of work.
+//! Delivers events to watchers that are behind. A watcher is behind if it started at an old revision or its client read
+//! too slowly. Each thread that serves client connections has a watch `Engine`, which owns the watchers of those
+//! connections. The thread's event loop runs this code in *turns*, each of which does a bounded amount of work.
 //! Watchers that are up to date (*live*) are served by [`super::deliver`].
 //!
-//! Recent events come from the [ring](super::ring), a buffer in memory. For older ones, a thread pool reads history
-//! from disk, once for all watchers that need the same part of it. Such a read is called a *scan* here, even if it
-//! looks up single keys, and its result is a [`Chunk`]. A watcher is served only while its stream has *credit*, which
-//! is room in its send queue. Otherwise it is *parked* until the client has read more. Watchers with the same key range
-//! and options form a *group*.
+//! Recent events come from the [ring](super::ring), a buffer in memory. For older events, a thread pool reads history
+//! from disk. One read serves all watchers that need the same part of history. Such a read is called a *scan* here,
+//! even if it looks up single keys. The result of a scan is a [`Chunk`]. A watcher is served only while its stream has
+//! *credit*, which is room in the stream's send queue. Otherwise the watcher is *parked* until the client has read
+//! more. Watchers with the same key range and options form a *group*. A watcher's *next revision* is the first revision
+//! that it still needs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -31,26 +33,26 @@ use crate::request::Backlog;
 
 /// Bounds for one turn, so that live watchers and requests get their next turn soon.
 mod bounds {
-    /// One turn serves at most this many watchers from the ring and this many from history. It also adds at most this
-    /// many to the next scan.
+    /// One turn serves at most this many watchers from the ring and this many from history. The turn also adds at most
+    /// this many watchers to the next scan.
     pub const WATCHERS_MAX: usize = 512;
-    /// One turn resumes at most this many parked watchers, which is fewer than it serves. Otherwise the resumed
+    /// One turn resumes at most this many parked watchers, which is fewer than a turn can serve. Otherwise the resumed
     /// watchers of one slow stream could fill every turn, and starve the watchers that wait at later revisions.
     pub const UNPARKED_MAX: usize = WATCHERS_MAX / 2;
-    /// A scan starts once it has about this many watchers, so that they do not wait for more to come.
+    /// A scan starts once it has about this many watchers, even if more watchers could join it.
     pub const SCAN_WATCHERS_MAX: usize = 1 << 17;
     /// One turn examines about this many bytes of events in the ring, and one scan returns about as many.
     pub const EVENT_BYTES_MAX: usize = 1 << 20;
-    /// Watchers share a scan if their next revisions are at most this far apart. The distance grows beyond this value
-    /// if recent scans have covered more revisions.
+    /// Watchers share a scan if their next revisions are at most this far apart. The allowed distance grows beyond this
+    /// value if recent scans have covered more revisions.
     pub const SCAN_REVISIONS: i64 = 1000;
     /// The maximum number of revisions in one response, as in etcd.
     pub const RESPONSE_REVISIONS_MAX: usize = 1000;
-    /// A response of this size takes no further revisions.
+    /// No further revision is added to a response if the response would then exceed this size.
     pub const RESPONSE_BYTES: usize = 256 << 10;
 }
 
-/// A thread pool for work that may wait for a disk, and so must not run on the thread that serves connections.
+/// A thread pool for jobs that may wait for a disk. Such jobs must not run on the thread that serves connections.
 pub trait BlockingPool {
     /// Runs `job` on another thread, at some later time.
     fn run(&self, job: Box<dyn FnOnce() + Send>);
@@ -70,8 +72,8 @@ impl BlockingPool for tokio::runtime::Handle {
 /// ```
 ///
 /// One scan serves all watchers whose next revision lies in the part of history that the scan will probably cover. It
-/// may take several turns to gather these watchers and to deliver what was read. The result is kept for a while, for
-/// watchers that are parked in the meantime.
+/// may take several turns to gather these watchers and to deliver what was read. The chunk is kept for a while, because
+/// parked watchers may need it when they resume.
 pub struct CatchUp {
     pool: Rc<dyn BlockingPool>,
     /// Watchers that wait for their turn, ordered by next revision.
@@ -146,8 +148,8 @@ impl CatchUp {
         }
     }
 
-    /// Queues a watcher of `group` that needs all events from `next_revision` on. Returns its new state: `Scanned` if
-    /// the result of the last scan has its next events, otherwise `Queued`.
+    /// Queues a watcher of `group` that needs all events from `next_revision` on. Returns the watcher's new state:
+    /// `Scanned` if the chunk of the last scan has the watcher's next events, otherwise `Queued`.
     pub(super) fn enqueue(&mut self, next_revision: i64, group: SlotKey, watcher: SlotKey) -> WatcherState {
         if self.chunk.has_next_events(group, next_revision) {
             self.served.push_back(watcher);
@@ -157,7 +159,7 @@ impl CatchUp {
         WatcherState::Queued
     }
 
-    /// Removes a watcher in the state `Queued`. `next_revision` must be the revision with which it was queued.
+    /// Removes a watcher in the state `Queued`. `next_revision` must be the revision with which the watcher was queued.
     pub(super) fn dequeue(&mut self, next_revision: i64, watcher: SlotKey) {
         let found = self.queue.remove(&(next_revision, watcher));
         assert!(found, "a queued watcher is in the queue under its next revision");
@@ -168,8 +170,8 @@ impl CatchUp {
         self.queue.is_empty() && self.served.is_empty()
     }
 
-    /// Called periodically. Drops the result of the last scan and the cached responses if no watcher has used them
-    /// since the previous call.
+    /// Called periodically. Drops the chunk of the last scan if no watcher has used it since the previous call. Does
+    /// the same for the cache of encoded events.
     pub(super) fn on_tick(&mut self) {
         self.payload_cache.on_tick();
         if !mem::take(&mut self.is_used) && self.served.is_empty() {
@@ -385,9 +387,9 @@ impl Engine {
         }
     }
 
-    /// Takes the results of finished scans from the thread pool and schedules their delivery. If the history was
-    /// compacted, the result is empty, and its watchers are cancelled or queued again. Any other failure ends their
-    /// streams and stops the member.
+    /// Takes the results of finished scans from the thread pool and schedules their delivery. If a scan has failed
+    /// because the history was compacted, the watchers of that scan are cancelled or queued again. Any other failure
+    /// ends the streams of those watchers and stops the member.
     pub(super) fn handle_scans(&mut self) {
         while let Some(Scan { from, mut watchers, result, .. }) = self.catch_up.results.pop() {
             self.catch_up.is_scanning = false;

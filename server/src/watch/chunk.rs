@@ -1,7 +1,7 @@
-//! Reads past events from disk for watchers that are behind. `catch_up` collects what these watchers want in
-//! [`Interests`] and calls [`Chunk::read`] on a thread pool. The resulting [`Chunk`] holds the events, and tells which
-//! group wants which of them. A *group* is the set of all watchers with the same key range and options, and is
-//! identified by a [`SlotKey`].
+//! Reads past events from disk for watchers that are behind. The module `catch_up` puts the key ranges and filters of
+//! these watchers into [`Interests`], and calls [`Chunk::read`] on a thread pool. The resulting [`Chunk`] holds the
+//! events, and tells which group wants which of them. A *group* is the set of all watchers with the same key range and
+//! options, and is identified by a [`SlotKey`].
 
 use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, ReadError};
 use hashbrown::{HashMap, HashSet};
@@ -10,11 +10,11 @@ use super::SlotKey;
 use super::watcher::{Flags, Interest};
 use crate::matcher::Matcher;
 
-/// A sorted list of pairs, each of a group and the index of an event that the group wants.
+/// A sorted list of *matches*. A match is a pair of a group and the index of an event that the group wants.
 pub type Matches = Vec<(SlotKey, u32)>;
 
-/// A chunk ends once it has about this many [`Matches`]. A limit on its events would not be enough, because any number
-/// of groups may want the same event.
+/// A chunk ends once its [`Matches`] list has about this many entries. A limit on the number of events would not be
+/// enough, because any number of groups may want the same event.
 pub const MATCHES_MAX: usize = 1 << 16;
 
 /// History is read by key only for more revisions than this. A scan of fewer takes a few milliseconds.
@@ -79,7 +79,7 @@ impl Interests {
 pub struct Chunk {
     /// The first revision that the chunk covers.
     pub from: i64,
-    /// The first revision that the chunk no longer covers.
+    /// The revision after the last one that the chunk covers.
     pub next_revision: i64,
     pub events: Vec<Event>,
     /// Which group wants which element of `events`.
@@ -93,15 +93,15 @@ pub enum Source {
     /// By scanning all changes in revision order. The chunk covers all requested groups.
     #[default]
     Scan,
-    /// Like `Scan`, but after an attempt to read by key was abandoned as too expensive.
+    /// Like `Scan`, but a read by key (see `Keys`) was tried first and proved too expensive.
     ScanInstead,
-    /// By looking up the history of each watched key. The chunk covers only these groups.
+    /// By key, that is, by looking up the history of each watched key. The chunk covers only the groups in this set.
     Keys(HashSet<SlotKey>),
 }
 
 impl Chunk {
     /// Reads the events that `interests` want in the revisions `from..=to`. Looks up the history of each watched key if
-    /// `may_read_by_key` is set and that is cheaper; otherwise scans all changes.
+    /// `may_read_by_key` is set and the lookups are cheaper than a scan. Otherwise scans all changes.
     ///
     /// Reading stops at about `bytes_max` bytes of events. So a chunk that was read by key may omit groups (see
     /// [`Source::Keys`]), and a scanned chunk may end before `to`.
@@ -166,7 +166,7 @@ impl Chunk {
         Ok(Self { from, next_revision, events, matches, source: Source::Scan })
     }
 
-    /// Whether the chunk has the next events of a watcher of `group` that needs everything from `next_revision` on.
+    /// Whether the chunk can serve a watcher that belongs to `group` and needs the events from `next_revision` on.
     pub fn has_next_events(&self, group: SlotKey, next_revision: i64) -> bool {
         let is_covered = (self.from..self.next_revision).contains(&next_revision);
         is_covered && self.matches.binary_search_by_key(&group, |(group, _)| *group).is_ok()

@@ -1,9 +1,12 @@
-//! Delivers new events to live watchers, which are the watchers that are up to date. The [`Engine`] calls this code for
-//! each [`AppliedBatch`], the events of one write batch. Each event is matched and encoded once, and then pushed to
-//! every stream that wants it. If a stream's send queue is full, its watcher falls behind, and [`super::catch_up`]
-//! serves it later.
+//! Delivers new events to live watchers, which are the watchers that are up to date. Each thread that serves client
+//! connections has an [`Engine`], which owns the watchers of those connections. The *apply thread* applies committed
+//! Raft entries in batches, and puts the events of each batch, as an [`AppliedBatch`], into a queue, the engine's
+//! *mailbox*. The engine matches and encodes each event once, and then pushes the event to the stream of every watcher
+//! that wants it. If the send queue of that stream is full, the watcher falls behind, and [`super::catch_up`] serves
+//! the watcher later.
 //!
-//! The engine's *cursor* is the last revision that it has processed.
+//! The engine's *cursor* is the last revision that the engine has processed. A *group* is the set of all watchers with
+//! the same key range and options.
 
 use std::mem;
 use std::num::NonZeroU32;
@@ -79,8 +82,8 @@ impl Engine {
         }
     }
 
-    /// Moves the cursor to `revision`, past revisions whose events have not arrived from the apply thread. Live
-    /// watchers, and watchers that start at one of these revisions, fall behind and get the events from history.
+    /// Moves the cursor to `revision`, past revisions whose events have not arrived from the apply thread. All live
+    /// watchers fall behind and get the events from history. So do watchers that start at one of the skipped revisions.
     pub(super) fn skip_to(&mut self, revision: i64) {
         let first_missing = self.cursor + 1;
         self.cursor = revision;
@@ -97,13 +100,14 @@ impl Engine {
         self.start_future_watchers();
     }
 
-    /// Detects applied batches that are missing from the mailbox (the queue from the apply thread), even if no later
-    /// batch reveals the gap, and skips the cursor past them. Does nothing while the mailbox holds batches, because the
-    /// missing one may be among them.
+    /// Detects applied batches that are missing from the mailbox, even if no later batch reveals the gap. Moves the
+    /// cursor past the missing batches. Does nothing while the mailbox holds batches, because a batch that seems to be
+    /// missing may be among them.
     ///
-    /// The apply thread reports the batches that it has not queued, for example because the mailbox was full. Apart
-    /// from that, the current revision of the keyspace may be ahead of the mailbox for a moment. If it stays ahead for
-    /// several ticks of the thread's timer, the events are read from history.
+    /// The apply thread reports the batches that it has not queued, for example because the mailbox was full. The
+    /// cursor moves past those batches at once. Without such a report, a batch may just be late, because the current
+    /// revision of the keyspace rises before the batch is queued. So the cursor moves only if the batch is still
+    /// missing after several ticks of the event loop's timer.
     pub(super) fn detect_gap(&mut self) {
         let published = self.keyspace.current_revision();
         if self.watchers.is_empty() || published <= self.cursor || self.mailbox.has_applied() {
@@ -126,7 +130,7 @@ impl Engine {
 /// For how many consecutive ticks the current revision of the keyspace may be ahead of the mailbox.
 const MISSING_TICKS_MAX: u32 = 3;
 
-/// Removes a watcher from the live watchers of its group. The caller sets its new state.
+/// Removes a watcher from the live watchers of its group. The caller sets the watcher's new state.
 pub(super) fn leave_live(groups: &mut Groups, watchers: &mut SlotMap<SlotKey, Watcher>, key: SlotKey) {
     let watcher = &watchers[key];
     assert_eq!(watcher.state, WatcherState::Live);

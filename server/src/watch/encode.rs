@@ -1,4 +1,4 @@
-//! Encodes the `WatchResponse` messages that the watch engine sends, so that many watchers share the same bytes.
+//! Encodes `WatchResponse` messages in such a way that the responses for many watchers share the same bytes.
 //!
 //! Concatenated protobuf fields form a valid message. So a response is a short prefix with the header and the watch id
 //! ([`Prefixes`]), followed by the encoded events ([`Payload`]). An event is encoded at most once with its previous
@@ -45,7 +45,7 @@ impl<'a> EventBytes<'a> {
     }
 }
 
-/// The encoded events of one response, which may be split into fragments.
+/// The encoded events of one response. The response may be sent whole or in fragments.
 #[derive(Clone, Default)]
 pub struct Payload {
     events: SmallVec<[Bytes; 1]>,
@@ -62,7 +62,7 @@ impl Payload {
         self.joined = None;
     }
 
-    /// Whether it has no events.
+    /// Whether the payload has no events.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
     }
@@ -77,9 +77,9 @@ impl Payload {
         self.bytes
     }
 
-    /// Copies the events into one shared buffer, if that takes less memory than a list of the events for each of
-    /// `receivers` watchers. This is the case if the events are small or the watchers are many. The copy counts in
-    /// `backlog`.
+    /// Copies the events into one shared buffer, if that saves memory. Without the copy, each of the `receivers`
+    /// watchers needs its own list of references to the events. So the copy saves memory if the events are small or the
+    /// watchers are many. The copy counts in `backlog`.
     pub fn join(&mut self, receivers: usize, backlog: &Arc<Backlog>) {
         let lists_bytes = receivers.saturating_mul(self.len() * size_of::<Bytes>());
         if self.joined.is_none() && self.bytes < lists_bytes {
@@ -103,7 +103,7 @@ impl Payload {
 
     /// Calls `send` with the response. If the response has `bytes_max` bytes or more, it is split as in etcd, and
     /// `send` is called for each fragment. A fragment has at least one event and stays below `bytes_max` if possible.
-    /// All but the last have the field `fragment` set.
+    /// All fragments but the last have the field `fragment` set.
     pub fn fragments(&self, prefix: Bytes, bytes_max: usize, mut send: impl FnMut(MessageParts)) {
         if prefix.len() + self.bytes < bytes_max || self.events.len() < 2 {
             return send(self.whole(prefix));
@@ -151,21 +151,21 @@ impl Headers {
         }
     }
 
-    /// Builds a progress response: a response without events, which tells a watcher that it has received everything up
-    /// to `revision`.
+    /// Builds a progress response: a response without events, which tells the client that a watcher has received all
+    /// events up to `revision`.
     pub fn progress(&self, revision: i64, watch_id: i64) -> pb::WatchResponse {
         pb::WatchResponse { header: Some(self.at(revision)), watch_id, ..Default::default() }
     }
 
-    /// Encodes the header for responses at `revision`, from which the prefix for each watcher is built.
+    /// Encodes the header for responses at `revision`. The result builds each watcher's prefix from that header.
     pub fn prefixes(&self, revision: i64) -> Prefixes {
         let response = pb::WatchResponse { header: Some(self.at(revision)), ..Default::default() };
         Prefixes { header: response.encode_to_vec().into(), by_id: Default::default() }
     }
 }
 
-/// The encoded headers and watch ids of responses at one revision. Most streams number their
-/// watchers from 0, so low ids are encoded once for all streams.
+/// Builds the prefixes of the responses at one revision. Most watch streams number their watchers from 0, so the
+/// prefixes for low watch ids are encoded once and shared by all streams.
 pub struct Prefixes {
     header: Bytes,
     by_id: Vec<Option<Bytes>>,
@@ -196,7 +196,8 @@ fn prefix(header: &Bytes, watch_id: i64) -> Bytes {
     [&header[..], &response.encode_to_vec()].concat().into()
 }
 
-/// Encodes a whole response into one buffer. This is for responses without events, which share no bytes.
+/// Encodes a whole response into one buffer. This is for responses without events, because such responses share no
+/// bytes.
 pub fn message(response: &pb::WatchResponse) -> MessageParts {
     smallvec![Bytes::from(response.encode_to_vec())]
 }

@@ -1,12 +1,13 @@
-//! The watch metrics of one net thread (a thread that serves client connections). Only that thread can access its watch
-//! engine, so it periodically copies the engine's [`Stats`] into atomics. The code that reports metrics adds up the
-//! values of all threads.
+//! The watch metrics of one net thread (a thread that serves client connections). Each net thread has a watch engine,
+//! which delivers events to the watchers of the thread's connections. No other thread can access the engine, so the net
+//! thread periodically copies the engine's [`Stats`] into atomics. The code that reports metrics adds up the values of
+//! all threads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Stats;
 
-/// A copy of the [`Stats`] of a net thread, which that thread updates periodically. Every thread can read it.
+/// A copy of the [`Stats`] of one watch engine. The engine's net thread updates the copy, and every thread can read it.
 #[derive(Default)]
 pub struct WatchGauges {
     /// Open watch streams.
@@ -16,8 +17,8 @@ pub struct WatchGauges {
     pub behind: AtomicU64,
     /// Events sent since the member started, counted once per watcher.
     pub events_sent: AtomicU64,
-    /// The number of revisions that readers can already see, but that the engine has not delivered yet. The net thread
-    /// computes the difference itself, because another thread would compare values from different moments.
+    /// The current revision of the store minus the last revision that the engine has processed, or 0 without watchers.
+    /// The net thread computes this difference, because another thread would read the two revisions at different times.
     pub pending: AtomicU64,
 }
 
