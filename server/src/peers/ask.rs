@@ -1,7 +1,7 @@
-//! Asks the member at a peer URL for the id and the member list of its cluster. The asking process need not be a
-//! member. A starting member uses this to join an existing cluster ([`cluster_info`]), or to check that no other
-//! cluster exists before it bootstraps a new one ([`founders`]). Each request opens its own connection and closes it
-//! after the answer.
+//! Asks the member at a peer URL which cluster it belongs to. The answer has the cluster's id and member list. The
+//! asking process need not be a member. A member that is starting asks in order to join an existing cluster
+//! ([`cluster_info`]), or to check that its peers belong to no other cluster before it bootstraps a new one
+//! ([`founders`]). Each request opens its own connection and closes it after the answer.
 
 use std::sync::Arc;
 use std::thread;
@@ -20,8 +20,8 @@ use crate::limits;
 /// Asks the peers at `urls` one after the other, and returns the first answer, or `None` if no peer answers. Blocks the
 /// calling thread.
 ///
-/// `members` is the number of members that the caller expects, or `None` to accept any answer. If the answer lists
-/// another number, the function asks again for a few seconds, because the peer may not have applied the latest
+/// `members` is the number of members that the caller expects, or `None` to accept any answer. If the answer lists more
+/// or fewer members, the function asks again for a few seconds, because the peer may not have applied the latest
 /// membership change yet.
 pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) -> Option<ClusterInfo> {
     let (runtime, tls) = runtime_and_tls(config)?;
@@ -42,12 +42,13 @@ pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) ->
     }
 }
 
-/// Asks all peers at `urls` for their cluster, before this member bootstraps the new cluster `cluster_id` together with
-/// them. The initial members of a cluster are called its founders. Returns the URL and the answer of each peer that
-/// answers. Blocks the calling thread.
+/// Asks all peers at `urls` which cluster they belong to. This member calls the function before it bootstraps the new
+/// cluster `cluster_id` together with those peers. The initial members of a cluster are called its founders. Returns
+/// the URL and the answer of each peer that answers. Blocks the calling thread.
 ///
-/// Founders with different flags compute different cluster ids. If a peer names another id, the function asks again for
-/// a few seconds, until an answer shows a running cluster: only that tells whose flags are wrong.
+/// Each founder computes the cluster id from its `--initial-*` flags, so different flags yield different ids. If a peer
+/// names an id other than `cluster_id`, the function asks again for a few seconds, until an answer shows a running
+/// cluster. Without a running cluster, it cannot be decided whose flags are wrong.
 pub fn founders(urls: &[String], cluster_id: u64, config: &Config) -> Vec<(String, ClusterInfo)> {
     let Some((runtime, tls)) = runtime_and_tls(config) else { return Vec::new() };
     let begun = Instant::now();
@@ -101,9 +102,9 @@ fn until_known(
     }
 }
 
-/// Asks the peer at `url` for its cluster. `tls` is needed only if the URL requires TLS. `timeout` applies to
-/// connecting and to the answer separately. The error is a text for the log. Must run on a Tokio runtime with I/O and
-/// timers enabled.
+/// Asks the peer at `url` which cluster it belongs to. `tls` is needed only if the URL requires TLS. `timeout` applies
+/// to connecting and to the answer separately. The error is a text for the log. Must run on a Tokio runtime with I/O
+/// and timers enabled.
 pub async fn ask(url: &str, tls: Option<&PeerTls>, timeout: Duration) -> Result<ClusterInfo, String> {
     let dialed = tokio::time::timeout(timeout, dial_url(url, tls)).await;
     let stream = dialed.map_err(|_| "it took too long to connect".to_owned())?.map_err(|error| error.to_string())?;

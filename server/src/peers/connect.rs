@@ -1,6 +1,6 @@
 //! Opens one connection to a peer URL, over TCP or a unix socket, and performs the TLS handshake if the URL's scheme
-//! asks for it. Raft's connections (module `dial`) and the requests of a member that is joining (module `ask`) are
-//! opened with [`dial_url`].
+//! asks for it. [`dial_url`] opens the connections for Raft (module `dial`) and for requests for the member list
+//! (module `ask`).
 
 use std::io;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub async fn dial_url(url: &str, tls: Option<&PeerTls>) -> io::Result<PeerStream
     Ok(Box::new(Secure::new(secure, explain_peer)))
 }
 
-/// Opens a connection to the address of `url`, without TLS whatever the scheme, and without a timeout.
+/// Opens a connection to the address of `url`, without a timeout. Never uses TLS, even if the scheme asks for it.
 pub(super) async fn connect(url: &Url) -> io::Result<PeerStream> {
     match url.host_and_port() {
         None => Ok(Box::new(UnixStream::connect(&url.address).await?)),

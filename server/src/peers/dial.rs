@@ -18,8 +18,8 @@ pub struct PeerDialer {
     pub(super) addresses: Addresses,
     /// `None` if this member has no certificates for connections between members.
     pub(super) tls: Option<Arc<PeerTls>>,
-    /// Connections that other members have opened for this one to use. They stand in for dialing when a URL requires
-    /// TLS and `tls` is `None`.
+    /// Connections that other members have opened for this one to use. If a URL requires TLS and `tls` is `None`, the
+    /// dialer takes one of these connections and does not open its own.
     pub(super) offers: Arc<Offers>,
 }
 

@@ -2,12 +2,12 @@
 //! also defines the requests that members send each other outside the Raft protocol: for example, a follower forwards a
 //! lease renewal to the leader, and a new member asks who belongs to the cluster.
 //!
-//! A member sends a [`PeerRequest`] with [`ask_member`]. The other member receives it in [`serve`], has its services
-//! answer, and sends back a [`PeerReply`]. The encoding must stay compatible between versions; see
+//! A member sends a [`PeerRequest`] with [`ask_member`]. The other member receives the request in the module [`serve`],
+//! and sends back a [`PeerReply`]. The encoding must stay compatible between versions; see
 //! `docs/formats/peer-calls.md`.
 //!
-//! Reading order: this file, `wire` (the encoding), `serve`, `ask` (asking before one is a member). Connections are in
-//! `connect`, `dial`, `accept`, `tls` and `offers`.
+//! Reading order: this file, `wire` (the encoding), `serve`, `ask` (the request for the member list). Connections are
+//! in `connect`, `dial`, `accept`, `tls` and `offers`.
 
 pub mod accept;
 pub mod ask;
@@ -32,8 +32,8 @@ pub enum PeerRequest {
     LeaseRenew { id: i64 },
     /// Asks the leader for the remaining time of the lease `id`.
     LeaseTimeToLive { id: i64 },
-    /// Asks the leader to check and make a membership change. `caller` is the user who requested the change, or `None`
-    /// while authentication is disabled.
+    /// Asks the leader to validate a membership change and to carry it out. `caller` is the user who requested the
+    /// change, or `None` while authentication is disabled.
     Change { caller: Option<Identity>, change: Change },
     /// Asks for the hash of the member's keys at `revision`, where 0 means the newest. A member that has not reached
     /// the revision yet waits briefly for it.
@@ -43,7 +43,8 @@ pub enum PeerRequest {
     /// Asks for the newest version of the data format that the member can write. Members that support only version 1 do
     /// not answer.
     Format,
-    /// Asks for the state of the member, which the web console shows. Members older than Daymark 0.2.0 do not answer.
+    /// Asks for a report on the member's state. The web console shows the report. Members older than Daymark 0.2.0 do
+    /// not answer.
     Report,
 }
 
@@ -61,7 +62,7 @@ pub enum Change {
 /// How a member obtains the hash of its keys.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum HashSource {
-    /// Use the kept hash, which every write updates. This is cheap.
+    /// Use the running hash that the member keeps and updates with every write. This is cheap.
     Kept,
     /// Compute the hash anew by reading all records from the database.
     Records,
@@ -122,16 +123,16 @@ pub struct MemberHash {
 }
 
 impl PeerReply {
-    /// Logs that this reply is of the wrong kind for its request, and returns the error for the client. That error is a
-    /// timeout, because the outcome of the request is unknown.
+    /// Handles a reply that is of the wrong kind for its request: logs the reply, and returns the error for the client.
+    /// That error is a timeout, because the outcome of the request is unknown.
     pub fn unexpected(self) -> Error {
         tracing::error!(reply = ?self, "a member answered something else than it was asked");
         Error::TimedOut
     }
 }
 
-/// Sends `request` to the member `member_id` over Raft's transport, and waits for the reply until `deadline`. A
-/// [`PeerReply::Refused`] is returned as its error.
+/// Sends `request` to the member `member_id` over Raft's transport, and waits for the reply until `deadline`. If the
+/// reply is [`PeerReply::Refused`], returns the error that it contains.
 ///
 /// [`Error::NotLeader`] means that the request was certainly not carried out, for example because the member is
 /// unreachable. The caller may then ask again, or ask another member.
@@ -158,7 +159,7 @@ pub async fn ask_member(
     }
 }
 
-/// Waits until this member knows a leader, and returns the leader's id, which may be its own. Fails with
+/// Waits until this member knows a leader, and returns the leader's id. The leader may be this member. Fails with
 /// [`Error::NoLeader`] at `deadline`.
 pub async fn wait_leader(raft: &Handle, deadline: Instant) -> Result<u64, Error> {
     loop {

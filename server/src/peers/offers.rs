@@ -1,10 +1,11 @@
 //! Keeps a cluster connected while its peer URLs change from `http` to `https`, one member at a time. A member without
-//! certificates cannot connect to a member that already requires TLS. So the TLS member opens an unencrypted connection
-//! to the other one and "offers" it. The other member keeps it in [`Offers`], and uses it as if it had opened the
-//! connection itself. In etcd, too, it is enough if one of two members can connect.
+//! certificates cannot connect to a member that already requires TLS. So the member with TLS opens an unencrypted
+//! connection in the opposite direction, and "offers" this connection. The member without certificates keeps the
+//! connection in [`Offers`], and later uses it in place of an outgoing one. In etcd, too, two members can communicate
+//! even if only one of them can connect to the other.
 //!
-//! An offer is 16 bytes: `DAYMOFFR` and the id of the offering member. The other member takes the offer by sending one
-//! byte, and then begins the usual protocol between members.
+//! An offer is 16 bytes: `DAYMOFFR` and the id of the offering member. The receiving member takes the offer by sending
+//! one byte, and then begins the usual protocol between members.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,8 +35,8 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 /// Most offers of one member that are kept. A member makes one after the other.
 const OFFERS_MAX: usize = 4;
 
-/// The connections that other members have offered to this one and that are not in use yet. The peer listener adds
-/// them, and Raft's dialer takes them.
+/// The connections that other members have offered to this one and that are not in use yet. The listener on the peer
+/// port adds them. Raft's dialer takes one when Raft needs an outgoing connection.
 #[derive(Default)]
 pub struct Offers {
     waiting: Mutex<BTreeMap<u64, Vec<TcpStream>>>,
@@ -68,8 +69,8 @@ impl Offers {
     }
 
     /// Takes a connection that the member `member_id` has offered. If there is none, waits briefly for one and then
-    /// fails. Before waiting, it connects to the member's peer URL `url`, so that a member that is down yields the
-    /// usual "connection refused".
+    /// fails. Before waiting, the function makes a test connection to that member's peer URL `url`. So if the member is
+    /// down, the error is the usual "connection refused".
     pub(super) async fn take(&self, member_id: u64, url: &Url) -> io::Result<PeerStream> {
         let taking = async {
             let mut has_looked = false;
@@ -105,8 +106,8 @@ fn is_open(stream: &TcpStream) -> bool {
     matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// Runs the offering side, for as long as Raft runs: keeps one offer open to each member that may be unable to connect
-/// to this one, and hands each connection that is taken to `raft`. `is_secure` says whether this member listens with
+/// Makes offers for as long as Raft runs. Keeps one offer open to each member that may be unable to connect to this
+/// member. When an offer is taken, hands its connection to `raft`. `is_secure` says whether this member listens with
 /// TLS.
 pub(super) async fn run(own_id: u64, is_secure: bool, addresses: Addresses, raft: Handle) {
     let mut offering = BTreeMap::<u64, Arc<()>>::new();

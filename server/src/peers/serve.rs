@@ -1,7 +1,7 @@
 //! Serves the requests ("questions") that other members send outside the Raft protocol, such as forwarded lease
-//! renewals. Raft's transport delivers them to [`PeerCalls`] on the Raft thread, which must never wait. So they go
-//! through a queue to [`run`], on the first of the threads that serve clients, where the member's services answer them.
-//! Only the request for the member list is answered directly on the Raft thread.
+//! renewals. Raft's transport delivers the questions to [`PeerCalls`] on the Raft thread, which must never wait. So a
+//! queue passes them to [`run`], which answers them on the first of the threads that serve clients. Only the question
+//! for the member list is answered directly on the Raft thread.
 
 use std::sync::Arc;
 
@@ -27,14 +27,14 @@ pub struct PeerCalls {
     questions: mpsc::Sender<Question>,
 }
 
-/// A decoded request of another member with the handle for its reply, as it waits in the queue for [`run`].
+/// A decoded question from another member, and the handle for the reply. Both wait in the queue for [`run`].
 pub struct Question {
     request: PeerRequest,
     reply: CallReply,
 }
 
-/// Creates the callbacks for Raft's transport, and the receiving end of their queue, which is for [`run`]. If the queue
-/// is full, a question is dropped, and its sender learns that it was not served.
+/// Creates the callbacks for Raft's transport and the queue of questions. Pass the returned receiver to [`run`]. If the
+/// queue is full, a new question is dropped, and the asking member learns that the question was not served.
 ///
 /// `published` is the member's shared state, with the member list and the disk space. `is_founder` says whether this
 /// member is one of the initial members of a cluster that is being bootstrapped.
@@ -98,7 +98,8 @@ fn accepts_forwarded(commands: Bytes, space: DiskSpace) -> bool {
 }
 
 /// Takes the questions from `asked` and replies to each with the result of `answer`, until Raft has stopped. Each
-/// question runs as a local task of the calling thread. If too many are in progress, further ones are dropped.
+/// question is answered in a local task of the calling thread. If too many questions are in progress, further ones are
+/// dropped.
 pub async fn run<F>(answer: impl Fn(PeerRequest) -> F, mut asked: mpsc::Receiver<Question>)
 where
     F: Future<Output = Result<PeerReply, Error>> + 'static,

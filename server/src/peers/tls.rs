@@ -1,7 +1,7 @@
 //! The TLS configuration for connections between members, built from the `--peer-*` flags. A member both accepts and
-//! opens such connections, so [`PeerTls`] has a server and a client configuration; the modules `accept` and `connect`
-//! fetch them for each handshake. This file also checks that the certificate of a connecting member names the address
-//! that the connection comes from.
+//! opens such connections, so [`PeerTls`] has a server configuration and a client configuration. The modules `accept`
+//! and `connect` fetch the current configuration for each handshake. This file also checks that the certificate of a
+//! connecting member names the address that the connection comes from.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -33,7 +33,8 @@ pub(crate) struct Current {
     own: Vec<OwnCertificate>,
 }
 
-/// The TLS configuration for connections between members, which follows changes of its files.
+/// The TLS configuration for connections between members. It is reloaded when a certificate file or another TLS file
+/// changes.
 pub struct PeerTls {
     current: Reloaded<Current>,
     skip_origin_check: bool,
@@ -65,10 +66,10 @@ impl PeerTls {
         self.current.current().own.clone()
     }
 
-    /// Checks that the certificate of a connecting member names `remote`, the address that it connects from, as etcd
-    /// does. A host name matches if it resolves to the address, and a wildcard if it covers a name that a reverse
-    /// lookup of the address finds. A certificate without any host names or addresses passes, and so does every
-    /// certificate with `--peer-skip-client-san-verification`.
+    /// Checks that the certificate of a connecting member names `remote`, the address that the member connects from.
+    /// etcd makes the same check. A host name in the certificate matches if it resolves to `remote`. A wildcard matches
+    /// if it covers a name from the reverse lookup of `remote`. A certificate without any host names or addresses
+    /// passes. If `--peer-skip-client-san-verification` is set, every certificate passes.
     pub(super) async fn check_origin(&self, certificate: &CertificateDer<'_>, remote: IpAddr) -> std::io::Result<()> {
         if self.skip_origin_check {
             return Ok(());

@@ -1,7 +1,7 @@
 //! Encodes and decodes the requests ("questions") and replies ("answers") that members exchange outside the Raft
-//! protocol. Raft's transport carries them as opaque bytes. There are two protocols, each with its own tags:
-//! [`PeerRequest`] and [`PeerReply`] between members of one cluster, and the request for the member list, which any
-//! process may send.
+//! protocol. Raft's transport carries them as opaque bytes. Each message has a tag, which gives its type. The messages
+//! form two protocols, each with its own set of tags. In the first, members of one cluster exchange [`PeerRequest`] and
+//! [`PeerReply`]. In the second, any process may request the member list.
 //!
 //! Members of different versions must understand each other, so an existing message never changes: a new field needs a
 //! new tag. `docs/formats/peer-calls.md` lists all messages.

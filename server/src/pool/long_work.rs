@@ -1,6 +1,6 @@
-//! Runs slow, blocking jobs such as a defragmentation, a physical compaction or a snapshot, each on a new thread, and
-//! lets async code await the result. These jobs do not use the [`Pool`](super::Pool) for long reads, because jobs and
-//! reads would delay each other there.
+//! Runs slow, blocking jobs such as a defragmentation, a physical compaction or a snapshot. Each job gets a new thread,
+//! and async code can await its result. The jobs do not use the [`Pool`](super::Pool), which runs long reads, because
+//! jobs and reads would delay each other there.
 
 use std::sync::Arc;
 use std::thread;
@@ -38,7 +38,7 @@ impl LongWork {
     }
 }
 
-/// Runs `work` at once, without a queue, on a new thread named "reclaim", and returns its result.
+/// Runs `work` at once on a new thread, without a queue, and returns its result. The thread is named "reclaim".
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
     let (answer, result) = oneshot::channel();
     let spawned = thread::Builder::new().name("reclaim".into()).spawn(move || {

@@ -1,5 +1,5 @@
 //! Runs long reads on Tokio's blocking threads, so that they do not stall a net thread (a thread that serves client
-//! connections). Each net thread has a [`Pool`], which runs a few reads at a time while the others wait. A
+//! connections). Each net thread has a [`Pool`], which runs a few reads at a time while further reads wait. A
 //! [`CancelCheck`] lets a read stop early when its client has gone. Maintenance jobs use [`long_work`] instead.
 
 pub mod long_work;
@@ -18,7 +18,7 @@ pub struct Pool {
     turns: Arc<Semaphore>,
 }
 
-/// Tells running work whether the caller still waits for it.
+/// Lets work on another thread check whether its caller is still waiting for the result.
 pub struct CancelCheck(Arc<AtomicBool>);
 
 impl CancelCheck {
@@ -32,7 +32,7 @@ impl CancelCheck {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Returns a closure that is true as long as the caller waits. Reads of the keyspace poll such a closure.
+    /// Returns a closure that returns `true` as long as the caller waits. Reads of the keyspace poll such a closure.
     pub fn is_waiting(&self) -> Arc<IsWanted> {
         let gone = self.0.clone();
         Arc::new(move || !gone.load(Ordering::Relaxed))
@@ -49,7 +49,8 @@ impl CancelCheck {
     }
 }
 
-/// A guard that the caller holds while it waits for the work. Dropping it makes the matching [`CancelCheck`] fail.
+/// A guard that the caller holds while it waits for the work. Dropping the guard makes the matching [`CancelCheck`]
+/// fail.
 pub struct CancelOnDrop(Arc<AtomicBool>);
 
 impl CancelOnDrop {
@@ -73,8 +74,9 @@ impl Default for Pool {
 }
 
 impl Pool {
-    /// Runs `work` on a blocking thread as soon as one is free, and returns its result. The work must poll its
-    /// [`CancelCheck`] regularly and end early when the check fails, which happens once this future is dropped.
+    /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll
+    /// its [`CancelCheck`] regularly and end early when the check fails. The check fails once the returned future is
+    /// dropped.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,

@@ -1,9 +1,10 @@
-//! Combines commands (encoded write requests) into batches, so that many writes share one Raft log entry. Each net
-//! thread, which serves client connections, has one [`Batcher`]. The thread's `Proposer` submits commands to it. The
-//! batcher proposes each batch at most once, and gives each caller its own result when the batch has been applied.
+//! Combines commands (encoded write requests) into batches, so that many commands share one Raft log entry. Each net
+//! thread (a thread that serves client connections) has one [`Batcher`]. The thread's services submit commands to the
+//! batcher through a `Proposer`. The batcher proposes each batch at most once, and gives the caller of each command its
+//! answer when the batch has been applied.
 //!
-//! Commands that arrive in the same turn join the same batch. A turn is one round of the thread's event loop: it ends
-//! when all tasks that were ready have run.
+//! A turn is one round of the thread's event loop: it ends when all tasks that were ready have run. Commands that
+//! arrive in the same turn join the same batch, which is called the open batch.
 //!
 //! ```text
 //! submit -> open batch -> (at the end of the turn, or when full) -> in flight, at most K batches -> answers -> callers
@@ -34,7 +35,7 @@ use crate::published::mailbox::{Answer, BatchReplies, CommandResult, Mailbox, Re
 /// The callback that passes a finished batch to Raft.
 pub type Propose = Box<dyn Fn(CommandBatch)>;
 
-/// Collects the commands of one net thread into batches, proposes them, and hands out the results.
+/// Collects the commands of one net thread into batches, proposes them, and hands out the answers.
 pub struct Batcher {
     propose: Propose,
     mailbox: Arc<Mailbox>,
@@ -128,8 +129,9 @@ impl Batch {
 }
 
 impl Batcher {
-    /// Creates a batcher that proposes through `propose`. The results arrive in `mailbox`, and the owner must pass them
-    /// to [`Self::handle_replies`]. `timeout` bounds the time from the first command of a batch to its answer.
+    /// Creates a batcher that proposes through `propose`. The answers arrive in `mailbox`, and the owner of the batcher
+    /// must pass them to [`Self::handle_replies`]. `timeout` bounds the time from the arrival of a batch's first
+    /// command until the batch is answered.
     pub fn new(mailbox: Arc<Mailbox>, timeout: Duration, propose: Propose) -> Self {
         Self {
             propose,
@@ -142,26 +144,27 @@ impl Batcher {
         }
     }
 
-    /// Sets whether lease revocations have priority under overload. If so, they are still accepted when so many bytes
-    /// are queued that other commands fail with `TooManyRequests`.
+    /// Sets whether lease revocations have priority under overload. If so, they have a higher limit on queued bytes,
+    /// and are still accepted when other commands fail with `TooManyRequests`.
     pub fn with_revokes_first(self, revokes_first: bool) -> Self {
         Self { revokes_first, ..self }
     }
 
-    /// The maximum number of puts and single-key deletes in all commands of one batch. It bounds the memory that
-    /// applying the batch takes. A command that exceeds the maximum gets a batch of its own.
+    /// The maximum number of puts and single-key deletes in all commands of one batch. This maximum bounds the memory
+    /// that is needed to apply the batch. A command that exceeds the maximum gets a batch of its own.
     pub fn keys_max(&self) -> usize {
         self.keys_max.get()
     }
 
-    /// Sets [`Self::keys_max`] for batches from now on.
+    /// Sets [`Self::keys_max`]. The new value applies to commands that are submitted from now on.
     pub fn set_keys_max(&self, keys: usize) {
         self.keys_max.set(keys);
     }
 
-    /// Sets whether the cluster has no leader. Called whenever that may have changed. Without a leader, commands wait
-    /// in the batcher and not in Raft, because only the batcher knows whether their callers still wait. A command whose
-    /// caller has given up must not be proposed, because it could overwrite what other clients have written since.
+    /// Sets whether the cluster has no leader. Call this whenever the leader may have changed. Without a leader,
+    /// commands wait in the batcher and not in Raft, because only the batcher knows whether their callers still wait.
+    /// If a caller gives up during this wait, its command must not be proposed later. The command could overwrite what
+    /// other clients have written in the meantime.
     pub fn set_leaderless(&self, is_leaderless: bool) {
         let mut state = self.state.borrow_mut();
         state.is_leaderless = is_leaderless;
@@ -175,11 +178,11 @@ impl Batcher {
 
     /// Adds a command to the open batch, and returns a future for the result of applying it. Fails with
     /// `TooManyRequests` if too many bytes are queued. If the caller drops the future, the command still takes effect,
-    /// unless it is waiting for a leader.
+    /// unless the command is waiting for a leader.
     ///
     /// `kind` says which type of request `message` is, and `identity` is the authenticated user, if there is one.
     /// `keys` is the number of puts and single-key deletes in the command. `reserved` is a guard for resources that the
-    /// command needs, and is dropped when the command is answered or removed.
+    /// command needs, and is dropped when the command is answered or is discarded without being proposed.
     pub fn submit(
         &self,
         kind: Kind,
@@ -263,7 +266,7 @@ impl Batcher {
         state.waiting_bytes > 0 || !state.in_flight.is_empty()
     }
 
-    /// Fails the commands that have waited too long at `now`. Those that were proposed may still take effect.
+    /// Fails the commands whose timeout has passed at `now`. A failed command may still take effect if it was proposed.
     pub fn expire(&self, now: Instant) {
         let mut state = self.state.borrow_mut();
         let is_late =
@@ -344,7 +347,7 @@ pub struct Submitted {
 }
 
 impl Submitted {
-    /// The approximate time of submission. All commands of one turn share the time of the first one.
+    /// The approximate time of submission. All commands of one turn share the time of the turn's first command.
     pub fn since(&self) -> Instant {
         self.since
     }

@@ -1,17 +1,18 @@
 //! Admission control for writes that delete or replace many keys. The KV and lease services get a [`Reservation`] from
 //! [`Deletes`] before they propose such a write. If the reservation fails, they refuse the write.
 //!
-//! Such a write needs disk space, because the history keeps the old values, and memory, because a command (the proposed
-//! request) becomes one write batch of the database. Both must be checked before the proposal: every member has to
-//! apply a committed command, and a member that crashes on it would find it in its log again after each start.
+//! This file calls every such write a delete, and calls a proposed request a command. A delete needs disk space,
+//! because the history keeps the old values. It also needs memory, because a command becomes one write batch of the
+//! database. Both must be checked before the proposal, because every member has to apply a committed command. If the
+//! command crashed a member, the member would find the same command in its log after each restart.
 //!
-//! Bookmarks add to the cost. A bookmark is a named position of a watch on a key range, which the cluster stores so
-//! that a consumer can resume there even after a compaction (see `docs/bookmarks.md`). For this, the events in its
-//! range are copied to a journal, which compaction does not remove. So the write batch also gets a row for each key and
-//! each journal whose range contains the key. These rows count, too.
+//! Bookmarks add to the cost. A bookmark is a named position of a watch on a key range. The cluster stores the bookmark
+//! so that a client can resume the watch even after a compaction (see `docs/bookmarks.md`). For this, the events in the
+//! range are copied to a journal, which compaction does not remove. So for each key, the write batch gets one more row
+//! per journal whose range contains the key. A reservation includes these rows.
 //!
 //! A reservation is either estimated, from a cheap upper bound, or measured, by reading the keys. An estimate never
-//! causes a refusal: if it does not fit, the keys are measured.
+//! causes a refusal: if the estimate exceeds the available disk space or memory, the keys are measured.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -115,8 +116,8 @@ impl Totals {
     }
 }
 
-/// Disk space and memory that are set aside for one delete. Dropping the reservation frees them, so it must be kept
-/// until the command is applied or has failed.
+/// Disk space and memory that are set aside for one delete. Dropping the reservation frees both, so the caller must
+/// keep the reservation until the command is applied or has failed.
 pub struct Reservation {
     reserved: Arc<Reserved>,
     size: DeleteSize,
@@ -143,24 +144,24 @@ pub enum Deleted {
     Lease(i64),
 }
 
-/// The next step in revoking a list of expired leases, as planned by [`Deletes::measure_expired`]. It covers the first
-/// leases of the list; the others are left for later steps.
+/// The next step in revoking a list of expired leases, as planned by [`Deletes::measure_expired`]. The step covers the
+/// first leases of the list; the other leases are left for later steps.
 pub struct ExpiryStep {
     /// The command to propose. Leases are added to it in order, until they have [`limits::LEASE_KEYS_PER_COMMAND`] keys
     /// together or the next one does not fit into memory. If the first lease alone does not fit, the command deletes
-    /// only a part of its keys. The command has no lease if all of them are in `without_space`.
+    /// only a part of its keys. The command is empty if all leases of the list are in `without_space`.
     pub expire: LeaseExpire,
     /// Ids of the leases that have to wait, because the disk has no space for deleting their keys.
     pub without_space: Vec<i64>,
     size: DeleteSize,
 }
 
-/// Reserves disk space and memory for deletes. Each thread that serves clients has its own.
+/// Reserves disk space and memory for deletes. Each thread that serves clients has its own `Deletes`.
 pub struct Deletes {
     /// Gives access to the keyspace, the settings and the threads for long reads.
     pub reader: Rc<Reader>,
-    /// Gives access to the limit on the keys that one batch of commands may write. The thread's event loop regularly
-    /// sets that limit to [`Deletes::keys_per_batch`].
+    /// Gives access to the limit on the number of keys that the commands of one log entry may write. The thread's event
+    /// loop regularly sets that limit to [`Deletes::keys_per_batch`].
     pub proposer: Rc<Proposer>,
     /// The reservations of all threads.
     pub reserved: Arc<Reserved>,
@@ -174,7 +175,8 @@ impl Deletes {
     /// within [`Deletes::keys_per_batch`]. Fails if there is not enough disk space or memory.
     ///
     /// An estimate from the number of keys is usually enough. The keys are read and measured if the estimate does not
-    /// fit. A large delete is always read, so that its keys are in the database's cache when the command is applied.
+    /// fit. The keys of a large delete are always read, so that they are in the database's cache when the command is
+    /// applied.
     pub async fn reserve_for(&self, request: &Request, keys: usize) -> Result<Option<Reservation>, Error> {
         let has_many = keys > self.proposer.batcher.keys_max();
         let mut ranges = query::replaced_ranges(request, false);
@@ -232,11 +234,11 @@ impl Deletes {
     }
 
     /// Reserves an upper bound for deleting the keys of the leases `ids`. Returns `None` if the bound does not fit, or
-    /// if the leases have too many keys to count quickly. The caller then has to measure them.
+    /// if the leases have too many keys to count quickly. The caller then has to measure the keys.
     ///
     /// `most` is the largest number of keys that the caller wants to delete in one command. If the whole store has no
-    /// more keys than that, and a delete of all of them fits, that is reserved and nothing is read. Otherwise the keys
-    /// of the leases are counted, up to [`limits::LEASE_KEYS_COUNTED_INLINE_MAX`].
+    /// more keys than that, and deleting them all fits, the function reserves that amount and reads nothing.
+    /// Otherwise the keys of the leases are counted, up to [`limits::LEASE_KEYS_COUNTED_INLINE_MAX`].
     pub fn estimate_leases(&self, ids: &[i64], most: u64) -> Result<Option<Reservation>, Error> {
         let keyspace = self.reader.keyspace();
         let overlap = self.reader.published.journals.load().overlap();
@@ -297,8 +299,8 @@ impl Deletes {
     /// Measures the keys of the expired leases in `due`. Returns the next step in revoking them, and the reservation
     /// for that step. The reservation is `None` if other deletes are using the memory at the moment.
     ///
-    /// A lease whose keys need too much memory is revoked in several steps. Its expiry cannot be refused, but deleting
-    /// all of its keys at once could stop every member.
+    /// If deleting the keys of a lease needs too much memory, the lease is revoked in several steps. An expiry cannot
+    /// be refused, and deleting all of the keys at once could make every member run out of memory.
     pub async fn measure_expired(&self, due: LeaseExpire) -> Result<(ExpiryStep, Option<Reservation>), Error> {
         let (keyspace, capacity) = (self.reader.published.keyspace.clone(), self.capacity());
         let journals = self.reader.published.journals.load_full();

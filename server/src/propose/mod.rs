@@ -1,6 +1,7 @@
 //! Proposes writes to Raft and waits for their results. Each net thread (a thread that serves client connections) has
-//! one [`Proposer`]. A service passes it a write request, which is called a command from there on. The service gets the
-//! reply once this member has applied the command, or etcd's error if that does not happen in time.
+//! one [`Proposer`]. A service, such as the KV service, passes a write request to the proposer. Such a request is
+//! called a command. The service gets the result once this member has applied the command. If the command is not
+//! applied in time, the service gets the same error as in etcd.
 //!
 //! [`batcher`] combines commands into log entries. [`deletes`] reserves memory and disk space before a large delete is
 //! proposed. Callers must check permissions first.
@@ -57,8 +58,8 @@ impl Proposer {
         result.inspect_err(|error| self.count_failed(error))
     }
 
-    /// The first half of [`Self::propose`]: checks the size of the request and queues it. Pass the result to
-    /// [`Self::answer`].
+    /// The first half of [`Self::propose`]: checks the size of the request and queues the request. Pass the returned
+    /// future to [`Self::answer`].
     ///
     /// `keys` is the number of puts and single-key deletes in the command; it counts towards [`Batcher::keys_max`].
     /// `reserved` is a guard for resources that the command needs, and is dropped when the command is done.
@@ -90,7 +91,7 @@ impl Proposer {
         })
     }
 
-    /// Keeps the batcher informed whether there is a leader, so that it holds commands back while there is none. Never
+    /// Keeps the batcher informed whether there is a leader. The batcher holds commands back while there is none. Never
     /// returns.
     pub async fn follow_leadership(&self) {
         let mut changed = self.raft.status_changed();

@@ -1,6 +1,6 @@
-//! Lets periodic work slow down while the member is idle, so that an idle member uses almost no CPU. Code that handles
-//! work calls [`Activity::note`]. Periodic tasks and threads sleep between their rounds with [`Activity::pause`] or
-//! [`Activity::pause_thread`].
+//! Lets periodic work slow down while the member is idle, so that an idle member uses almost no CPU. Code that has
+//! something to do, such as applying a Raft entry, reports this with [`Activity::note`]. Periodic tasks and threads
+//! sleep between their rounds with [`Activity::pause`] or [`Activity::pause_thread`].
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,11 +17,12 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The interval of all periodic work while the member is idle.
 const IDLE_INTERVAL_SECS: u64 = 1;
 
-/// Records when the member last had work: a command, an applied entry, a change of leader, or unfinished periodic work.
+/// Records when the member last had work. Work is a proposed write, an applied Raft entry, a change of leader, or a
+/// periodic task that has more to do.
 ///
-/// On a busy member, a pause lasts for the interval that the caller asks for. On an idle member it is a long pause,
-/// which lasts until the next full second, so that all timers of a thread expire together. New work ends a long pause
-/// at once.
+/// The member is idle after two seconds without work, and busy otherwise. On a busy member, a pause lasts for the
+/// interval that the caller asks for. On an idle member, every pause is a "long pause": it lasts until the next full
+/// second of uptime, so that all timers of a thread expire together. New work ends a long pause at once.
 pub struct Activity {
     begun: Instant,
     /// The time of the last work, in milliseconds since `begun`.

@@ -1,6 +1,7 @@
 //! Tracks the size of the member's data, in a form that is cheap enough to read for every write. A background thread
-//! (`background/upkeep.rs`) measures the size several times a second. Readers get the last measurement plus the bytes
-//! written since. The quota check, the admission of large deletes and the metrics use it.
+//! (`background/upkeep.rs`) measures the size several times a second. Callers get the last measurement plus the bytes
+//! that were written after it. The size is used for the quota check, for the admission of large deletes and for the
+//! metrics.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
@@ -14,8 +15,9 @@ use super::durability_lag::DurabilityLag;
 /// second, so this is a minute.
 const UNCOMPRESSED_INTERVAL: u32 = 240;
 
-/// The size of the data. It grows at once with each write, by the most that the write can take on disk. It shrinks when
-/// it is measured after RocksDB has flushed or compacted files. The parameter `keyspace` is always that of this member.
+/// The size of the data. Each write increases the size at once, by the uncompressed size of the written keys and
+/// values. The size shrinks only at a measurement, after RocksDB has flushed or compacted files. In all methods,
+/// `keyspace` must be this member's key-value store.
 #[derive(Default)]
 pub struct DataSize {
     /// Bytes of files and of unflushed data when it was measured, minus [`Keyspace::written_bytes`] at that time.
@@ -38,19 +40,20 @@ impl DataSize {
         with_written(&self.bytes, keyspace)
     }
 
-    /// The part of [`DataSize::bytes`] that the newest state and its history need, as an estimate.
+    /// Estimates the part of [`DataSize::bytes`] that is in use, which means needed for the newest state and its
+    /// history.
     pub fn bytes_in_use(&self, keyspace: &Keyspace) -> u64 {
         with_written(&self.in_use_bytes, keyspace)
     }
 
-    /// An upper bound for the uncompressed size of all keys and values. Until the first measurement, the bound is a
-    /// huge placeholder. Between measurements it only grows. A caller that finds it too large calls
-    /// [`DataSize::want_uncompressed`].
+    /// An upper bound for the uncompressed size of all keys and values. This bound is measured separately, and only on
+    /// request. Until its first measurement, the bound is a huge placeholder. Between measurements it only grows. If
+    /// the bound is too large to be useful, call [`DataSize::want_uncompressed`].
     pub fn uncompressed_bytes(&self, keyspace: &Keyspace) -> u64 {
         with_written(&self.uncompressed_bytes, keyspace)
     }
 
-    /// Asks the background thread to measure [`DataSize::uncompressed_bytes`] again. Does not wait for it.
+    /// Asks the background thread to measure [`DataSize::uncompressed_bytes`] again. Does not wait for the result.
     pub fn want_uncompressed(&self) {
         // Most calls find the flag set, so they avoid the store.
         if !self.is_uncompressed_wanted.load(Ordering::Relaxed) {
@@ -58,8 +61,8 @@ impl DataSize {
         }
     }
 
-    /// Records how many bytes were written up to the applied log index. Must be called before a flush. Otherwise the
-    /// flushed bytes may count twice, as files and as unflushed data.
+    /// Records how many bytes were written up to the applied log index. Must be called before a flush of RocksDB.
+    /// Otherwise the flushed bytes may count twice, as files and as unflushed data.
     pub fn sample(&self, keyspace: &Keyspace) {
         sample(&mut self.unflushed.lock(), keyspace);
     }
@@ -99,8 +102,8 @@ impl DataSize {
     }
 
     /// Called regularly by the background thread. Measures the uncompressed size if [`DataSize::want_uncompressed`] has
-    /// asked for it, but at most about once a minute: RocksDB reads the properties of every file, and delays writers
-    /// and new readers meanwhile.
+    /// asked for it, but at most about once a minute. The measurement is expensive: RocksDB reads the properties of
+    /// every file, and delays writers and new readers meanwhile.
     pub fn measure_wanted_uncompressed(&self, keyspace: &Keyspace) -> Result<()> {
         let steps = self.steps_since_uncompressed.fetch_add(1, Ordering::Relaxed) + 1;
         if steps < UNCOMPRESSED_INTERVAL || !self.is_uncompressed_wanted.swap(false, Ordering::Relaxed) {

@@ -1,6 +1,6 @@
 //! Facts that help an operator find out why a cluster does not form: whether this member serves clients yet, and signs
-//! that members were configured for different clusters. The member exports them as metrics, which `daymark status`
-//! reads.
+//! that members were configured for different clusters. The member exports these facts as metrics, which
+//! `daymark status` reads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,9 +51,9 @@ impl Diagnosis {
         *questions = Some((series.map_or(now, |(first, _)| first), now));
     }
 
-    /// For how long processes outside the cluster have kept asking for the member list; zero if they have stopped. A
-    /// new member asks only while it starts. A long time therefore points to a member of another cluster, which keeps
-    /// asking as long as it mistakes this member for one of its own.
+    /// Returns how long processes outside the cluster have kept asking for the member list, or zero if they have
+    /// stopped. A new member asks only while it starts. A long time therefore points to a member of another cluster.
+    /// Such a member keeps asking as long as it mistakes this member for one of its peers.
     pub fn asked_for(&self, now: Instant) -> Duration {
         let series = self.questions.lock().filter(|(_, last)| now.duration_since(*last) <= QUESTION_GAP_MAX);
         series.map_or(Duration::ZERO, |(first, last)| last - first)

@@ -1,17 +1,17 @@
 //! Estimates how many bytes were written to the database but are not flushed to its files yet. The database reports
 //! only the last Raft log entry that is durable (flushed), so [`DurabilityLag`] keeps samples that translate log
-//! indexes to bytes. The estimate counts towards the size of the data, and tells `background/upkeep.rs` when a flush is
-//! due.
+//! indexes to bytes. The estimate is added to the size of the files to get the size of the member's data.
+//! `background/upkeep.rs` also uses it to decide when a flush is due.
 
 use std::collections::VecDeque;
 
 use daymark_storage::LogId;
 
-/// Samples of the applied log index, each with the total bytes written up to that index. If the durable index lies
+/// Samples of the applied log index, each with the total bytes written up to that index. If the last durable entry lies
 /// between two samples, all bytes after the earlier sample count as not durable. So the estimate is never too low, and
 /// more samples make it more exact.
 ///
-/// Invariant: both numbers grow from each sample to the next.
+/// Invariant: the index and the total bytes both grow from each sample to the next.
 #[derive(Default)]
 pub struct DurabilityLag {
     samples: VecDeque<(u64, u64)>,
@@ -26,8 +26,8 @@ impl DurabilityLag {
         }
     }
 
-    /// Returns how many of `bytes`, the total written so far, came after `durable`, the last durable entry (`None` if
-    /// there is none yet). Drops the samples that later calls cannot need.
+    /// Returns how many bytes were written after the entry `durable`. That is the last durable entry, or `None` if
+    /// there is none yet. `bytes` is the total written so far. Drops the samples that later calls cannot need.
     pub fn bytes_behind(&mut self, durable: Option<LogId>, bytes: u64) -> u64 {
         let durable = durable.map_or(0, |id| id.index);
         // The newest sample that is durable stays as the base.

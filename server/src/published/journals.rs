@@ -1,13 +1,14 @@
 //! [`JournalRanges`], which finds the journals whose key range contains a given key.
 //!
-//! A journal is a stored copy of the events in one key range. It serves the bookmarks of that range: named positions
-//! from which clients resume a watch. The thread that applies Raft entries shares the ranges with the other threads, so
-//! that the memory and the disk space for the copies can be reserved before a large delete is proposed.
+//! A journal is a stored copy of the events in one key range. The journal exists for the bookmarks of that range. A
+//! bookmark is a named position from which a client resumes a watch. The thread that applies Raft entries shares the
+//! ranges of the journals with the other threads. Before those threads propose a large delete, they use the ranges to
+//! reserve memory and disk space for the copies of its events.
 
 use bytes::Bytes;
 use daymark_storage::mvcc::{KeyRange, RangeEnd};
 
-/// A journal that receives events.
+/// Identifies a journal to which new events are copied.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct JournalRef {
     pub id: i64,
@@ -15,11 +16,12 @@ pub struct JournalRef {
     pub prev_kv: bool,
 }
 
-/// An upper bound on the number of journals that contain the same key. Each gets a copy of its events.
+/// An upper bound on the number of journals that contain the same key. Each of these journals gets a copy of the key's
+/// events.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overlap {
     pub journals: u64,
-    /// The same bound for only the journals with `prev_kv`.
+    /// The same bound, but counting only the journals that have `prev_kv` set.
     pub with_prev_kv: u64,
 }
 
@@ -30,8 +32,8 @@ impl Overlap {
     }
 }
 
-/// The key ranges of all journals that receive events. The keyspace is cut into sections wherever a range begins or
-/// ends, so all keys of a section are in the same journals.
+/// The key ranges of all journals to which new events are copied. The keyspace is cut into sections wherever a range
+/// begins or ends, so all keys of a section are in the same journals.
 ///
 /// ```text
 ///   journal 1        [-----------)
@@ -57,7 +59,7 @@ impl Default for JournalRanges {
 }
 
 impl JournalRanges {
-    /// Indexes the journals by their ranges, which must not be empty.
+    /// Indexes the journals by their ranges. No range may be empty.
     pub fn new(journals: &[(&KeyRange, JournalRef)]) -> Self {
         let mut starts = vec![Bytes::new()];
         for (range, _) in journals {
@@ -87,12 +89,12 @@ impl JournalRanges {
         &self.sections[self.section_of(key)].journals
     }
 
-    /// The most journals that contain the same key.
+    /// The largest number of journals that contain any one key.
     pub fn overlap(&self) -> Overlap {
         self.overlap
     }
 
-    /// The most journals that contain the same key of `range`.
+    /// The largest number of journals that contain any one key of `range`.
     pub fn overlap_in(&self, range: &KeyRange) -> Overlap {
         let first = self.section_of(&range.start);
         let further = self.sections[first + 1..].iter().take_while(|section| range.contains(&section.start));
