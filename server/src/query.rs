@@ -1,7 +1,7 @@
 //! The logic of etcd's `Range` requests and transaction compares (limits, filters, sorting), on top of the plain reads
-//! that the storage crate offers. Two callers use it through the trait [`View`]: the read path, which serves clients
-//! from a fixed revision, and the apply thread, which reads inside a write transaction. Callers add the response
-//! header.
+//! that the storage crate offers. Two callers use this logic through the trait [`View`]. The read path serves clients
+//! from a fixed revision. The apply thread, which executes committed Raft entries, reads inside a write transaction.
+//! Callers add the response header.
 //!
 //! The file also has helpers that list what a transaction reads and writes, and that convert and measure key-value
 //! pairs.
@@ -41,14 +41,14 @@ pub trait View {
     }
 }
 
-/// Accounts for the memory of a response while [`range_in_pieces`] builds it, and can abort the read.
+/// Counts the memory that a response takes while [`range_in_pieces`] builds the response. A meter can abort the read.
 pub trait Meter {
     /// Records that a key-value pair of this encoded size is added to the response. An error aborts the read.
     fn charge(&mut self, bytes: usize) -> Result<(), Error>;
     /// Undoes [`Meter::charge`] for a pair that is dropped from the response again.
     fn give_back(&mut self, bytes: usize);
-    /// Returns how many bytes the next read of the keyspace may return. A range is read in several such pieces, and
-    /// this is called before each one. An error aborts the read.
+    /// Returns how many bytes the next read of the keyspace may return. A range is read in several pieces, and this
+    /// method is called before each piece. An error aborts the read.
     fn next_piece(&mut self) -> Result<usize, Error> {
         Ok(limits::RANGE_PIECE_BYTES)
     }
@@ -210,8 +210,9 @@ impl Plan {
     }
 }
 
-/// Answers a `Range` request, without the response header. It reads the range a piece at a time, so that `meter` can
-/// abort a long read, and so that a sorted response with a limit keeps no more pairs in memory than it needs.
+/// Answers a `Range` request, without the response header. The function reads the range a piece at a time, so that
+/// `meter` can abort a long read. For a sorted response with a limit, only the pairs that come first in the order stay
+/// in memory.
 pub fn range_in_pieces(
     view: &mut impl View,
     request: &pb::RangeRequest,
@@ -264,8 +265,9 @@ pub fn range(view: &mut impl View, request: &pb::RangeRequest) -> Result<pb::Ran
 }
 
 /// Checks the `revision` of a range inside a transaction: it must be neither compacted nor in the future. 0 means the
-/// current revision. As in etcd, a negative revision counts as compacted here, although it means the current one
-/// outside a transaction. The exception is -1 on a store that was never compacted, whose compact revision is -1.
+/// current revision. As in etcd, a negative revision counts as compacted here, although it means the current revision
+/// outside a transaction. There is one exception: a store that was never compacted has the compact revision -1, and so
+/// accepts the revision -1.
 pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revision: i64) -> Result<(), ReadError> {
     match revision {
         0 => Ok(()),
@@ -301,15 +303,16 @@ pub fn contains_write(txn: &pb::TxnRequest) -> bool {
     all_ops(txn).any(|op| matches!(op, Op::RequestPut(_) | Op::RequestDeleteRange(_)))
 }
 
-/// The reads of a transaction that may take long, from all its branches. The KV service tries them out before it
-/// proposes a transaction that writes, because they would delay all other writes when it is applied.
+/// The reads of a transaction that may take long, from all its branches. All other writes wait for these reads while a
+/// transaction that writes is applied. So the KV service tries out the reads before proposing such a transaction.
 #[derive(Default)]
 pub struct LongReads {
     /// Reads of key ranges and of earlier revisions.
     pub ranges: Vec<pb::RangeRequest>,
     /// Compares that cover a key range instead of a single key.
     pub compares: Vec<pb::Compare>,
-    /// The number of puts in the transaction. They make the reads longer, because a read may also return their keys.
+    /// The number of puts in the transaction. Puts make the reads longer, because a read may also return the keys that
+    /// were put.
     pub puts: usize,
     /// The total bytes of the keys and values of those puts.
     pub put_bytes: usize,
@@ -335,7 +338,7 @@ impl LongReads {
         reads
     }
 
-    /// Whether there are no such reads.
+    /// Whether the transaction has no long reads.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty() && self.compares.is_empty()
     }
@@ -367,8 +370,9 @@ pub fn written_keys(request: &Request) -> usize {
     }
 }
 
-/// Returns the key ranges that a request may delete, in all branches. With `single_keys`, the result also has a one-key
-/// range for each put and each single-key delete.
+/// Returns the key ranges whose values a request may delete or overwrite, in all branches. Without `single_keys`, only
+/// deletes of key ranges count. With `single_keys`, the result also has a one-key range for each put and each
+/// single-key delete.
 pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
     let of_put = |put: &pb::PutRequest| single_keys.then(|| KeyRange::point(put.key.clone()));
     let of_delete = |delete: &pb::DeleteRangeRequest| {
@@ -390,8 +394,9 @@ pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
     }
 }
 
-/// Encodes a `WatchResponse` that holds only this event, with `prev` as its `prev_kv`. Protobuf merges concatenated
-/// messages, so callers build a response with many events by appending such encodings to an encoded header.
+/// Encodes a `WatchResponse` that holds only this event, with `prev` as the event's `prev_kv`. Protobuf merges
+/// concatenated messages, so callers build a response with many events by appending such encodings to an encoded
+/// header.
 pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
     let kind = match event.kind {
         EventKind::Put => mvccpb::event::EventType::Put,
@@ -429,8 +434,8 @@ pub fn memory(bytes: usize) -> usize {
 /// The most pairs of one list that [`memory_of`] looks at.
 const WEIGHED_PAIRS_MAX: usize = 4096;
 
-/// Estimates the sum of [`memory`] over a list of pairs. It looks only at a sample of a long list, because it runs on a
-/// thread that serves clients.
+/// Estimates the sum of [`memory`] over a list of pairs. This function runs on a thread that serves clients and must be
+/// quick, so it looks only at a sample of a long list.
 pub fn memory_of(kvs: &[mvccpb::KeyValue]) -> usize {
     let step = kvs.len() / WEIGHED_PAIRS_MAX + 1;
     step * kvs.iter().step_by(step).map(|kv| memory(kv.key.len() + kv.value.len())).sum::<usize>()

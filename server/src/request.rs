@@ -30,10 +30,11 @@ pub use crate::rpc::{Reply, Request};
 pub struct Context {
     /// The remote address. Unix sockets and simulations have none.
     pub peer: Option<SocketAddr>,
-    /// The auth token, from the metadata `token`, or else `authorization` without `Bearer `.
+    /// The auth token. It comes from the metadata `token`, or else from the metadata `authorization` with the prefix
+    /// `Bearer ` removed.
     pub token: Option<Bytes>,
     /// The common name of the verified client certificate. Connections without a certificate and calls through the JSON
-    /// gateway have none. As in etcd, it identifies the user if there is no token.
+    /// gateway have none. As in etcd, the name identifies the user if there is no token.
     ///
     /// `access::context_of_user` also sets this field, to the name of a user who is already authenticated, possibly by
     /// a token. So a name here does not prove that the client has a certificate.
@@ -61,12 +62,13 @@ pub enum StreamRequest {
     Snapshot(pb::SnapshotRequest),
 }
 
-/// The messages that the client sends in a streaming call. The stream ends after the client's last message. An error is
-/// always the last item: a message could not be decoded, or the client has disconnected.
+/// The messages that the client sends in a streaming call. The stream ends after the client's last message. If the
+/// stream yields an error, that error is the last item. It means that a message could not be decoded, or that the
+/// client has disconnected.
 pub type RequestStream<T> = LocalBoxStream<'static, Result<T, Error>>;
 
-/// One encoded protobuf message, split into parts so that several streams can share a part, such as an event that many
-/// watchers receive. The message is the concatenation of the parts. The transport adds its own framing.
+/// One encoded protobuf message, split into parts so that several streams can share a part. For example, many watchers
+/// may receive the same event. The message is the concatenation of the parts. The transport adds its own framing.
 pub type MessageParts = SmallVec<[Bytes; 3]>;
 
 /// Counts the bytes that wait in a set of [`Sink`]s, to limit the memory that slow clients take together. A buffer that
@@ -77,7 +79,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Creates an empty backlog. While it holds `bytes_max` or more, each of its sinks accepts one message at a time.
+    /// Creates an empty backlog. While the count is `bytes_max` or more, each sink of the backlog has room for only one
+    /// message at a time.
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes: AtomicUsize::new(0), bytes_max })
     }
@@ -116,11 +119,11 @@ impl Drop for Counted {
     }
 }
 
-/// The responses of a streaming call: a queue of encoded messages. A service, the producer, pushes messages, and the
+/// The responses of a streaming call: a queue of encoded messages. The producer (a service) pushes messages, and the
 /// transport takes them as fast as the client reads. Clones are handles of the same queue.
 ///
-/// The queue does not enforce its limit. The producer must check the [credit](Sink::credit), which is the number of
-/// bytes that it may still push, and wait while there is none.
+/// The queue has a size limit, but does not enforce it. The [credit](Sink::credit) is the number of bytes that the
+/// producer may still push. The producer must check the credit, and wait while the credit is 0.
 #[derive(Clone)]
 pub struct Sink {
     shared: Rc<RefCell<SinkState>>,
@@ -191,7 +194,7 @@ pub enum NextMessage {
     Message(MessageParts),
     /// The queue is empty and the call has ended with this status.
     End(Result<(), Error>),
-    /// The queue is empty. The sink wakes the waker when a message arrives or the call ends.
+    /// The queue is empty. The sink wakes the waker that was passed to `take` when a message arrives or the call ends.
     Pending,
 }
 
@@ -214,13 +217,13 @@ impl Sink {
         }
     }
 
-    /// Adds this sink to `backlog`, which then limits its credit, too. The sink must be empty.
+    /// Adds this sink to `backlog`. The backlog's limit then also restricts the sink's credit. The sink must be empty.
     pub fn join_backlog(&self, backlog: &Arc<Backlog>) {
         self.shared.borrow_mut().backlog = Some(backlog.clone());
     }
 
-    /// Like [`Sink::wait_for_credit`], but ends the call with [`Sink::give_up`] after [`Sink::read_timeout`]. This is
-    /// for streams that hold memory or disk space that others need.
+    /// Like [`Sink::wait_for_credit`], but ends the call with [`Sink::give_up`] after [`Sink::read_timeout`]. Use this
+    /// method for a stream that holds memory or disk space that other calls need.
     pub async fn wait_for_reader(&self) {
         if tokio::time::timeout(self.read_timeout(), self.wait_for_credit()).await.is_err() {
             self.give_up();
@@ -241,7 +244,7 @@ impl Sink {
         credit
     }
 
-    /// Queues a message. It is dropped if the connection is closed or the call has ended.
+    /// Queues a message. The message is dropped if the connection is closed or the call has ended.
     pub fn push(&self, parts: MessageParts) {
         let waker = {
             let mut state = self.shared.borrow_mut();
@@ -285,8 +288,8 @@ impl Sink {
         self.shared.borrow_mut().on_credit = Some(call);
     }
 
-    /// Waits for credit, or until the sink is closed. Only for streams with one producer that sets no callback, because
-    /// this replaces the callback.
+    /// Waits for credit, or until the sink is closed. This method replaces the `on_credit` callback. So use it only if
+    /// the stream has one producer, and that producer sets no callback.
     pub async fn wait_for_credit(&self) {
         poll_fn(|context| {
             if self.is_closed() || self.credit() > 0 {
@@ -299,16 +302,16 @@ impl Sink {
         .await;
     }
 
-    /// How long the client may take to read half of a full queue, at the lowest rate that the server demands of any
-    /// client. A shorter time would end streams on slow links: their flow-control windows and buffers take some hundred
-    /// kilobytes at once, so the server sees progress only rarely.
+    /// How long the client may take to read half of a full queue. The time follows from the minimum reading rate that
+    /// the server demands of every client. A shorter time would end streams on slow links. Flow-control windows and
+    /// buffers accept several hundred kilobytes at once, so on a slow link the server sees progress only rarely.
     pub fn read_timeout(&self) -> Duration {
         let bytes = self.shared.borrow().bytes_max / 2;
         limits::ANSWER_CHECK_INTERVAL.mul_f64(bytes as f64 / limits::ANSWER_PROGRESS_BYTES as f64)
     }
 
     /// Discards the queued messages and ends the call with [`Error::AnswerUnread`], because the client has stopped
-    /// reading. The transport aborts the stream at once, since an orderly end would wait for the client, too.
+    /// reading. The transport aborts the stream at once, because an orderly end would require the client to read.
     pub fn give_up(&self) {
         {
             let mut state = self.shared.borrow_mut();

@@ -1,8 +1,8 @@
 //! The list of all gRPC methods that clients can call. The macro `rpcs!` generates three enums from one table: [`Rpc`]
-//! names each method, and [`Request`] and [`Reply`] hold the messages of the unary ones.
+//! names each method, and [`Request`] and [`Reply`] hold the messages of the unary methods.
 //!
-//! A transport finds the method with [`Rpc::from_path`], decodes the request with [`Request::decode`], passes it on to
-//! the services, and encodes their reply with [`Reply::encode`].
+//! A transport (gRPC or the JSON gateway) finds the method with [`Rpc::from_path`], decodes the request with
+//! [`Request::decode`], passes it on to the services, and encodes their reply with [`Reply::encode`].
 
 use bytes::Buf;
 use daymark_api::daymark::v1;
@@ -177,8 +177,8 @@ rpcs! {
 }
 
 impl Request {
-    /// Whether the call may wait indefinitely for other clients, as `Lock` and `Campaign` do. A member that stops ends
-    /// such calls instead of waiting for them.
+    /// Whether the call may wait indefinitely for other clients, as `Lock` and `Campaign` do. When a member shuts down,
+    /// it ends such calls instead of waiting for them.
     pub fn waits_for_others(&self) -> bool {
         matches!(self, Self::Lock(_) | Self::Campaign(_))
     }

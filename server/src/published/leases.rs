@@ -1,6 +1,7 @@
 //! The queue that carries changes of leases from the apply thread to the lessor. The apply thread executes committed
 //! Raft entries and maintains the replicated table of leases, which has no deadlines. The lessor
-//! (`background/lessor.rs`) follows the changes, keeps the deadlines, and finds the leases that have expired.
+//! (`background/lessor.rs`) is the component that follows the changes, keeps the deadlines, and finds the leases
+//! that have expired.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,10 +17,11 @@ pub struct LeaseRecord {
     /// The time to live that the lease was granted with.
     pub ttl_secs: i64,
     /// A number that distinguishes this lease from earlier and later leases with the same id. It is 0 if the lease was
-    /// stored by a version without such numbers.
+    /// stored by a version of Daymark that did not assign such numbers.
     pub grant: u64,
-    /// The time that was left at the last checkpoint, when the leader wrote it to the log. 0 means the whole TTL. A
-    /// negative value marks a lease that [`is_expired`](Self::is_expired).
+    /// The remaining time from the last checkpoint. A checkpoint is a log entry in which the leader records how much
+    /// time leases have left. 0 means the whole TTL. A negative value means that the lease has expired, see
+    /// [`is_expired`](Self::is_expired).
     pub remaining_secs: i64,
 }
 
@@ -45,7 +47,7 @@ pub enum LeaseChange {
 /// The queue from the apply thread to the lessor. It is bounded, and the apply thread never waits: if the queue is
 /// full, changes are dropped and the lessor reads the whole table of leases instead.
 pub struct LeaseFeed {
-    /// Grows with its content, so that a member without leases needs no memory for it.
+    /// Grows with its content, so the queue needs no memory on a member without leases.
     changes: SegQueue<LeaseChange>,
     capacity: usize,
     overflowed: AtomicBool,
@@ -56,8 +58,8 @@ impl LeaseFeed {
         Self { changes: SegQueue::new(), capacity, overflowed: AtomicBool::new(false) }
     }
 
-    /// Makes the lessor read the whole table, as after an overflow. Called by the apply thread at the start and after
-    /// it has installed a snapshot.
+    /// Makes the lessor read the whole table, as if changes had been dropped. The apply thread calls this method when
+    /// the member starts and after installing a snapshot.
     pub fn request_reload(&self) {
         self.overflowed.store(true, Ordering::SeqCst);
     }
@@ -77,8 +79,9 @@ impl LeaseFeed {
         self.changes.pop()
     }
 
-    /// Called by the lessor: whether changes were dropped since the last call. If so, the lessor must empty the queue
-    /// and then read the table. Changes that arrive later may repeat what the table already had, which is harmless.
+    /// Called by the lessor: whether the queue has overflowed (dropped changes) or a reload was requested since the
+    /// last call. If so, the lessor must empty the queue and then read the table. Changes that arrive later may repeat
+    /// what the table already had, which is harmless.
     pub fn take_overflow(&self) -> bool {
         self.overflowed.swap(false, Ordering::SeqCst)
     }

@@ -1,9 +1,9 @@
 //! [`Mailbox`], the queues from the apply thread to one net thread. The apply thread executes committed Raft entries; a
-//! net thread serves client connections. Each net thread has one mailbox, in which it receives the replies to the
-//! writes that it has proposed, and the events for its watchers.
+//! net thread serves client connections. Each net thread has one mailbox. The mailbox receives the events for that
+//! thread's watchers, and the replies to the commands (replicated write requests) that the thread has proposed.
 //!
-//! The queues are lock-free, so the apply thread never waits. After each write to the database (a write batch), it adds
-//! all replies and events and then wakes the net thread once.
+//! The queues are lock-free, so the apply thread never waits. After each write to the database (a write batch), the
+//! apply thread adds all replies and events and then wakes the net thread once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -17,8 +17,9 @@ use crate::budget::Share;
 use crate::error::Error;
 use crate::request::Reply;
 
-/// The events of one write batch, which has created the revisions `first_revision..=last_revision`. The events are in
-/// order, and include the previous key-value pair if there was one.
+/// An applied batch: the events of one write batch. That write batch has created the revisions
+/// `first_revision..=last_revision`. The events are in order. Each event includes the previous key-value pair if there
+/// was one.
 #[derive(Debug)]
 pub struct AppliedBatch {
     pub first_revision: i64,
@@ -29,14 +30,14 @@ pub struct AppliedBatch {
 }
 
 /// The result of applying one command (a replicated write request). The header of the reply has only the revision; the
-/// net thread fills in the rest.
+/// net thread fills in the other header fields.
 pub type CommandResult = Result<Reply, Error>;
 
 /// The result of one command, together with the memory that is reserved for it.
 pub struct Answer {
     pub result: CommandResult,
-    /// For a large reply, its reservation in the memory budget for replies. It is released when the caller takes the
-    /// reply.
+    /// The memory that a large reply has reserved from the member's budget for replies. Dropping the share releases
+    /// that memory.
     pub share: Option<Share>,
 }
 
@@ -54,8 +55,8 @@ pub struct BatchReplies {
     pub results: Result<Vec<Answer>, Error>,
 }
 
-/// The return address of a command batch. Raft keeps it while the batch is replicated. It then passes it to the apply
-/// thread with the committed entry, or uses it to report a failure.
+/// The return address of a command batch. Raft keeps the address while the batch is replicated. Raft then passes the
+/// address to the apply thread with the committed entry, or reports a failure to the address.
 pub struct ReplyTo {
     pub mailbox: Arc<Mailbox>,
     /// The sequence number that the net thread gave the batch.
@@ -74,8 +75,8 @@ impl Waiter for ReplyTo {
     }
 }
 
-/// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the errors of batches
-/// that have failed.
+/// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the errors of command
+/// batches that have failed.
 pub struct Mailbox {
     replies: SegQueue<BatchReplies>,
     applied: SegQueue<Arc<AppliedBatch>>,
@@ -116,8 +117,8 @@ impl Mailbox {
     }
 
     /// Called by the apply thread, once readers can see the new revisions: queues the events if the net thread has
-    /// watchers. Returns whether to wake the net thread. If the queue is full, the batch is skipped, and the net thread
-    /// reads its events from the history on disk.
+    /// watchers. Returns whether to wake the net thread. If the queue is full, the events are left out, and the net
+    /// thread reads them from the history on disk.
     pub fn push_applied(&self, batch: &Arc<AppliedBatch>) -> bool {
         // If apply does not see the flag of `set_wants_events` yet, the thread sees the published revision afterwards.
         if !self.wants_events.load(Ordering::SeqCst) {
@@ -132,8 +133,8 @@ impl Mailbox {
     }
 
     /// Called by the apply thread, once readers can see the new revisions: records that the events up to
-    /// `last_revision` were not queued, so the net thread must read them from the history on disk. Returns true if it
-    /// has watchers and must be woken.
+    /// `last_revision` were not queued, so the net thread must read them from the history on disk. Returns true if the
+    /// net thread has watchers and must be woken.
     pub fn leave_out(&self, last_revision: i64) -> bool {
         if !self.wants_events.load(Ordering::SeqCst) {
             return false;
@@ -158,20 +159,20 @@ impl Mailbox {
         self.wake.notify_one();
     }
 
-    /// Called by the net thread: sets whether it has watchers. After setting it, the thread must load the current
-    /// revision, because the events up to that revision may not have been queued.
+    /// Called by the net thread: sets whether that thread has watchers. After setting the flag, the thread must load
+    /// the current revision, because the events up to that revision may not have been queued.
     pub fn set_wants_events(&self, want: bool) {
         self.wants_events.store(want, Ordering::SeqCst);
     }
 
-    /// Called by the net thread: sets whether reads wait for an applied index. After setting it, the thread must load
-    /// the applied index again, because an earlier change does not wake it.
+    /// Called by the net thread: sets whether reads wait for an applied index. After setting the flag, the thread must
+    /// load the applied index again, because an earlier change of the index does not wake the thread.
     pub fn set_wants_applied(&self, want: bool) {
         self.wants_applied.store(want, Ordering::SeqCst);
     }
 
-    /// Called by the net thread: records that the callers of all command batches with a number below `batch` have
-    /// stopped waiting. Raft then drops those batches if it has not proposed them yet.
+    /// Called by the net thread: records that no client is waiting for any command batch with a number below `batch`.
+    /// Raft then drops those batches if they are still waiting to be appended to the log or sent to the leader.
     pub fn give_up_before(&self, batch: u64) {
         self.first_awaited.store(batch, Ordering::Relaxed);
     }
@@ -194,13 +195,13 @@ impl Mailbox {
     }
 
     /// Called by the net thread, after it has taken all applied batches. Returns the last revision whose events were
-    /// skipped instead of queued, or 0 if none were. The thread must read the history on disk up to that revision.
+    /// left out of the queue, or 0 if none were. The thread must read the history on disk up to that revision.
     pub fn left_out(&self) -> i64 {
         self.left_out.load(Ordering::Acquire)
     }
 
-    /// Called by the net thread: waits until [`Self::wake`] is called. Returns at once if it was called since the last
-    /// wait.
+    /// Called by the net thread: waits until [`Self::wake`] is called. Returns at once if `wake` was called since the
+    /// last wait.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }

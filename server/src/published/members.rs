@@ -1,5 +1,5 @@
-//! The list of the cluster's members. The thread that applies Raft entries builds it from Raft's membership and from
-//! the names and URLs that members have announced. Other threads read it as an immutable value from
+//! The list of the cluster's members. The thread that applies Raft entries builds the list from Raft's membership and
+//! from the names and URLs that members have announced. Other threads read the list as an immutable value from
 //! `Published::members`.
 
 use std::collections::BTreeSet;
@@ -10,12 +10,12 @@ use daymark_storage::LogId;
 /// The members of the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MemberList {
-    /// The current members, ordered by id. A member that was added as a voter is not marked as a learner, even while it
-    /// is still catching up and has no vote.
+    /// The current members, ordered by id. A member that was added as a voter has no vote in Raft until it has caught
+    /// up. This list does not mark such a member as a learner.
     pub members: Vec<pb::Member>,
-    /// Ids of removed members, which are never used again.
+    /// The ids of removed members. These ids are never used again.
     pub removed: BTreeSet<u64>,
-    /// The log id of the Raft membership that this list was built from; `None` before the first one is applied.
+    /// The log id of the Raft membership that this list was built from; `None` before the first membership is applied.
     pub based_on: Option<LogId>,
 }
 
@@ -26,7 +26,8 @@ impl MemberList {
     }
 }
 
-/// Returns the name of a member, or its id in hexadecimal if it has no name because it has never started.
+/// Returns the name of a member. A member that has never started has no name, so the result is then its id in
+/// hexadecimal.
 pub fn name(member: &pb::Member) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }

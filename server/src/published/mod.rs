@@ -1,4 +1,4 @@
-//! [`Published`], the state of a member that all its threads can read.
+//! [`Published`], the state that all threads of a member can read.
 //!
 //! The apply thread executes committed log entries. It then publishes the results here, that is, makes them visible to
 //! other threads: the keyspace, the applied index, alarms, members, users and changes of leases. The net threads, which
@@ -47,7 +47,7 @@ pub enum DiskSpace {
     /// Writes that add data are refused; deletes are served.
     Low = 1,
     /// Deletes are refused, too, and leases do not expire, because both add to the history on disk. Reads, lease
-    /// renewals and compactions are served.
+    /// renewals and compactions of the history are served.
     Exhausted = 2,
 }
 
@@ -61,7 +61,7 @@ impl DiskSpace {
     }
 }
 
-/// The state of one member that all its threads share. The apply thread writes most of it.
+/// The state that all threads of one member share. The apply thread writes most of it.
 pub struct Published {
     /// The keys and their history, for reading.
     pub keyspace: Arc<Keyspace>,
@@ -75,7 +75,7 @@ pub struct Published {
     /// It is stored after them.
     applied_index: AtomicU64,
     applied_term: AtomicU64,
-    /// Bytes of the commands that were applied since the start.
+    /// Bytes of the commands that were applied since this member started.
     applied_bytes: AtomicU64,
     /// A [`DiskSpace`].
     disk_space: AtomicU8,
@@ -91,9 +91,9 @@ pub struct Published {
     pub size: DataSize,
     /// Whether the member is busy or idle. Periodic work slows down while it is idle.
     pub activity: Activity,
-    /// Facts about problems at the start, which `daymark status` reads through metrics.
+    /// Facts that show why a cluster does not form. `daymark status` reads them through metrics.
     pub diagnosis: Diagnosis,
-    /// Counts of the applied commands, for metrics.
+    /// Counts of the applied commands (replicated write requests), for metrics.
     pub counters: AppliedCounters,
     /// Counts of commands that timed out and of failed or slow read indexes, for metrics.
     pub failures: FailureCounters,
@@ -101,12 +101,13 @@ pub struct Published {
     pub durations: MemberDurations,
     /// Results of requests to promote learners, for metrics.
     pub promotions: PromotionCounters,
-    /// Changes of leases, for the lessor, which tracks when leases expire.
+    /// Changes of leases, for the lessor. The lessor is the component that tracks when leases expire.
     pub leases: LeaseFeed,
-    /// Notified whenever a bookmark (a named position from which a watch resumes) may have been deleted, or lost
-    /// because it lagged too far. The streams that read from bookmarks then check theirs.
+    /// Notified whenever a bookmark may have ended. A bookmark is a named position from which a watch resumes. It ends
+    /// when it is deleted or lags too far. After a notification, each stream that reads from a bookmark checks whether
+    /// its bookmark has ended.
     pub bookmark_ended: watch::Sender<()>,
-    /// The key ranges whose events are copied for bookmarks.
+    /// The key ranges that have a journal. A journal is a stored copy of the events of a range, kept for bookmarks.
     pub journals: ArcSwap<JournalRanges>,
     /// Active alarms, ordered by member and type.
     pub alarms: ArcSwap<Vec<pb::AlarmMember>>,
@@ -187,8 +188,8 @@ impl Published {
         self.is_learner.store(is_learner, Ordering::Release);
     }
 
-    /// Sets the members that are known at the start. They supply names and URLs until the replicated member list
-    /// contains them.
+    /// Sets the members that are known at the start. Until the replicated member list contains a member, its name and
+    /// URLs come from these initial members.
     pub fn set_initial_members(&self, members: Vec<pb::Member>) {
         self.initial_members.store(Arc::new(members));
     }
@@ -232,15 +233,15 @@ impl Published {
         list.members.iter().chain(before.iter().filter(is_new)).cloned().collect()
     }
 
-    /// The name of a member, from the list or the initial configuration.
+    /// The name of a member, from the replicated list or else from the initial members.
     pub fn member_name(&self, id: u64) -> Option<String> {
         let (list, before) = (self.members.load(), self.initial_members.load());
         let found = list.get(id).or_else(|| before.iter().find(|member| member.id == id));
         found.map(|member| member.name.clone())
     }
 
-    /// The term of the entry at [`Published::applied_index`]. Once it is the current term, everything that earlier
-    /// leaders have committed is visible here.
+    /// The term of the entry at [`Published::applied_index`]. Once that term is the current term, everything that
+    /// earlier leaders have committed is visible here.
     pub fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::Acquire)
     }
@@ -255,13 +256,13 @@ impl Published {
         DiskSpace::from_u8(self.disk_space.swap(disk_space as u8, Ordering::Relaxed))
     }
 
-    /// Free space on the volume of the data when it was last measured; `u64::MAX` if it is not known.
+    /// The free space on the volume of the data, as last measured; `u64::MAX` if the free space is not known.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// The free space above the reserve that must always stay free. Deletes and RocksDB's compactions may use this
-    /// much.
+    /// The free space on the volume of the data, minus a reserve that must always stay free. Deletes and RocksDB's
+    /// compactions may use this much.
     pub fn spare_bytes(&self) -> u64 {
         self.free_bytes().saturating_sub(limits::disk_reserves(self.volume_bytes()).1)
     }
@@ -297,14 +298,14 @@ impl Published {
         self.log_free_bytes.store(free_bytes, Ordering::Relaxed);
     }
 
-    /// Whether there is enough disk space for a merge (a compaction of RocksDB's files), which writes new files before
-    /// it removes the old ones.
+    /// Whether there is enough disk space for a merge (a RocksDB compaction). A merge needs space because it writes new
+    /// files before it removes the old ones.
     pub fn has_space_to_merge(&self) -> bool {
         let merge_bytes = self.size.bytes(&self.keyspace).min(limits::MERGE_BYTES_MAX);
         self.spare_bytes() >= merge_bytes
     }
 
-    /// Bytes of the commands that were applied since the start.
+    /// Bytes of the commands that were applied since this member started.
     pub fn applied_bytes(&self) -> u64 {
         self.applied_bytes.load(Ordering::Relaxed)
     }

@@ -1,9 +1,9 @@
 //! The read path. Services use a [`Reader`] to answer `Range` requests and read-only transactions from this member's
 //! copy of the data. Permissions are checked elsewhere.
 //!
-//! A linearizable read first waits for a read barrier: it gets a read index from Raft, and waits until this member has
-//! applied that index. The read is then tried on the net thread, the thread that serves the client's connection. If it
-//! takes too long there, it starts again on a thread [`Pool`].
+//! A linearizable read first waits for a read barrier. That means that the reader gets a read index from Raft, and
+//! waits until this member has applied that index. The read is then tried on the net thread, the thread that serves the
+//! client's connection. If the read takes too long there, it starts again on a [`Pool`] of threads.
 //!
 //! ```text
 //! read barrier -> view of the current revision -> scan on the net thread -> if too long, scan on the pool
@@ -29,9 +29,11 @@ use crate::pool::Pool;
 use crate::published::Published;
 use scan::{Long, Short};
 
-/// The access of one net thread to the member's state: it reads keys, waits for read barriers and builds headers.
+/// Gives one net thread access to the member's state. A reader reads keys, waits for read barriers and builds response
+/// headers.
 pub struct Reader {
-    /// The state that the apply thread makes available to other threads: keyspace, users, members and applied index.
+    /// The keyspace, users, members and applied index. The apply thread, which executes committed Raft entries, shares
+    /// this state with the other threads.
     pub published: Arc<Published>,
     pub raft: Handle,
     pub settings: Arc<Settings>,
@@ -77,8 +79,8 @@ impl Reader {
         self.raft.read_barrier_now().is_some() || self.raft.status().leader.is_some()
     }
 
-    /// Waits until this member has applied every write that any member acknowledged before this call. A read after it
-    /// is linearizable. Fails if there is no leader or the request timeout passes.
+    /// Waits until this member has applied every write that any member acknowledged before this call. A read that
+    /// follows this wait is linearizable. Fails if there is no leader or the request timeout passes.
     pub async fn read_barrier(&self) -> Result<(), Error> {
         // If the leader is the only voter, it can name the read index at once.
         let index = self.raft.read_barrier_now();
@@ -127,7 +129,7 @@ impl Reader {
     }
 
     /// Wakes the tasks in [`Reader::wait_applied`] whose index has been applied. The event loop of the net thread calls
-    /// this when the apply thread has notified it.
+    /// this method after a notification from the apply thread.
     pub fn wake_applied(&self) {
         let mut waiting = self.waiting.borrow_mut();
         if waiting.is_empty() {
@@ -141,16 +143,17 @@ impl Reader {
     }
 
     /// Waits until this member has caught up after its start. As leader, it must have applied what was in its log when
-    /// it began to lead. As follower, it must have applied what the leader had committed. A member that served clients
-    /// without this wait could return older data than it did before its restart.
+    /// it began to lead. As follower, it must have applied what the leader had committed. Without this wait, a
+    /// restarted member could return older data than it returned before the restart.
     pub async fn wait_joined(&self) -> Result<(), Error> {
         let index = self.raft.wait_ready().await?;
         self.wait_applied(index).await;
         Ok(())
     }
 
-    /// Waits for a read barrier, confirms that this member was the leader throughout, and returns its term. Fails with
-    /// [`Error::NotPrimaryLessor`] if the member does not lead or cannot confirm it.
+    /// Waits for a read barrier, confirms that this member was the leader throughout, and returns the Raft term. Fails
+    /// with [`Error::NotPrimaryLessor`] if the member does not lead or cannot confirm its leadership. That error is
+    /// etcd's answer to a lease request that only the leader can serve.
     pub async fn confirm_leadership(&self) -> Result<u64, Error> {
         if self.raft.read_barrier_now().is_some() {
             self.read_barrier().await?;
@@ -206,8 +209,9 @@ impl Reader {
         .await
     }
 
-    /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, it retries a
-    /// few times with a new view, because a client that asks for the current state does not expect `Compacted`.
+    /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, this method
+    /// retries a few times with a new view, because a client that asks for the current state does not expect
+    /// `Compacted`.
     pub async fn at_current_revision<T>(&self, read: impl AsyncFn(ReadTxn) -> Result<T, Error>) -> Result<T, Error> {
         let mut tries_left = limits::READ_TRIES_MAX;
         loop {
@@ -220,8 +224,8 @@ impl Reader {
         }
     }
 
-    /// Returns a view of `revision`, or `now` itself if `revision` is 0 or less. Fails if the revision is compacted or
-    /// later than that of `now`.
+    /// Returns a view of `revision`. `now` is a view of the current revision, and is returned if `revision` is 0 or
+    /// less. Fails if `revision` is compacted or later than the revision of `now`.
     pub fn view_at(&self, now: ReadTxn, revision: i64) -> Result<ReadTxn, Error> {
         match revision {
             ..=0 => Ok(now),

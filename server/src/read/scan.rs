@@ -1,9 +1,9 @@
-//! Runs `Range` requests and read-only transactions within limits on time and memory.
+//! Runs `Range` requests and read-only transactions within bounds on time and memory.
 //!
-//! The [`Reader`](super::Reader) first calls [`range`] or [`txn`] with [`Short`] bounds on the net thread, which serves
-//! the client's connection and many others. If the read exceeds them, the reader repeats it on a thread pool with
-//! [`Long`] bounds. Permissions and the read barrier are handled before that. [`rehearse`] measures the reads of a
-//! transaction that writes.
+//! The [`Reader`](super::Reader) first calls [`range`] or [`txn`] with [`Short`] bounds on the net thread. That thread
+//! serves the client's connection and many other connections. If the read exceeds the bounds, the reader repeats the
+//! read on a thread pool with [`Long`] bounds. The functions here neither check permissions nor wait for Raft's read
+//! index. [`rehearse`] measures the reads of a transaction that writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,22 +26,23 @@ use crate::query::{self, LongReads, Meter, View};
 /// may contain many tombstones.
 const SHORT_TXN_RANGES_MAX: usize = 4;
 
-/// The limits of one read: the [`Meter`] limits the size of the response, and `limit` the work in the keyspace.
+/// The bounds of one read. The [`Meter`] restricts the size of the response. The method `limit` restricts the work in
+/// the keyspace.
 pub trait Bounds: Meter {
     /// Returns `view`, set up so that its reads stop when they exceed these bounds.
     fn limit(&self, view: ReadTxn) -> ReadTxn;
 }
 
-/// The bounds for a read on a net thread, where it delays all other calls of that thread. A read that takes more than
-/// about a millisecond fails with [`Error::ReadTooLong`].
+/// The bounds for a read on a net thread. Such a read delays all other calls on that thread. A read that takes more
+/// than about a millisecond fails with [`Error::ReadTooLong`].
 pub struct Short {
     pieces_left: usize,
     bytes_left: usize,
 }
 
 impl Short {
-    /// Creates bounds that allow `pieces` reads of the keyspace. A request needs at least one for each range and each
-    /// compare.
+    /// Creates bounds that allow `pieces` accesses to the keyspace. A request needs at least one access for each range
+    /// and each compare.
     pub fn new(pieces: usize) -> Self {
         Self { pieces_left: pieces, bytes_left: limits::RANGE_INLINE_BYTES_MAX }
     }
@@ -70,8 +71,8 @@ impl Meter for Short {
     }
 }
 
-/// The bounds for a read on the thread pool. It may take any time, but it stops soon after its caller has gone, and the
-/// size of its response is limited.
+/// The bounds for a read on the thread pool. Such a read has no time limit, but it stops soon after the client has
+/// stopped waiting. The size of the response is limited.
 pub struct Long<'a> {
     /// Tells whether the client still waits for the response.
     pub caller: &'a CancelCheck,
@@ -79,7 +80,7 @@ pub struct Long<'a> {
     pub share: Share,
     /// The encoded size of the key-value pairs in the response so far.
     pub bytes: usize,
-    /// The limit for `bytes`. Above it, the read fails with [`Error::ResponseTooLarge`].
+    /// The limit for `bytes`. Above this limit, the read fails with [`Error::ResponseTooLarge`].
     pub bytes_max: usize,
 }
 
@@ -114,8 +115,8 @@ pub fn range(view: &ReadTxn, request: &pb::RangeRequest, bounds: &mut impl Bound
     query::range_in_pieces(&mut bounds.limit(view.clone()), request, bounds)
 }
 
-/// Whether a read-only transaction is worth trying with [`Short`] bounds: it compares only single keys, and reads only
-/// a few key ranges.
+/// Whether a read-only transaction is worth trying with [`Short`] bounds. That is the case if the transaction compares
+/// only single keys and reads only a few key ranges.
 pub fn may_be_short(request: &pb::TxnRequest) -> bool {
     let ranges = |ops: &[pb::RequestOp]| ranges(ops).filter(|range| !range.range_end.is_empty()).count();
     request.compare.iter().all(|compare| compare.range_end.is_empty())
@@ -155,8 +156,9 @@ fn ranges(ops: &[pb::RequestOp]) -> impl Iterator<Item = &pb::RangeRequest> {
     ops.iter().filter_map(|op| if let Some(Op::RequestRange(range)) = &op.request { Some(range) } else { None })
 }
 
-/// Tries out the long reads of a transaction that writes, before the transaction is proposed. Once it is committed,
-/// every member must run these reads to their end while all other writes wait.
+/// Tries out the long reads of a transaction that writes, before the transaction is proposed. The long reads are those
+/// that cover a key range or an earlier revision. Once the transaction is committed, every member must run these reads
+/// to their end while all other writes wait.
 ///
 /// Fails with [`Error::ReadTooLong`] if the reads take more than `steps_max` steps. A step is roughly one record
 /// visited, see [`limits::TXN_READ_STEPS_MAX`]. The results count against the memory budget `answers` and are

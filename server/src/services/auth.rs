@@ -1,9 +1,9 @@
-//! etcd's Auth service: logins, and the management of users and roles. The front end, through which every request
-//! passes, authorizes a request and hands it to [`Auth::answer`]. Queries are answered from this member's table of
-//! users, and changes are proposed to Raft.
+//! etcd's Auth service: logins, and the management of users and roles. Every client request first passes through the
+//! front end (`Frontend`). The front end authorizes an Auth request and hands it to [`Auth::answer`]. That method
+//! answers queries from this member's table of users and roles, and proposes changes to Raft.
 //!
-//! Passwords are hashed and tokens are chosen here, before the change is proposed. So the log contains no passwords,
-//! and applying the change needs no clock, no random numbers and little time.
+//! This service hashes passwords and chooses login tokens before it proposes a change. So the log contains no
+//! passwords. Applying a change is quick, and needs neither a clock nor random numbers.
 
 use std::rc::Rc;
 use std::time::SystemTime;
@@ -27,8 +27,8 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Answers any request of the Auth service. `who` is the caller, whom the front end has already authorized. It is
-    /// `None` for a login, and while authentication is disabled.
+    /// Answers any request of the Auth service. `who` is the caller, whom the front end has already authorized. `who`
+    /// is `None` for a login, and while authentication is disabled.
     pub async fn answer(&self, who: Option<Identity>, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate(request) => self.authenticate(request).await.map(Reply::Authenticate),

@@ -1,10 +1,10 @@
 //! The unary methods of the Bookmarks service, which is Daymark's extension of etcd's API. A bookmark is a named,
-//! replicated position in the events of a key range. The cluster keeps the events after it in spite of compactions, so
-//! a client can always resume its watch there, unless the bookmark is *lost*: it has fallen further behind than its
-//! maximum lag allows.
+//! replicated position in the events of a key range. The cluster keeps the events after that position in spite of
+//! compactions, so a client can resume its watch there. Each bookmark has a maximum lag, which limits how far it may
+//! fall behind the newest event. A bookmark that exceeds its maximum lag is *lost*, and no watch can resume from it.
 //!
-//! The front end, which authorizes every request, calls [`Bookmarks`]. `Watch` is in
-//! [`bookmark_watch`](super::bookmark_watch).
+//! The front end (`Frontend`) is the layer that authorizes every client request. It then calls [`Bookmarks`]. The
+//! streaming method `Watch` is in [`bookmark_watch`](super::bookmark_watch).
 
 use std::rc::Rc;
 
@@ -30,12 +30,13 @@ const LAG_BYTES_DEFAULT: i64 = 256 << 20;
 /// Creates, advances, deletes and lists bookmarks. Each net thread (a thread that serves client connections) has its
 /// own instance.
 ///
-/// A member of a version without bookmarks stops when it has to apply any bookmark command (a change in the Raft log),
-/// even one that would fail. So a command is proposed only if the cluster has had a bookmark, or if all members have
-/// just answered that they support bookmarks.
+/// Each change of a bookmark is a command in the Raft log. Older versions of Daymark do not support bookmarks. A member
+/// that runs such a version stops at any bookmark command, even at a command that would fail. So this service proposes
+/// a command only if the cluster has already had a bookmark, or if all members have just confirmed that they support
+/// bookmarks.
 ///
-/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
-/// authentication is disabled.
+/// The methods take the user whom the front end has authorized, in a parameter named `caller` or `identity`. That
+/// parameter is `None` while authentication is disabled.
 pub struct Bookmarks {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
@@ -43,7 +44,7 @@ pub struct Bookmarks {
 
 impl Bookmarks {
     /// Creates a bookmark, or updates the existing one of that name. The first bookmark of a cluster is refused unless
-    /// all members are running in a version that supports bookmarks.
+    /// all members are running and support bookmarks.
     pub async fn create(&self, identity: Option<Identity>, mut request: pb::CreateRequest) -> Result<Reply, Error> {
         let max_lag = request.max_lag.get_or_insert_default();
         if max_lag.bytes == 0 {
@@ -55,7 +56,8 @@ impl Bookmarks {
         self.proposer.propose(Kind::BookmarkCreate, identity, &request).await
     }
 
-    /// Advances a bookmark past the events up to a revision, which the client has handled.
+    /// Advances a bookmark to the revision in the request. With this call, the client confirms that it has handled all
+    /// events up to that revision.
     pub async fn advance(&self, identity: Option<Identity>, request: &pb::AdvanceRequest) -> Result<Reply, Error> {
         if !self.was_any_created().await? {
             return Err(Error::BookmarkNotFound);
@@ -99,8 +101,8 @@ impl Bookmarks {
         if answers.into_iter().all(knows) { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
     }
 
-    /// Returns the bookmark that the request names or, without a name, all bookmarks that the caller may use. The
-    /// result is linearizable, because the front end has already waited for the read index.
+    /// Returns the bookmark that the request names. If the request has no name, returns all bookmarks that the caller
+    /// may use. The result is linearizable, because the front end has already waited for the read index.
     pub async fn list(&self, caller: Option<&Identity>, request: &pb::ListRequest) -> Result<pb::ListResponse, Error> {
         let mut bookmarks = Vec::new();
         if request.name.is_empty() {

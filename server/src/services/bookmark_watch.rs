@@ -1,9 +1,11 @@
 //! The `Watch` method of the Bookmarks service, Daymark's extension of etcd's API. A bookmark is a named, replicated
 //! position in the events of a key range. A call sends the events after that position, and advances the bookmark as the
-//! client acknowledges them. The front end passes each call to [`BookmarkWatches::serve`].
+//! client acknowledges them. The front end (`Frontend`), which routes client requests to the services, passes each call
+//! to [`BookmarkWatches::serve`].
 //!
-//! Past events come, a page at a time, from the bookmark's journal: a stored copy of the events of its range, which
-//! compactions do not touch. Live events come from the watch [`Engine`], which also serves ordinary watches.
+//! Past events come from the bookmark's journal, a page (a run of consecutive events) at a time. The journal is a
+//! stored copy of the events of the bookmark's key range. Compactions do not touch the journal. Live events come from
+//! the watch [`Engine`], which also serves ordinary watches.
 //!
 //! ```text
 //!   journal pages, on the thread pool  ->  the last page, on this thread  ->  live events from the engine
@@ -11,7 +13,8 @@
 //!               `------------------------- the client has fallen behind ----------------'
 //! ```
 //!
-//! The call registers with the engine and then reads the last page without yielding, so it misses no event in between.
+//! The call registers with the engine and then reads the last page. It does not yield between these two steps, so no
+//! event is missed between the journal and the live events.
 
 use std::cell::RefCell;
 use std::future::pending;
@@ -67,9 +70,9 @@ impl BookmarkWatches {
         Self { reader, engine, pool, reads: Semaphore::new(READS_MAX) }
     }
 
-    /// Serves one call: reads the start request and the acknowledgements from `requests`, and pushes events into
-    /// `sink`. It keeps sending after the client has closed its side of the stream. It looks up and advances the
-    /// bookmark through `executor`, which checks the client's permissions.
+    /// Serves one call. The first message in `requests` names the bookmark, and the later messages acknowledge events.
+    /// This method pushes events into `sink`, even after the client has closed its side of the stream. The bookmark is
+    /// looked up and advanced through `executor`, which checks the client's permissions.
     pub async fn serve(
         &self,
         executor: &dyn Execute,

@@ -1,9 +1,10 @@
-//! etcd's Cluster service: lists, adds, removes, promotes and updates members. The front end calls [`Cluster`] after it
-//! has authorized a request.
+//! etcd's Cluster service: lists, adds, removes, promotes and updates members. The front end (`Frontend`) is the layer
+//! that validates and authorizes every client request. It then calls [`Cluster`].
 //!
-//! Any member accepts a request to add, remove or promote a member, and forwards it to the leader, whose side is in
-//! [`reconfigure`](super::reconfigure). The member answers after it has applied the change itself. An update of peer
-//! URLs is proposed to Raft like an ordinary write.
+//! Any member accepts a request to add, remove or promote a member, and forwards the request to the leader. The
+//! leader's code is in [`reconfigure`](super::reconfigure). The member that accepted the request answers once it has
+//! applied the change, unless the change removes that member. An update of peer URLs is proposed to Raft like an
+//! ordinary write.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,13 +25,13 @@ use crate::request::Reply;
 
 /// The Cluster service. Each net thread (a thread that serves client connections) has its own instance.
 ///
-/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
-/// authentication is disabled.
+/// The methods take the user whom the front end has authorized, in a parameter named `caller` or `identity`. That
+/// parameter is `None` while authentication is disabled.
 pub struct Cluster {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
-    /// The lock that the leader holds during a membership change, so that it makes one at a time. All net threads share
-    /// it.
+    /// The lock that the leader holds during a membership change, so that only one change runs at a time. All net
+    /// threads share this lock.
     pub changes: Arc<Mutex<()>>,
 }
 

@@ -1,6 +1,6 @@
-//! The member's side of corruption checks, which compare hashes of the keyspace between members. This file computes
-//! this member's hash on request, runs the check at startup (feature gate `InitialCorruptCheck`), and connects the
-//! leader's periodic checks to the running member through [`CheckedCluster`].
+//! Corruption checks compare hashes of the keyspace between members. This file computes this member's hash on request,
+//! and runs the check at startup (feature gate `InitialCorruptCheck`). The leader also runs periodic checks, which use
+//! [`CheckedCluster`] to get the members' hashes and to raise alarms.
 //!
 //! A member can get its hash in two ways. The kept hash ([`HashSource::Kept`]) is updated by every write, so it is
 //! cheap to get. The hash of all records ([`HashSource::Records`]) is computed by reading the whole keyspace. The two
@@ -30,7 +30,7 @@ use crate::peers::{HashSource, MemberHash, PeerReply, PeerRequest, ask_member};
 
 impl Maintenance {
     /// Returns the hash of this member's keyspace at `revision`; 0 means the current one. `source` selects the kept
-    /// hash or the hash of all records. If this member has not reached the revision yet, it waits a moment for it.
+    /// hash or the hash of all records. This method waits briefly if the member has not reached `revision` yet.
     pub(crate) async fn member_hash(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error> {
         let keyspace = self.reader.published.keyspace.clone();
         let give_up = Instant::now() + limits::HASH_WAIT;
@@ -59,20 +59,22 @@ impl Maintenance {
     }
 }
 
-/// Computes the hash of all records of this member, checks that it equals the kept hash, and returns it. The error is a
-/// text for the operator. No log entry may be applied meanwhile: a compaction could remove records that are still to be
-/// read.
+/// Computes and returns the hash of all records of this member. Fails if that hash differs from the kept hash. The
+/// error is a text for the operator. No log entry may be applied during this call: a compaction could remove records
+/// that are still to be read.
 pub(crate) fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, String> {
     hash::verify(keyspace, 0).map_err(|error| format!("this member's records cannot be read: {error}"))
 }
 
-/// Compares `own`, the result of [`hash_at_start`], with the kept hashes of the other members at the same revision. The
-/// member may serve clients if no other member differs, or if a majority agrees with it. Otherwise the error explains
-/// the mismatch to the operator. `timeout` limits each round of questions.
+/// Compares `own`, the result of [`hash_at_start`], with the kept hashes of the other members at the same revision.
+/// This member may serve clients if no other member reports a different hash, or if a majority of the voters have the
+/// same hash as this member. Otherwise the error explains the mismatch to the operator. `timeout` limits each round of
+/// requests for the hashes.
 ///
-/// If a member differs, this member keeps asking those that have not answered, for up to
-/// [`limits::HASH_MAJORITY_WAIT`]. They may be starting, too, and cannot answer until their own `hash_at_start` has
-/// ended. This member answers their questions meanwhile, so members that start together can find a majority.
+/// If another member reports a different hash, this member keeps asking the members that have not answered, for up to
+/// [`limits::HASH_MAJORITY_WAIT`]. Those members may be starting, too, and cannot answer until their own
+/// `hash_at_start` has ended. This member answers their requests for its hash meanwhile, so members that start together
+/// can find a majority.
 pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: Duration) -> Result<(), String> {
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
     let status = raft.status();

@@ -1,9 +1,10 @@
 //! etcd's Election service: `Campaign`, `Proclaim`, `Resign`, `Leader` and `Observe`. It elects a leader among clients,
-//! and has nothing to do with Raft's elections. Each candidate is a key under the name of the election, see [`queue`].
-//! The candidate with the oldest key is the leader, and may change the value of that key.
+//! and has nothing to do with Raft's elections. Each candidate is a key with the name of the election as its prefix.
+//! The keys of one election form a [`queue`]. `Queues` manages such queues, and this file adds the Election methods to
+//! that type. The candidate with the oldest key is the leader, and may change the value of that key.
 //!
-//! As in etcd, the service is a client of the KV and Lease services: each step is a request with the caller's identity.
-//! If such a request fails, the caller gets its error with the code `Unknown`.
+//! As in etcd, the service is a client of the KV and Lease services: it sends them requests with the caller's identity.
+//! If such a request fails, the caller gets the error of that request, with the gRPC code `Unknown`.
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
@@ -22,8 +23,8 @@ use crate::error::Error;
 use crate::request::{Context, Sink};
 
 impl Queues {
-    /// Adds the caller as a candidate and waits, without a timeout, until it is the leader. If the caller disconnects
-    /// first, its key is deleted, except in the cases that [`queue::Withdrawal`] lists.
+    /// Adds the caller as a candidate and waits, without a timeout, until the caller is the leader. If the caller
+    /// disconnects first, its key is deleted, except in the cases that [`queue::Withdrawal`] lists.
     pub async fn campaign(&self, context: &Context, request: CampaignRequest) -> Result<CampaignResponse, Error> {
         let CampaignRequest { name, lease, value } = request;
         let lease = self.session(context, lease).await?;
@@ -39,7 +40,7 @@ impl Queues {
         Ok(CampaignResponse { header: Some(entered.header), leader: Some(leader) })
     }
 
-    /// Changes the leader's value. Fails with [`Error::ElectionNotLeader`] if its key was deleted or replaced.
+    /// Changes the leader's value. Fails with [`Error::ElectionNotLeader`] if the leader's key was deleted or replaced.
     pub async fn proclaim(&self, context: &Context, request: ProclaimRequest) -> Result<ProclaimResponse, Error> {
         let leader = request.leader.ok_or(Error::LeaderMissing)?;
         let lease = self.session(context, leader.lease).await?;
@@ -63,7 +64,8 @@ impl Queues {
     }
 
     /// Reports the current leader and each value that it proclaims, until the caller goes away. When the key of that
-    /// leader is deleted, the call continues with the candidate that leads by then. Leaders in between are skipped.
+    /// leader is deleted, the call continues with the candidate that leads by then. A candidate that has gained and
+    /// lost the leadership in the meantime is not reported.
     pub async fn observe(&self, context: &Context, request: LeaderRequest, sink: &Sink) -> Result<(), Error> {
         let prefix = queue::prefix(&request.name);
         loop {

@@ -1,8 +1,9 @@
 //! A watch that the server opens for its own use. The Lock and Election services use it to wait for changes of keys.
 //!
-//! It opens a stream in the thread's watch [`Engine`] just as a client would, and decodes the responses. So delivery,
-//! catching up and compaction have only one implementation. It checks no permissions: the service must have checked
-//! that its client may read the range.
+//! Each thread that serves clients has a watch [`Engine`], which delivers events to watchers. An `InnerWatch` opens a
+//! stream in that engine just as a client would, and decodes the responses. So it needs no code of its own to deliver
+//! events, to read past events or to handle compactions. An `InnerWatch` checks no permissions: the calling service
+//! must have checked that the client may read the watched range.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -19,7 +20,7 @@ use crate::limits;
 use crate::request::{NextMessage, Sink};
 use crate::watch::{Engine, StreamId};
 
-/// A watch stream with a single watcher. Dropping it closes the stream.
+/// A watch stream with a single watcher. Dropping the `InnerWatch` closes the stream.
 pub struct InnerWatch {
     engine: Rc<RefCell<Engine>>,
     stream: StreamId,
@@ -37,7 +38,7 @@ impl InnerWatch {
     }
 
     /// Waits for the next response that has events. Returns `None` after the watch has ended, for example because its
-    /// history was compacted; the caller may then open a new one. Fails with [`Error::TooManyWatchers`] if the engine
+    /// history was compacted; the caller may then open a new watch. Fails with [`Error::TooManyWatchers`] if the engine
     /// refused to create the watcher.
     pub async fn next(&self) -> Result<Option<pb::WatchResponse>, Error> {
         while let Some(response) = self.take().await.and_then(|message| pb::WatchResponse::decode(message).ok()) {

@@ -1,11 +1,11 @@
-//! etcd's KV service: `Range`, `Put`, `DeleteRange`, `Txn` and `Compact`. The front end calls [`Kv`] after it has
-//! validated and authorized a request.
+//! etcd's KV service: `Range`, `Put`, `DeleteRange`, `Txn` and `Compact`. The front end (`Frontend`) is the layer that
+//! validates and authorizes every client request. It then calls [`Kv`].
 //!
 //! Reads are answered from this member's data, see [`crate::read`]. Writes are proposed to Raft and answered once they
-//! are applied. A committed write can no longer be refused for its cost, so the service checks two costs before it
-//! proposes one. The ranges and compares in a writing transaction must be quick to read, because all other writes wait
-//! for them. A large delete must fit into memory and on the disk, because applying it copies all deleted values into
-//! the history in one write batch.
+//! are applied. Every member must apply a committed write, whatever the cost. So the service makes two checks before it
+//! proposes a write. First, the ranges and compares in a writing transaction must be quick to read, because all other
+//! writes wait for them. Second, a large delete must fit into memory and on the disk. Applying a delete copies all
+//! deleted values into the stored history of old revisions, in one RocksDB write batch.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use crate::request::{Reply, Request};
 
 /// The KV service. Each net thread (a thread that serves client connections) has its own instance.
 ///
-/// The parameters `caller` and `identity` both hold the user whom the front end has authorized. They are `None` while
-/// authentication is disabled.
+/// The methods take the user whom the front end has authorized, in a parameter named `caller` or `identity`. That
+/// parameter is `None` while authentication is disabled.
 pub struct Kv {
     pub reader: Rc<Reader>,
     pub proposer: Rc<Proposer>,
-    /// Checks after a read that the permissions which allowed it have not changed meanwhile.
+    /// Checks after a read that the permissions which allowed the read have not changed meanwhile.
     pub access: Rc<Access>,
     /// Reserves the memory and disk space that large deletes need.
     pub deletes: Rc<Deletes>,
@@ -40,9 +40,9 @@ pub struct Kv {
 }
 
 impl Kv {
-    /// Answers a `Range`. If it is linearizable, the front end has already waited for a read barrier (ReadIndex). Fails
-    /// with [`Error::OldAuthRevision`] if users or permissions have changed since `caller` was authorized, because the
-    /// data may then be newer than the permissions that allowed the read.
+    /// Answers a `Range`. If the request is linearizable, the front end has already waited for a read barrier
+    /// (ReadIndex). Fails with [`Error::OldAuthRevision`] if users or permissions have changed since `caller` was
+    /// authorized, because the data may then be newer than the permissions that allowed the read.
     pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
         let response = self.reader.range(request).await?;
         self.access.confirm(caller.as_ref())?;
@@ -56,8 +56,8 @@ impl Kv {
         Ok(Reply::Txn(response))
     }
 
-    /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns its reply once this member has
-    /// applied it. Panics for any other request.
+    /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
+    /// applied the write. Panics for any other request.
     pub async fn write(&self, identity: Option<Identity>, request: Request) -> Result<Reply, Error> {
         if let Request::Txn(txn) = &request {
             let reads = LongReads::of(txn);
@@ -92,7 +92,8 @@ impl Kv {
         self.reader.pool.run(move |caller| scan::rehearse(&keyspace, &reads, steps_max, &answers, caller)).await
     }
 
-    /// Replicates a compaction. With `physical`, it also waits until the history is removed from the disk.
+    /// Replicates a compaction. If the request sets `physical`, this method also waits until the compacted history is
+    /// removed from the disk.
     pub async fn compact(&self, identity: Option<Identity>, request: pb::CompactionRequest) -> Result<Reply, Error> {
         let result = self.proposer.propose(Kind::Compact, identity, &request).await;
         // As in etcd, this includes a revision that was compacted before: its history may still be on the disk.
