@@ -11,7 +11,7 @@ use daymark_storage::LogId;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MemberList {
     /// The current members, ordered by id. A member that was added as a voter has no vote in Raft until it has caught
-    /// up. This list does not mark such a member as a learner.
+    /// up, but this list shows it as a voter from the start.
     pub members: Vec<pb::Member>,
     /// The ids of removed members. These ids are never used again.
     pub removed: BTreeSet<u64>,

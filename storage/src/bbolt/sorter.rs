@@ -2,8 +2,8 @@
 //! files, because etcd orders key-value pairs by revision and Daymark orders them by key.
 //!
 //! [`Sorter`] writes sorted batches of records (runs) to temporary files, and returns a [`Sorted`]. Each pass over the
-//! `Sorted` merges the runs. If disk space is short, a run holds only the beginning of each record, and the caller has
-//! to read the rest from the original data.
+//! `Sorted` merges the runs. The caller gives the sorter a disk budget. A run that exceeds it holds only the beginning
+//! of each record, and the caller has to read the rest from the original data.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -45,7 +45,7 @@ pub trait SortKey: Ord + Clone {
     fn encode(&self, out: &mut Vec<u8>);
     /// Reads what [`SortKey::encode`] has written.
     fn decode(bytes: &[u8]) -> Self;
-    /// Returns the bytes that the key owns on the heap. They count toward the sorter's memory limit.
+    /// Returns the number of bytes that the key owns on the heap. They count toward the sorter's memory limit.
     fn heap_bytes(&self) -> usize;
 }
 
@@ -132,8 +132,9 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         Ok(())
     }
 
-    /// Whether a new record of `bytes` bytes and the records that are still in memory fit together into the memory
-    /// limit or the remaining disk space. If not, the sorter might store only the beginning of these records.
+    /// Whether the sorter can take another record of `bytes` bytes without cutting it or the records in memory short.
+    /// That is so if all of them fit into what is left of the disk budget. Before the first run is written, it is also
+    /// enough that they fit into the memory limit.
     pub fn has_space_for(&self, bytes: usize) -> bool {
         let waiting = self.waiting_bytes() + bytes;
         (self.runs.is_empty() && waiting <= self.memory_bytes) || waiting as u64 <= self.space_bytes

@@ -7,9 +7,9 @@
 //! _etcd-server._tcp.example.org      SRV  0 0 2380 m1.example.org     http://m1.example.org:2380
 //! ```
 //!
-//! A member resolves the host of each record. The record is its own if the IP address and port match one of its peer
-//! URLs. The records have no member names. So the member names the other founders `0`, `1` and so on, until they have
-//! started and published their names.
+//! A member resolves the host of each record. It recognizes its own record by an IP address and port that match one
+//! of its peer URLs. The records have no member names. So the member names the other founders `0`, `1` and so on, until
+//! they have started and published their names.
 
 use std::net::SocketAddr;
 

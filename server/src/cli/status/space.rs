@@ -41,7 +41,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Whether the member that gave `report` refuses writes because its disk is full.
+/// Whether the member that gave `report` refuses writes for lack of disk space.
 pub fn is_disk_full(report: &Report) -> bool {
     report.metrics.value("daymark_disk_writes_refused") == Some(1.0)
         || report.status.iter().flat_map(|status| &status.errors).any(|error| error.contains("the disk is"))
