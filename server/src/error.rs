@@ -264,6 +264,8 @@ errors! {
     NoSpaceForSnapshot, ResourceExhausted, "daymark: the disk has not enough room to make a snapshot: free some, or back up with less history after a compaction";
     /// A defragmentation would fill the disk.
     NoSpaceToMerge, ResourceExhausted, "daymark: the disk has not enough room to defragment, which writes new files before it removes the old ones: free some";
+    /// A compaction with `physical` has to flush the database first, and the disk is too full for that.
+    NoSpaceToCompact, ResourceExhausted, "daymark: the revision is compacted, but the disk has not enough room to remove its history yet: free some";
 }
 
 impl From<TransferError> for Error {

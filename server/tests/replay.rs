@@ -326,7 +326,7 @@ fn check_replacement(commands: &[Generated], behind: usize, at: usize) -> Result
     follower.published.size.measure_uncompressed(&follower.published.keyspace).expect("measured");
     follower.applier.install(received).expect("installed");
     let keyspace = &follower.published.keyspace;
-    let bytes = keyspace.uncompressed_bytes().expect("known");
+    let bytes = keyspace.backend().uncompressed_bytes().expect("known");
     prop_assert!(follower.published.size.uncompressed_bytes(keyspace) >= bytes, "the old measurement is void");
     prop_assert_eq!(follower.published.applied_index(), at as u64 + 1);
     prop_assert_eq!(follower.applier.applied(), Applied { log_end: Some(0), ..ahead.applier.applied() });

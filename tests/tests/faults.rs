@@ -273,7 +273,8 @@ fn a_compaction_on_a_full_disk_does_not_stop_the_member() {
         let ballast = fill(&disk);
         wait_until_writes_are_refused(&server);
         client.kv().compact(20, false).await.expect("a compaction is accepted");
-        client.kv().compact(30, true).await.expect_err("the history cannot be removed yet");
+        let refusal = client.kv().compact(30, true).await.expect_err("the history cannot be removed yet");
+        assert!(refusal.to_string().contains("not enough room to remove its history"), "{refusal}");
         assert_eq!(client.kv().get("k000000").await.expect("reads go on").kvs.len(), 1);
 
         fs::remove_file(&ballast).expect("make room");

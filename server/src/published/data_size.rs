@@ -118,7 +118,7 @@ impl DataSize {
         let written_bytes = sample(&mut unflushed, keyspace);
         let unflushed_bytes = unflushed.bytes_behind(keyspace.durable_applied()?, written_bytes);
         self.steps_since_uncompressed.store(0, Ordering::Relaxed);
-        let bytes = keyspace.uncompressed_bytes()?.saturating_add(unflushed_bytes).min(UNKNOWN);
+        let bytes = keyspace.backend().uncompressed_bytes()?.saturating_add(unflushed_bytes).min(UNKNOWN);
         self.uncompressed_bytes.store(bytes as i64 - written_bytes as i64, Ordering::Release);
         Ok(())
     }

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use daymark_api::etcdserverpb as pb;
+use daymark_storage::StorageError;
 
 use crate::access::Access;
 use crate::command::{Identity, Kind};
@@ -100,7 +101,12 @@ impl Kv {
         if request.physical && matches!(result, Ok(_) | Err(Error::Compacted)) {
             let keyspace = self.reader.published.keyspace.clone();
             // A flush may take long and continues after the caller has gone. On the pool it would delay long reads.
-            self.compactions.run(move || Ok(keyspace.drop_history()?)).await?;
+            let drop_history = move || match keyspace.drop_history() {
+                // Any other storage error stops the member.
+                Err(StorageError::Full { .. }) => Err(Error::NoSpaceToCompact),
+                dropped => Ok(dropped?),
+            };
+            self.compactions.run(drop_history).await?;
         }
         result
     }

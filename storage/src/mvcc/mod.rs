@@ -326,11 +326,6 @@ impl Keyspace {
         size.on_disk_bytes.saturating_sub(size.newest_bytes) + size.newest_bytes.min(live_bytes)
     }
 
-    /// See [`Backend::uncompressed_bytes`].
-    pub fn uncompressed_bytes(&self) -> Result<u64> {
-        self.shared().backend.uncompressed_bytes()
-    }
-
     /// Bytes of keys and values in all published write batches since the keyspace was opened. The number never
     /// decreases, and the call is cheap.
     pub fn written_bytes(&self) -> u64 {
