@@ -148,7 +148,7 @@ pub struct MemberPeerUrls {
     pub peer_urls: Vec<String>,
 }
 
-/// Creates an auth token of etcd's type `simple` for a user who has logged in. The token consists of `letters`, a dot,
+/// Creates an auth token of etcd's type `simple` after a successful login. The token consists of `letters`, a dot,
 /// and the index of the log entry.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]

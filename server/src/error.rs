@@ -204,7 +204,7 @@ errors! {
     InvalidAuthToken, Unauthenticated, "etcdserver: invalid auth token";
     InvalidAuthManagement, InvalidArgument, "etcdserver: invalid auth management";
     OldAuthRevision, InvalidArgument, "etcdserver: revision of auth store is old";
-    /// A client has tried to log in as a user who has no password, or a password hash is not valid base64. etcd assigns
+    /// A login names a user without a password, or a password hash is not valid base64. etcd assigns
     /// no code to this error, and so sends `Unknown`.
     NoPasswordUser, Unknown, "auth: authentication failed, password was given for no password user";
     Canceled, Canceled, "context canceled";

@@ -100,7 +100,7 @@ impl SimDisk {
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Sets the size of the disk, which is unlimited at first. A write that would exceed this size fails with
+    /// Sets the size of the disk, which is unlimited by default. A write that would exceed this size fails with
     /// [`StorageError::Full`].
     pub fn set_capacity(&self, bytes: u64) {
         self.inner.lock().capacity = bytes;

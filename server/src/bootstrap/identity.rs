@@ -216,7 +216,7 @@ fn inner_log(config: &Config, disk: &dyn Disk) -> Option<(PathBuf, Identity)> {
 /// clusters or members. This happens after a restore without `--wal-dir`, which writes its new log into the data
 /// directory. The member would otherwise apply the old log in `--wal-dir` to the restored state.
 ///
-/// A second log with the same identity causes only a warning: an operator who has moved the log may have left a copy.
+/// A second log with the same identity causes only a warning: it may be a copy that remains from moving the log.
 pub fn refuse_second_log(config: &Config, disk: &dyn Disk, identity: Identity) -> Result<(), StartError> {
     let (Some(wal_dir), Some((inner, of_inner))) = (&config.wal_dir, inner_log(config, disk)) else { return Ok(()) };
     // One of the two paths may be a link to the other.

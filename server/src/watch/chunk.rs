@@ -93,7 +93,7 @@ pub enum Source {
     /// By scanning all changes in revision order. The chunk covers all requested groups.
     #[default]
     Scan,
-    /// Like `Scan`, but a read by key (see `Keys`) was tried first and proved too expensive.
+    /// Like `Scan`, because a read by key (see `Keys`) has exceeded its bounds.
     ScanInstead,
     /// By key, that is, by looking up the history of each watched key. The chunk covers only the groups in this set.
     Keys(HashSet<SlotKey>),

@@ -84,8 +84,7 @@ pub struct RocksOptions {
 }
 
 impl RocksOptions {
-    /// The default of `memory_budget_bytes`. In a small store, nearly all of the budget is used to cache current
-    /// values.
+    /// The default of `memory_budget_bytes`. In a small store, nearly all of the budget caches current values.
     pub const MEMORY_BUDGET_BYTES: usize = 256 << 20;
     /// Maximum size of the memtables. After a crash their content is replayed from the Raft log. At this size that is
     /// some 200,000 puts of 256 B, which take half a second. Larger memtables mean fewer compactions, smaller ones
