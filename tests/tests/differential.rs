@@ -244,6 +244,10 @@ const NOT_ASKED: &[(&str, &str)] = &[
         "needs a full disk: server/tests",
     ),
     (
+        "daymark: the revision is compacted, but the disk has not enough room to remove its history yet: free some",
+        "needs a full disk: tests/tests/faults.rs",
+    ),
+    (
         "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before",
         "Daymark's own: etcd has no bound; server/tests",
     ),
