@@ -284,7 +284,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Stops the worker once the operations in the queue are durable. The log refuses further operations.
+    /// Stops the worker once the operations in the queue are durable. The log refuses further operations, including a
+    /// second stop.
     pub fn stop(&self, done: Done) {
         self.shared.stop(done);
     }
@@ -525,10 +526,7 @@ impl SharedLog {
             return;
         };
         drop(state);
-        done(match error {
-            StorageError::Stopped => Ok(()),
-            error => Err(error),
-        });
+        done(Err(error));
     }
 
     /// Adds the entries from `next` on if they are in memory. Otherwise returns the positions on

@@ -39,6 +39,19 @@ fn a_failed_write_or_sync_stops_for_ever() {
     }
 }
 
+/// Only the worker knows when the log is durable, so only the stop that reaches the worker may succeed.
+#[test]
+fn a_second_stop_is_refused() {
+    let (wal, mut worker, _) = open(&SimDisk::new(1)).unwrap();
+    let told = Told::default();
+    wal.append(vec![entry(1, 0, 100)], told.done(1)).unwrap();
+    wal.stop(told.done(2));
+    wal.stop(told.done(0));
+    assert!(matches!(told.all()[..], [(0, Err(StorageError::Stopped))]), "{:?}", told.all());
+    drain(&mut worker).unwrap();
+    assert_eq!(told.successes(), [1, 2]);
+}
+
 /// After a failed sync the system marks its pages as clean. A restart reads them, but must not rely on them.
 #[test]
 fn the_end_of_the_log_is_rewritten_after_a_failed_sync() {
