@@ -60,7 +60,8 @@ pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Resul
             Ok(Some(frame)) if frame.tag == tag::CALLED && frame.payload.len() > 8 => {
                 decode_answer(frame.payload.slice(8..))
             }
-            Ok(_) => Err(CallError::NotServed),
+            Ok(Some(_)) => Err(CallError::NotServed),
+            Ok(None) => Err(unreachable("it closed the connection without an answer".into())),
             Err(error) => Err(unreachable(error.to_string())),
         }
     };
@@ -73,5 +74,21 @@ fn decode_answer(mut answer: Bytes) -> Result<Bytes, CallError> {
         Ok(call_outcome::ANSWERED) => Ok(answer),
         Ok(call_outcome::BUSY) => Err(CallError::Busy),
         _ => Err(CallError::NotServed),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_closed_connection_is_not_taken_for_a_refusal() {
+        let (near, mut far) = tokio::io::duplex(1024);
+        let accepted =
+            hello::Answer { refusal: None, protocol: PROTOCOL, cluster_id: 1, member_id: 2, version: String::new() };
+        far.write_all(&accepted.encode()).await.expect("written");
+        far.shutdown().await.expect("closed");
+        let asked = ask(Box::new(near), Bytes::new(), Duration::from_secs(60)).await;
+        assert!(matches!(&asked, Err(CallError::Unreachable { why, .. }) if why.contains("closed")), "{asked:?}");
     }
 }

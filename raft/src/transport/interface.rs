@@ -121,7 +121,8 @@ impl CallReply {
 /// [`NotServed`](Self::NotServed) prove that the other member has not acted on the call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// There is no connection, so nothing was sent. `member_id` is 0 for [`ask`](crate::ask), which knows no ids.
+    /// There is no connection, so nothing was sent. [`ask`](crate::ask) also reports a lost connection this way,
+    /// because a question changes nothing. It knows no ids, so `member_id` is 0.
     #[error("member {member_id:x} cannot be reached: {why}")]
     Unreachable { member_id: u64, why: String },
     /// There was no answer in time, or the connection was lost.
