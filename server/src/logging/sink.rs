@@ -60,14 +60,22 @@ impl Sink {
     /// Queues a line, which must end with a newline, and never blocks. Returns `false` if the queue is full; the line
     /// is then dropped and counted.
     pub fn push(&self, line: String) -> bool {
+        let is_queued = self.try_queue(line);
+        if !is_queued {
+            self.counters.unreported.fetch_add(1, Ordering::Relaxed);
+            self.count_dropped();
+        }
+        is_queued
+    }
+
+    /// Queues a line if there is room, and returns whether there was.
+    fn try_queue(&self, line: String) -> bool {
         let (bytes, queued_bytes) = (line.len(), &self.counters.queued_bytes);
         let has_room = queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= QUEUE_BYTES_MAX;
         if has_room && self.queue.try_send(Entry::Line(line)).is_ok() {
             return true;
         }
         queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.counters.unreported.fetch_add(1, Ordering::Relaxed);
-        self.count_dropped();
         false
     }
 
@@ -80,7 +88,7 @@ impl Sink {
     /// waits until the queue is empty. Each of the two waits takes at most `limit`. Returns whether the line was
     /// written in time.
     pub fn push_last(&self, line: &str, limit: Duration) -> bool {
-        let is_added = self.push(line.to_owned()) || (self.flush(limit) && self.push(line.to_owned()));
+        let is_added = self.try_queue(line.to_owned()) || (self.flush(limit) && self.push(line.to_owned()));
         is_added && self.flush(limit)
     }
 
@@ -183,6 +191,23 @@ mod tests {
         assert!(!sink.flush(Duration::from_millis(1)), "nobody writes");
         assert!(!sink.push_last("last", Duration::from_millis(1)));
         assert_eq!(queue.try_iter().count(), QUEUE_LINES_MAX);
+    }
+
+    #[test]
+    fn the_last_line_is_not_counted_as_dropped_while_it_waits_for_room() {
+        let (sink, queue) = Sink::with_queue();
+        assert!(sink.push("x".repeat(QUEUE_BYTES_MAX)));
+        let counters = sink.counters.clone();
+        // The writer starts only when `push_last` has found the queue full and waits for a flush.
+        thread::spawn(move || {
+            let waiting: Vec<_> = queue.iter().take(2).collect();
+            let Entry::Flush(done) = &waiting[1] else { panic!("the last line had no room") };
+            counters.queued_bytes.store(0, Ordering::Relaxed);
+            done.send(()).expect("the caller waits");
+            write_all(&queue, &counters, &mut []);
+        });
+        assert!(sink.push_last("last\n", Duration::from_secs(60)));
+        assert_eq!(sink.dropped(), 0);
     }
 
     #[test]
