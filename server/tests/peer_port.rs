@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,30 @@ fn silent_connections_do_not_block_members() {
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers that it does not serve this");
     drop(silent);
+    member.stop();
+}
+
+#[test]
+fn a_unix_socket_with_both_schemes_accepts_both() {
+    let member = TestMember::new();
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("peers");
+    let texts = ["unix", "unixs"].map(|scheme| format!("{scheme}://{}", path.display()));
+    let urls = texts.each_ref().map(|text| values::parse_url(text).expect("a URL"));
+    let bound = listener::bind(&urls, Role::Peer, SocketOptions::default()).expect("a socket");
+    let dialer = PeerDialer::new(Arc::new(Vec::new), Some(costly_tls()), Arc::default());
+    PeerAcceptor::new(member.frontend.shared.raft.clone(), &dialer, 1, HttpHandover::default()).listen(bound);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let asked = runtime.block_on(async {
+        let stream = dial_url(&texts[0], None).await.expect("connected");
+        daymark_raft::ask(stream, Bytes::new(), Duration::from_secs(30)).await
+    });
+    assert_eq!(asked, Err(CallError::NotServed), "the member answers without TLS");
+    let mut secure = UnixStream::connect(&path).expect("connected");
+    secure.write_all(&client_hello()).expect("written");
+    let mut record_type = [0];
+    secure.read_exact(&mut record_type).expect("answered");
+    assert_eq!(record_type, [0x16], "the member continues the handshake");
     member.stop();
 }
 

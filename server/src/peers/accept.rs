@@ -28,7 +28,9 @@ use crate::limits;
 use crate::net::listen::accept::Accepted;
 use crate::net::listen::eviction::EvictionQueue;
 use crate::net::listen::handshake::{HANDSHAKE_TIMEOUT, took_too_long};
-use crate::net::listen::listener::{AcceptedSocket, BoundListener, Listener, Role, Security, TLS_HANDSHAKE};
+use crate::net::listen::listener::{
+    AcceptedSocket, BoundListener, Listener, Role, Security, TLS_HANDSHAKE, first_byte,
+};
 use crate::net::listen::rejections::RejectionLog;
 use crate::net::listen::socket::close_refused;
 use crate::net::listen::tls::errors::explain_peer;
@@ -170,15 +172,19 @@ impl PeerAcceptor {
         security: Security,
     ) -> io::Result<Option<PeerStream>> {
         let stream = match socket {
-            PeerSocket::Unix(stream) if security == Security::Plain => return Ok(Some(Box::new(stream))),
-            PeerSocket::Unix(stream) => return self.decrypt(stream, remote).await.map(Some),
+            PeerSocket::Unix(stream) => {
+                let is_secure = match security {
+                    Security::Either => before_timeout(first_byte(&stream)).await? == TLS_HANDSHAKE,
+                    _ => security == Security::Tls,
+                };
+                return Ok(Some(if is_secure { self.decrypt(stream, remote).await? } else { Box::new(stream) }));
+            }
             PeerSocket::Tcp(stream) if security == Security::Tls => {
                 return self.decrypt(stream, remote).await.map(Some);
             }
             PeerSocket::Tcp(stream) => stream,
         };
-        let first = timeout(FIRST_BYTES_TIMEOUT, first_bytes(&stream)).await;
-        match first.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it sent nothing"))?? {
+        match before_timeout(first_bytes(&stream)).await? {
             [TLS_HANDSHAKE, ..] if security == Security::Either => self.decrypt(stream, remote).await.map(Some),
             // A member's first message begins with its length, a small little-endian `u32`. Text has no zero bytes.
             [_, _, 0, 0] => Ok(Some(Box::new(stream))),
@@ -215,6 +221,11 @@ impl PeerAcceptor {
         }
         Ok(Box::new(Secure::new(stream, explain_peer)))
     }
+}
+
+/// Fails if the first bytes of a connection do not arrive within [`FIRST_BYTES_TIMEOUT`].
+async fn before_timeout<T>(first: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(FIRST_BYTES_TIMEOUT, first).await.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it sent nothing"))?
 }
 
 /// Returns the first four bytes, which stay in the socket.

@@ -274,13 +274,20 @@ impl AcceptedSocket {
             Self::Unix(stream) => {
                 let stream = UnixStream::from_std(stream)?;
                 if peeks {
-                    let peek = || Ok(rustix::net::recv(&stream, &mut first, RecvFlags::PEEK)?);
-                    stream.async_io(Interest::READABLE, peek).await?;
+                    first[0] = first_byte(&stream).await?;
                 }
                 Ok((Box::new(stream), first[0]))
             }
         }
     }
+}
+
+/// Waits for the first byte from the other end, and leaves it in the socket. Returns 0 if the connection is closed
+/// earlier.
+pub(crate) async fn first_byte(stream: &UnixStream) -> io::Result<u8> {
+    let mut first = [0];
+    stream.async_io(Interest::READABLE, || Ok(rustix::net::recv(stream, &mut first, RecvFlags::PEEK)?)).await?;
+    Ok(first[0])
 }
 
 impl Listener {
