@@ -307,6 +307,23 @@ fn free_space_is_measured_behind_symbolic_links() {
     }
 }
 
+/// A container may mount one volume twice. The advice to remove the "second" log would then destroy the only one.
+#[test]
+fn a_log_that_is_mounted_twice_is_one_log() {
+    let Some(disk) = LoopDisk::mount_or_skip("a_log_that_is_mounted_twice_is_one_log", 512 << 20) else { return };
+    let [data, inner, wal] = ["data", "data/member/wal", "wal"].map(|name| disk.root().join(name));
+    for dir in [&inner, &wal] {
+        fs::create_dir_all(dir).expect("make a directory");
+    }
+    // This mount ends with that of the disk.
+    assert!(Command::new("mount").arg("--bind").args([&inner, &wal]).status().expect("mount runs").success());
+    let mut server = Server::start_on(&Program::daymark(), &data, &["--wal-dir", wal.to_str().expect("UTF-8")]);
+    server.terminate();
+    server.restart();
+    server.terminate();
+    assert!(!server.log().contains("there are two logs"), "{}", server.log());
+}
+
 /// As small as a claim for tests may be: it takes keys. Once the disk is nearly full the member says so wherever
 /// somebody looks, and goes on when there is room again.
 #[test]

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use daymark_api::etcdserverpb as pb;
@@ -216,11 +217,13 @@ fn inner_log(config: &Config, disk: &dyn Disk) -> Option<(PathBuf, Identity)> {
 /// clusters or members. This happens after a restore without `--wal-dir`, which writes its new log into the data
 /// directory. The member would otherwise apply the old log in `--wal-dir` to the restored state.
 ///
-/// A second log with the same identity causes only a warning: it may be a copy that remains from moving the log.
+/// A second log with the same identity causes only a warning: it may be a copy that remains from moving the log. A
+/// second restore of the same backup also has the same identity, and is not detected.
 pub fn refuse_second_log(config: &Config, disk: &dyn Disk, identity: Identity) -> Result<(), StartError> {
     let (Some(wal_dir), Some((inner, of_inner))) = (&config.wal_dir, inner_log(config, disk)) else { return Ok(()) };
-    // One of the two paths may be a link to the other.
-    if inner.canonicalize().is_ok_and(|inner| wal_dir.canonicalize().is_ok_and(|wal_dir| wal_dir == inner)) {
+    // A link or a second mount may give one directory both paths.
+    let inode = |dir: &Path| dir.metadata().ok().map(|found| (found.dev(), found.ino()));
+    if inode(&inner).is_some_and(|of_inner| inode(wal_dir) == Some(of_inner)) {
         return Ok(());
     }
     let (wal_dir, inner) = (wal_dir.display(), inner.display());
