@@ -48,8 +48,8 @@ pub fn disk_space(request: &Request, disk_space: DiskSpace) -> Result<(), Error>
 }
 
 /// Fails if one of the `active` alarms forbids a write: CORRUPT forbids all writes, and NOSPACE those that add data.
-/// Such a write would fail with the same error when it is applied; this check refuses it before it enters the Raft log.
-/// Call this function only for writes.
+/// Applying the write would give the same error, whoever the caller is. So `Access` reports this error, and not the
+/// missing permission, when it refuses a write. Call this function only for writes.
 pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error> {
     let is_active = |alarm: pb::AlarmType| active.iter().any(|member| member.alarm == alarm as i32);
     if is_active(pb::AlarmType::Corrupt) {

@@ -53,7 +53,7 @@ macro_rules! errors {
             DeleteTooLarge(u64),
             /// The message is compressed with an unsupported algorithm. Contains the name of the algorithm.
             Compression(String),
-            /// Work for a snapshot or a defragmentation has failed, but the member keeps running. Contains the cause.
+            /// A long job, such as a snapshot, has failed, but the member keeps running. Contains the cause.
             File(String),
             /// The Lock or Election service has called another service, and that call has failed. Contains the error of
             /// the call. As in etcd, the code becomes `Unknown`.

@@ -177,6 +177,7 @@ pub const PAIR_OVERHEAD_BYTES: usize = 256;
 pub const ANSWER_MEMORY_INLINE: usize = 4 << 20;
 /// The interval at which a connection checks the responses that wait for their client. The responses are dropped if the
 /// client has read less than `ANSWER_PROGRESS_BYTES` since the last check and the memory for responses is running low.
+/// Every client reads at least that much at once.
 pub const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub const ANSWER_PROGRESS_BYTES: usize = 16 << 10;
 /// The least and the most memory for all responses to reads.
@@ -184,7 +185,8 @@ pub const ANSWERS_BYTES_MIN: usize = 256 << 20;
 pub const ANSWERS_BYTES_MAX: usize = 16 << 30;
 
 /// Returns the memory for all responses to reads, and the memory for one response, which is half of that. All responses
-/// get half of the machine's memory, between `ANSWERS_BYTES_MIN` and `ANSWERS_BYTES_MAX`.
+/// get half of the machine's memory, between `ANSWERS_BYTES_MIN` and `ANSWERS_BYTES_MAX`. So a list of several hundred
+/// megabytes is served on every machine that has the memory.
 pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
     let all = usize::try_from(machine_bytes / 2).unwrap_or(usize::MAX).clamp(ANSWERS_BYTES_MIN, ANSWERS_BYTES_MAX);
     (all, all / 2)

@@ -1,8 +1,8 @@
 //! The list of all gRPC methods that clients can call. The macro `rpcs!` generates three enums from one table: [`Rpc`]
 //! names each method, and [`Request`] and [`Reply`] hold the messages of the unary methods.
 //!
-//! A transport (gRPC or the JSON gateway) finds the method with [`Rpc::from_path`], decodes the request with
-//! [`Request::decode`], passes it on to the services, and encodes their reply with [`Reply::encode`].
+//! The gRPC server finds the method with [`Rpc::from_path`]; the JSON gateway has its own table of paths. Both decode
+//! the request with [`Request::decode`], pass it on to the services, and encode their reply with [`Reply::encode`].
 
 use bytes::Buf;
 use daymark_api::daymark::v1;

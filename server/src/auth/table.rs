@@ -1,5 +1,6 @@
 //! The replicated table of users and roles, and the permissions that follow from them. The table corresponds to etcd's
-//! auth store. It stores passwords only as bcrypt hashes. Its auth revision counts the changes made to it.
+//! auth store. It stores passwords only as bcrypt hashes. Every change except enabling authentication raises the
+//! table's auth revision.
 //!
 //! One thread applies committed Raft commands. That thread calls the `&mut self` methods of [`AuthTable`]. Each returns
 //! a [`Touched`], which lists the records that the thread must then store or delete. Other threads get an immutable

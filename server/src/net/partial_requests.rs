@@ -166,8 +166,8 @@ impl PartialRequest {
         Poll::Pending
     }
 
-    /// Records that the request has arrived completely. After that, it cannot be refused for lack of memory. For a
-    /// large request, returns the reservation. The caller keeps the reservation with the received message.
+    /// Records that the request has arrived completely. After that, the limits on partial requests cannot refuse it.
+    /// For a large request, returns the reservation. The caller keeps the reservation with the received message.
     pub fn end(&mut self) -> Option<MemoryPermit> {
         self.waiter.leave();
         (self.asks, self.progress) = (None, None);

@@ -4,8 +4,8 @@
 //!
 //! An unencrypted TCP port also receives two other kinds of connections, which are recognized by their first bytes.
 //! HTTP requests, such as `/version`, go to the threads that serve clients. "Offered" connections go to the module
-//! `offers`. Another member offers a connection when it requires TLS and this member has no certificate to connect
-//! with. This member then uses the offered connection as an outgoing one.
+//! `offers`. A member that requires TLS offers a connection to each member that has an `http` peer URL. If this member
+//! has no certificate to connect with, it uses the offered connection as an outgoing one.
 
 use std::io;
 use std::net::SocketAddr;

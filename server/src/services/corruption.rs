@@ -73,8 +73,8 @@ pub(crate) fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, String>
 ///
 /// If another member reports a different hash, this member keeps asking the members that have not answered, for up to
 /// [`limits::HASH_MAJORITY_WAIT`]. Those members may be starting, too, and cannot answer until their own
-/// `hash_at_start` has ended. This member answers their requests for its hash meanwhile, so members that start together
-/// can find a majority.
+/// `hash_at_start` has ended, so the wait must be longer than that function takes. This member answers their requests
+/// for its hash meanwhile. Members that agree thus find each other, even if some of them give up and are restarted.
 pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: Duration) -> Result<(), String> {
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
     let status = raft.status();

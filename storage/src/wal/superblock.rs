@@ -1,8 +1,8 @@
 //! The superblock: the small file with the metadata of the write-ahead log. The log itself is a series of numbered
 //! files, called segments, which hold records, called frames. The superblock holds raft's vote, the ids of cluster and
 //! member, the range of segments in use, and how much of the log is known to be durable. Recovery reads the superblock
-//! first. A running log rewrites it when the vote or the range of segments changes, but not for ordinary appends. The
-//! file has two copies of the metadata, so that a torn write cannot destroy both.
+//! first. A running log rewrites it when the vote's term or candidate changes, or when the range of segments changes,
+//! but not for ordinary appends. The file has two copies of the metadata, so that a torn write cannot destroy both.
 //!
 //! A *position* is a byte offset into the whole log, as if all segments were one file. Values that are marked as frozen
 //! are part of the format on disk, see `docs/formats/wal.md`.
