@@ -19,4 +19,5 @@ mod range_stream;
 mod reads_beside_writes;
 mod replay;
 mod scripts;
+mod settings;
 mod snapshot;

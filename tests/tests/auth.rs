@@ -1,18 +1,16 @@
 //! Who may do what: every method, every kind of caller, keys at every border, against an oracle that is proved on etcd
 //! first; and tokens of both kinds.
 
-mod auth {
-    pub mod ask;
-    pub mod cases;
-    pub mod clients;
-    pub mod gateway;
-    pub mod oracle;
-    pub mod world;
-}
+mod ask;
+mod cases;
+mod clients;
+mod gateway;
+mod oracle;
+mod world;
 
 use std::time::{Duration, Instant};
 
-use auth::{
+use self::{
     ask::{Admin, Ask},
     cases, clients, gateway,
     oracle::{Refusal, Who},
@@ -279,13 +277,13 @@ fn a_token_from_the_future_waits() {
             let status = world.connection.ask("/etcdserverpb.Maintenance/Status", Shape::Unary, &root, &[]).await;
             let applied = pb::StatusResponse::decode(status.expect("root may")).expect("a response").raft_applied_index;
             let headers = vec![("token", Bytes::from(format!("abcdefghijklmnop.{}", applied + 5)))];
-            let asked = Ask::Range(auth::ask::at("d"));
+            let asked = Ask::Range(ask::at("d"));
             let ask = world.ask(&headers, &asked);
             tokio::pin!(ask);
             let waited = tokio::time::timeout(Duration::from_millis(300), &mut ask).await;
             assert!(waited.is_err(), "{:?}: not applied yet, but answered {waited:?}", program.dialect);
             for _ in 0..6 {
-                let put = Ask::Put { key: auth::ask::at("d"), prev_kv: false, lease: 0 };
+                let put = Ask::Put { key: ask::at("d"), prev_kv: false, lease: 0 };
                 world.ask(&root, &put).await.expect("root may");
             }
             assert_eq!(ask.await, Err((16, "etcdserver: invalid auth token".to_owned())));

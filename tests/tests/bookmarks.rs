@@ -1,9 +1,7 @@
 //! Named bookmarks as their users meet them: through the client library, the command line and JSON, across restarts,
 //! compactions and faults.
 
-mod bookmarks {
-    pub mod faults;
-}
+mod faults;
 
 use std::{
     io::{Read, Write},

@@ -3,12 +3,10 @@
 //! alternate in one run, with the same writers, and the quietest ones are compared, if need be in several runs: what
 //! else the machine does must not decide.
 
-mod crowds {
-    pub mod handshakes;
-    pub mod logins;
-    pub mod threads;
-    pub mod writes;
-}
+mod handshakes;
+mod logins;
+mod threads;
+mod writes;
 
 use std::{
     fmt,
@@ -16,7 +14,6 @@ use std::{
     time::Duration,
 };
 
-use crowds::{handshakes, logins};
 use daymark_client::config::Tls;
 use daymark_tests::{
     pki::Authority,

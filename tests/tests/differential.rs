@@ -1,28 +1,26 @@
 //! The same requests to an etcd 3.7.1 and to Daymark get the same answers: generated sequences over the whole
 //! key-value, lease and watch API, and a table of everything that must be refused.
 
-mod differential {
-    pub mod call;
-    pub mod generate;
-    pub mod known;
-    pub mod refusals;
-    pub mod refused_callers;
-    pub mod side;
-}
+mod call;
+mod generate;
+mod known;
+mod refusals;
+mod refused_callers;
+mod side;
 
 use std::time::{Duration, Instant};
 
+use self::{
+    generate::{Repertoire, Request, generate},
+    refusals::{self, Expect, Row, Who},
+    refused_callers,
+    side::{self, Side},
+};
 use daymark_tests::{
     etcd,
     process::{Dialect, Program, Server},
     seed, setting,
     wire::runtime,
-};
-use differential::{
-    generate::{Repertoire, Request, generate},
-    refusals::{self, Expect, Row, Who},
-    refused_callers,
-    side::{self, Side},
 };
 
 /// Tries to make a failing sequence smaller.

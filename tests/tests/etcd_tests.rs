@@ -2,9 +2,7 @@
 //! because their ports are fixed, and several side by side, because they mostly wait. What is left out is in
 //! `left_out`.
 
-mod etcd_tests {
-    pub mod left_out;
-}
+mod left_out;
 
 use std::{
     collections::VecDeque,
@@ -17,12 +15,12 @@ use std::{
     time::Instant,
 };
 
+use self::left_out::{LEFT_OUT, LONG, SLOW};
 use daymark_tests::{
     etcd,
     process::{Program, apart, clear_settings, may_run_apart},
     skip,
 };
-use etcd_tests::left_out::{LEFT_OUT, LONG, SLOW};
 
 /// The programs with tests. Those of the second one take longer and are begun first.
 const PACKAGES: [&str; 2] = ["e2e", "common"];

@@ -15,11 +15,9 @@ use daymark_tests::{
 };
 use tokio_tungstenite::tungstenite::{self, Message, client::IntoClientRequest};
 
-mod http {
-    pub mod requests;
-}
+mod requests;
 
-use http::requests::{Request, table};
+use self::requests::{Request, table};
 
 /// Until an answer that should be there is given up.
 const ANSWER_MAX: Duration = Duration::from_secs(10);

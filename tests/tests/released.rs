@@ -2,25 +2,22 @@
 //! metrics, routes, and programs that use the client library. `fixtures/released` holds what was recorded of it;
 //! `docs/testing.md` says how.
 
-mod released {
-    pub mod client_library;
-    pub mod contents;
-    pub mod fixtures;
-}
+mod client_library;
+pub mod contents;
+pub mod fixtures;
 
-use std::{collections::BTreeSet, ffi::OsString, process::Command};
+use std::{collections::BTreeSet, process::Command};
 
+use self::{
+    contents::contents,
+    fixtures::{fixture, recorded_cluster, unpack},
+};
 use daymark_client::{Client, Config, config::Tls};
-use daymark_server::config::{self, env::environment_name, file, flags};
 use daymark_tests::{
     pki::Authority,
     ports,
     process::{Program, Server, http_get},
     wire::runtime,
-};
-use released::{
-    contents::contents,
-    fixtures::{fixture, recorded_cluster, unpack},
 };
 
 /// Lines of a fixture, without comments.
@@ -132,39 +129,6 @@ fn a_cluster_of_the_released_state_goes_on() {
     }
     cluster.start_all();
     assert_eq!(put(&Config::new([cluster.endpoint(0)])), 84);
-}
-
-/// A whole command line, as values; warnings are allowed, as for what has lost its effect.
-fn configured(given: &flags::RawSettings, line: &str) -> String {
-    let (config, _warnings) = config::Config::from_given(given).unwrap_or_else(|why| panic!("{line}: {why}"));
-    format!("{config:?}")
-}
-
-#[test]
-fn flags_and_variables_of_the_released_state_are_taken() {
-    let recorded = fixture("flags.txt");
-    for line in lines(&recorded) {
-        let flags::Parsed::Start(given) =
-            flags::parse(line.split_whitespace().map(str::to_owned)).unwrap_or_else(|why| panic!("{line}: {why:?}"))
-        else {
-            panic!("{line}: no start of a member");
-        };
-        let variables = line.split_whitespace().map(|flag| {
-            let (name, value) = flag.trim_start_matches('-').split_once('=').expect("each has a value");
-            (OsString::from(environment_name(name)), OsString::from(value))
-        });
-        let (from_variables, warnings) =
-            config::gather(flags::RawSettings::default(), variables).unwrap_or_else(|why| panic!("{line}: {why}"));
-        assert!(warnings.is_empty(), "{line}: {warnings:?}");
-        assert_eq!(configured(&given, line), configured(&from_variables, line));
-    }
-}
-
-#[test]
-fn configuration_files_of_the_released_state_are_taken() {
-    let (given, warnings) = file::parse(&fixture("config.yml")).expect("each value is one");
-    assert!(warnings.is_empty(), "{warnings:#?}");
-    configured(&given, "config.yml");
 }
 
 /// Flags of sub-commands, by their help.

@@ -2,11 +2,9 @@
 //! Daymark's own. What was asked before is asked again and compared; files that are damaged or not what they should be
 //! are refused.
 
-mod restore {
-    pub mod backup;
-    pub mod migration;
-    pub mod running;
-}
+mod backup;
+mod migration;
+mod running;
 
 use std::fs;
 use std::path::Path;

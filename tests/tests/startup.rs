@@ -16,7 +16,6 @@ use std::{
 };
 
 use daymark_client::{Client, Config};
-use daymark_server::config::table::{self, Flag, Handling};
 use daymark_tests::{
     changing::{Cluster, eventually},
     etcd, ports,
@@ -371,31 +370,6 @@ fn settings_are_logged_as_they_are_understood_without_passwords() {
         assert!(log.contains(setting), "{setting}: {log}");
     }
     assert!(!log.contains("s3cret"), "{log}");
-}
-
-/// A new flag fails here until the start logs it.
-#[test]
-fn every_setting_with_an_effect_is_logged() {
-    // They have one value, name a source of the other settings, or are secret.
-    const NOT_LOGGED: [&str; 4] = ["logger", "version", "config-file", "discovery-password"];
-    let mut logs = String::new();
-    // A member that has been founded does not ask them.
-    let by_service = ["--discovery-endpoints=127.0.0.1:1", "--discovery-token=t"];
-    for discovery in [by_service, ["--discovery-srv=example.test", "--discovery-srv-name=blue"]] {
-        let mut cluster = Cluster::prepare(&Program::daymark(), 1, &["--peer-auto-tls"]);
-        cluster.start_all();
-        cluster.terminate(0);
-        cluster.forget_founding(0);
-        cluster.set_extra(&[&discovery[..], &["--peer-auto-tls"]].concat());
-        cluster.restart(0);
-        cluster.terminate(0);
-        logs += &cluster.log(0);
-    }
-    let has_effect = |flag: &&Flag| flag.handling == Handling::Used && !flag.name.starts_with("experimental-");
-    let names = table::settings().filter(has_effect).map(|flag| flag.name);
-    let missing: Vec<_> =
-        names.filter(|name| !NOT_LOGGED.contains(name) && !logs.contains(&format!("\"{name}\":"))).collect();
-    assert!(missing.is_empty(), "the start does not log {missing:?}");
 }
 
 async fn member_id(server: &Server) -> u64 {

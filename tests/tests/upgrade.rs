@@ -1,11 +1,6 @@
 //! Clusters in which members of the released state are replaced by those of today, one by one, while applications
 //! write, read, watch and hold leases. `scripts/install-test-tools.sh` builds the released program from its sources.
 
-mod released {
-    pub mod contents;
-    pub mod fixtures;
-}
-
 use std::{
     sync::{
         Arc,
@@ -15,6 +10,10 @@ use std::{
     time::Duration,
 };
 
+use crate::released::{
+    contents::contents,
+    fixtures::{fixture, recorded_cluster},
+};
 use daymark_client::{
     Client, Config, KeyRange, Result,
     auth::Access,
@@ -32,10 +31,6 @@ use daymark_tests::{
     registers::{Registers, Verdict},
     skip,
     wire::runtime,
-};
-use released::{
-    contents::contents,
-    fixtures::{fixture, recorded_cluster},
 };
 use tokio::sync::oneshot;
 

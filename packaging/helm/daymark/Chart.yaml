@@ -2,8 +2,8 @@ apiVersion: v2
 name: daymark
 description: A replicated key-value store that serves etcd's v3 API
 type: application
-version: 0.2.0
-appVersion: 0.2.0
+version: 0.3.0
+appVersion: 0.3.0
 kubeVersion: ">=1.25.0-0"
 home: https://github.com/daymark/daymark
 keywords: [etcd, key-value, raft]

@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::index::sample};
 use tokio::time::{sleep, timeout};
 
-use crate::WAIT_MAX;
+use super::WAIT_MAX;
 
 const KEYS: usize = 500;
 const CONSUMERS: u64 = 4;

@@ -5,7 +5,7 @@ use std::fs;
 use daymark_tests::{pki::Authority, process::Program};
 use rustix::process::Signal;
 
-use crate::fleet::{Fleet, Outcome, daymark};
+use super::fleet::{Fleet, Outcome, daymark};
 
 fn check(fleet: &Fleet, more: &[&str], variables: &[(&str, &str)]) -> Outcome {
     let flags = fleet.nodes[0].flags.iter().map(String::as_str);

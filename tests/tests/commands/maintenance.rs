@@ -4,7 +4,7 @@
 use daymark_tests::{etcd, ports, process::Program};
 use rand::RngExt;
 
-use crate::fleet::{Fleet, daymark, runtime};
+use super::fleet::{Fleet, daymark, runtime};
 
 /// The remedy that `daymark status` gives for the quota works as written.
 fn quota_is_found_and_cleared(program: &Program) {

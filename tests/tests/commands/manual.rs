@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::fleet::daymark;
+use super::fleet::daymark;
 
 #[test]
 fn help_names_each_command_and_each_has_its_own() {

@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::fleet::{Fleet, Outcome, daymark, runtime};
+use super::fleet::{Fleet, Outcome, daymark, runtime};
 
 fn restart(fleet: &Fleet, command: &str, more: &[&str]) -> Outcome {
     daymark(&[&["restart", "--endpoints", &fleet.nodes[0].client, "--command", command], more].concat(), &[])
@@ -99,6 +99,6 @@ fn no_change_is_made_if_the_endpoints_are_of_two_clusters() {
     let fleets = [Fleet::running(1), Fleet::running(1)];
     let endpoints = format!("--endpoints={},{}", fleets[0].nodes[0].client, fleets[1].nodes[0].client);
     for change in [&["member", "remove", "a"][..], &["compact"]] {
-        crate::fleet::daymark(&[change, &[&endpoints]].concat(), &[]).expect(1, &["are of different clusters"]);
+        super::fleet::daymark(&[change, &[&endpoints]].concat(), &[]).expect(1, &["are of different clusters"]);
     }
 }

@@ -17,7 +17,7 @@ use rustix::{
     process::Signal,
 };
 
-use crate::fleet::{Fleet, runtime};
+use super::fleet::{Fleet, runtime};
 
 /// Waits until this is the only problem.
 fn only_problem(fleet: &Fleet, place: usize, kind: &str) {
@@ -88,7 +88,7 @@ fn status_finds_a_lost_quorum() {
     let mut fleet = Fleet::running(3);
     let healthy = fleet.ask(0, "status -w json").expect(0, &[]).json();
     assert_eq!(healthy["members"].as_array().map(Vec::len), Some(3));
-    assert_eq!(healthy["members"][2]["version"], format!("Daymark {}", daymark_server::VERSION));
+    assert_eq!(healthy["members"][2]["version"], format!("Daymark {}", env!("CARGO_PKG_VERSION")));
 
     fleet.stop(2, Signal::KILL);
     fleet.until(0, "status", |status| status.says("leader ok") && status.says("c is down"));
@@ -214,7 +214,7 @@ fn status_finds_a_wrong_initial_cluster() {
     reset(&mut fleet);
     fleet.status_until(0, "c has never joined").expect(1, &["wrong --initial-cluster", "daymark check"]);
     let check: Vec<_> = ["check"].into_iter().chain(fleet.nodes[2].flags.iter().map(String::as_str)).collect();
-    crate::fleet::daymark(&check, &[]).expect(1, &["the cluster runs already", &wrong]);
+    super::fleet::daymark(&check, &[]).expect(1, &["the cluster runs already", &wrong]);
 
     // A member that names only itself serves at once.
     fleet.nodes[2].flags.push(format!("--initial-cluster=c={c}"));
@@ -256,7 +256,7 @@ fn no_command_hangs_on_a_frozen_member() {
         .until(leader, "defrag --cluster", |defrag| defrag.stdout.matches("Defragmented").count() == 2)
         .expect(1, &["Failed"]);
     let both = format!("{},{}", fleet.nodes[frozen].client, fleet.nodes[leader].client);
-    crate::fleet::daymark(&["member", "list"], &[("ETCDCTL_ENDPOINTS", &both)]).expect(0, &[&fleet.nodes[0].peer]);
+    super::fleet::daymark(&["member", "list"], &[("ETCDCTL_ENDPOINTS", &both)]).expect(0, &[&fleet.nodes[0].peer]);
 }
 
 #[test]

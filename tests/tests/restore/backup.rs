@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::running::{Running, client, daymark, events, keys, revision, run};
-use crate::{fill, path};
+use super::{fill, path};
 
 /// A place for backups, and the members that are restored from it.
 struct Backups {

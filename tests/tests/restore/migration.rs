@@ -14,8 +14,8 @@ use daymark_tests::{etcd, setting, skip, wire::runtime};
 use futures_util::{StreamExt, stream};
 use tokio::time::{interval, sleep};
 
+use super::path;
 use super::running::{Running, client, daymark, events, keys, revision, run};
-use crate::path;
 
 const WRITERS: u64 = 20;
 const FLAGS: [&str; 2] = ["--quota-backend-bytes=8000000000", "--bcrypt-cost=4"];

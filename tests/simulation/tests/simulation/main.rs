@@ -5,19 +5,17 @@
 //!
 //! Each seed has a process of its own, this binary once more: nothing is left over from others.
 
-mod simulation {
-    pub mod clients;
-    pub mod cluster;
-    pub mod consumers;
-    pub mod journal;
-    pub mod machine;
-    pub mod net;
-    pub mod node;
-    pub mod rows;
-    pub mod trouble;
-    pub mod truth;
-    pub mod watchers;
-}
+mod clients;
+mod cluster;
+mod consumers;
+mod journal;
+mod machine;
+mod net;
+mod node;
+mod rows;
+mod trouble;
+mod truth;
+mod watchers;
 
 use std::env;
 use std::process::{Command, Stdio};
@@ -26,9 +24,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use self::cluster::Lie;
 use daymark_tests::{seed, setting};
-use simulation::cluster::{self, Lie};
-use simulation::{journal, machine};
 use tokio::task::LocalSet;
 
 /// Set in the process that runs one seed.
@@ -64,7 +61,7 @@ fn clusters_keep_their_promises_whatever_happens() {
             match run(*seed, "") {
                 Ok(told) => println!("{told}"),
                 Err(told) => {
-                    let repeat = "./test.sh -p daymark-tests --test simulation -- --nocapture clusters";
+                    let repeat = "./test.sh -p daymark-simulation -- --nocapture clusters";
                     println!("{told}\nseed {seed} has failed; to repeat it:\nDAYMARK_SIM_SEED={seed} {repeat}");
                     wrong.lock().expect("no holder panics").push(*seed);
                 }

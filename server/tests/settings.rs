@@ -1,0 +1,75 @@
+//! The settings of the releases are still taken, and a start logs every setting. `tests/fixtures/released` holds the
+//! recorded ones.
+
+use std::ffi::OsString;
+
+use daymark_server::config::table::{self, Flag, Handling};
+use daymark_server::config::{self, env::environment_name, file, flags};
+use daymark_tests::{cluster::Cluster, process::Program};
+
+fn fixture(name: &str) -> String {
+    std::fs::read_to_string(format!("../tests/fixtures/released/{name}")).expect("a fixture")
+}
+
+/// Lines of a fixture, without comments.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// A whole command line, as values; warnings are allowed, as for what has lost its effect.
+fn configured(given: &flags::RawSettings, line: &str) -> String {
+    let (config, _warnings) = config::Config::from_given(given).unwrap_or_else(|why| panic!("{line}: {why}"));
+    format!("{config:?}")
+}
+
+#[test]
+fn flags_and_variables_of_the_released_state_are_taken() {
+    let recorded = fixture("flags.txt");
+    for line in lines(&recorded) {
+        let flags::Parsed::Start(given) =
+            flags::parse(line.split_whitespace().map(str::to_owned)).unwrap_or_else(|why| panic!("{line}: {why:?}"))
+        else {
+            panic!("{line}: no start of a member");
+        };
+        let variables = line.split_whitespace().map(|flag| {
+            let (name, value) = flag.trim_start_matches('-').split_once('=').expect("each has a value");
+            (OsString::from(environment_name(name)), OsString::from(value))
+        });
+        let (from_variables, warnings) =
+            config::gather(flags::RawSettings::default(), variables).unwrap_or_else(|why| panic!("{line}: {why}"));
+        assert!(warnings.is_empty(), "{line}: {warnings:?}");
+        assert_eq!(configured(&given, line), configured(&from_variables, line));
+    }
+}
+
+#[test]
+fn configuration_files_of_the_released_state_are_taken() {
+    let (given, warnings) = file::parse(&fixture("config.yml")).expect("each value is one");
+    assert!(warnings.is_empty(), "{warnings:#?}");
+    configured(&given, "config.yml");
+}
+
+/// A new flag fails here until the start logs it.
+#[test]
+fn every_setting_with_an_effect_is_logged() {
+    // They have one value, name a source of the other settings, or are secret.
+    const NOT_LOGGED: [&str; 4] = ["logger", "version", "config-file", "discovery-password"];
+    let mut logs = String::new();
+    // A member that has been founded does not ask them.
+    let by_service = ["--discovery-endpoints=127.0.0.1:1", "--discovery-token=t"];
+    for discovery in [by_service, ["--discovery-srv=example.test", "--discovery-srv-name=blue"]] {
+        let mut cluster = Cluster::prepare(&Program::daymark(), 1, &["--peer-auto-tls"]);
+        cluster.start_all();
+        cluster.terminate(0);
+        cluster.forget_founding(0);
+        cluster.set_extra(&[&discovery[..], &["--peer-auto-tls"]].concat());
+        cluster.restart(0);
+        cluster.terminate(0);
+        logs += &cluster.log(0);
+    }
+    let has_effect = |flag: &&Flag| flag.handling == Handling::Used && !flag.name.starts_with("experimental-");
+    let names = table::settings().filter(has_effect).map(|flag| flag.name);
+    let missing: Vec<_> =
+        names.filter(|name| !NOT_LOGGED.contains(name) && !logs.contains(&format!("\"{name}\":"))).collect();
+    assert!(missing.is_empty(), "the start does not log {missing:?}");
+}

@@ -1,0 +1,42 @@
+//! The tests that need more than one crate, as one program: linking forty programs takes longer than most of them run.
+//! `docs/testing.md` says which question each module answers.
+
+mod auth;
+mod bookmarks;
+mod certificates;
+mod chaos;
+mod checker;
+mod clients;
+mod cluster;
+mod commands;
+mod conformance;
+mod console;
+mod control_plane;
+mod crowds;
+mod differential;
+mod discovery;
+mod etcd_tests;
+mod faults;
+mod http;
+mod idle;
+mod jobs;
+mod joins;
+mod kubernetes;
+mod lost_disks;
+mod maintenance;
+mod measuring;
+mod operations;
+mod packaging;
+mod partitions;
+mod pauses;
+mod peer_tls;
+mod released;
+mod restore;
+mod robustness;
+mod shell;
+mod snapshots;
+mod startup;
+mod tidy;
+mod tls;
+mod upgrade;
+mod waiting;
