@@ -21,6 +21,7 @@ pub mod ports;
 pub mod powercut;
 pub mod process;
 pub mod registers;
+pub mod retry;
 pub mod script;
 pub mod skip;
 pub mod tree;
