@@ -3,12 +3,28 @@
 
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}"
 export PATH="$HOME/.cargo/bin:$PATH"
+tools_dir="${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}"
 
 say() { printf '==> %s\n' "$*" >&2; }
 
 fail() {
     printf 'error: %s\n' "$*" >&2
     exit 1
+}
+
+# duration SECONDS
+duration() { echo "$(($1 / 60)) min $(($1 % 60)) s"; }
+
+# stage NAME COMMAND...: runs the command, and says how long it took.
+stage() {
+    local stage_name=$1 stage_began=$SECONDS
+    shift
+    say "$stage_name"
+    # Not before "||", where a function would go on after a command of it has failed.
+    "$@"
+    local status=$?
+    say "$stage_name took $(duration $((SECONDS - stage_began)))"
+    return "$status"
 }
 
 # install_packages PACKAGE...: the missing ones, from Debian.
@@ -76,9 +92,51 @@ install_toolchain() {
     cargo --version >&2 </dev/null || fail "the toolchain of rust-toolchain.toml is not there: run 'rustup toolchain install'"
 }
 
-# find_go: prints the go command, on PATH or where Go's own archive puts it.
-find_go() {
-    command -v go || { [ -x /usr/local/go/bin/go ] && echo /usr/local/go/bin/go; }
+# install_conda PACKAGE SHA256 DIR PATH...: these files or folders of a package of conda-forge, unless DIR is there.
+# PACKAGE is name-version-build. Only for packages that need no other package.
+install_conda() {
+    local package=$1 sha256=$2 dir=$3 work
+    shift 3
+    [ -e "$dir/$1" ] && return 0
+    [ "$(uname -m)" = x86_64 ] || fail "$package is pinned for x86-64 only: install this version yourself, on PATH"
+    command -v curl >/dev/null || install_packages ca-certificates curl
+    command -v unzip >/dev/null && command -v zstd >/dev/null || install_packages unzip zstd
+    say "fetching $package into $dir"
+    # Beside its place, so that it is moved there at once.
+    mkdir -p "$(dirname "$dir")" && work=$(mktemp -d "$dir.XXXXXX") || fail "$dir cannot be made"
+    (
+        trap 'rm -rf "$work"' EXIT
+        curl --proto '=https' -fsSL --retry 3 -o "$work/package" \
+            "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" || fail "$package could not be fetched"
+        [ "$(sha256sum <"$work/package")" = "$sha256  -" ] || fail "$package has a wrong checksum"
+        mkdir "$work/files" &&
+            unzip -p "$work/package" "pkg-$package.tar.zst" | tar --zstd -x --no-same-owner -C "$work/files" "$@" &&
+            rm -rf "$dir" && mv -T "$work/files" "$dir" || fail "$package could not be unpacked"
+    ) || exit
+}
+
+# is_recent_go GO: whether that is Go 1.26 or later.
+is_recent_go() {
+    [[ $(GOTOOLCHAIN=local "$1" env GOVERSION 2>/dev/null) =~ go1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 26 ]
+}
+
+# install_go: sets $go to the go command. That is the one on PATH if it is recent enough, else one of our own.
+install_go() {
+    go=$(command -v go) && is_recent_go "$go" && return 0
+    install_conda go-1.26.3-h1a1113d_0 79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da \
+        "$tools_dir/go-1.26.3" go
+    go=$tools_dir/go-1.26.3/go/bin/go
+    # It would name the library of another Go.
+    unset GOROOT
+}
+
+# install_nextest: sets $nextest to the runner of the tests. That is the one on PATH if it has the pinned version.
+install_nextest() {
+    local version=0.9.132
+    nextest=$(command -v cargo-nextest) && [[ $("$nextest" --version) == "cargo-nextest $version"* ]] && return 0
+    install_conda "cargo-nextest-$version-hb17b654_0" a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1 \
+        "$tools_dir/nextest-$version" bin/cargo-nextest
+    nextest=$tools_dir/nextest-$version/bin/cargo-nextest
 }
 
 # compiling: the libraries whose C or C++ is being compiled into the target directory now. Cargo is silent about them.

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/common.sh
 
-lint_dir="${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}/lint"
+lint_dir="$tools_dir/lint"
 python_tools=scripts/lint-requirements.txt
 # The last one that runs on Debian 12's Node.
 javascript_tool=oxlint@1.10.0
@@ -52,10 +52,7 @@ check_javascript() {
 
 check_go() {
     local go module unformatted
-    go=$(find_go) || {
-        say "no Go (neither on PATH nor in /usr/local/go): its code is not checked"
-        return 0
-    }
+    install_go
     unformatted=$(sources '*.go' | xargs "$("$go" env GOROOT)/bin/gofmt" -l)
     [ -z "$unformatted" ] || fail "run gofmt -w on ${unformatted//$'\n'/ }"
     # Those for Kubernetes are compiled in a copy of its module, where vet would go through most of Kubernetes.

@@ -1,0 +1,134 @@
+#!/usr/bin/env python3
+"""Sums up a run of test.sh: the slowest tests, every retry, every skip, and how many tests passed.
+
+Usage: test-summary.py JUNIT_FILE DIRECTORY
+
+The directory has what test.sh has noted. Each of these files may be missing:
+  stages.txt    exit code and name of each stage
+  list.json     nextest's list of tests, which marks those with #[ignore]
+  output.log    the output of a run that did not capture it
+  doctests.log  the output of `cargo test --doc`
+
+Fails if a test or a stage failed, or if no test ran. On the gate (CI=true) it also fails for a skip that
+tests/allowed-skips.txt does not list.
+"""
+
+import json
+import os
+import re
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from xml.etree import ElementTree
+
+ALLOWED_SKIPS = "tests/allowed-skips.txt"
+SLOWEST_SHOWN = 10
+
+
+@dataclass
+class Run:
+    """What happened. Each test is counted once: as passed, failed or skipped."""
+
+    passed: int = 0
+    skipped: int = 0
+    failed: list[str] = field(default_factory=list)
+    # Each as "<test>: <why>". A test may report several.
+    skips: list[str] = field(default_factory=list)
+    retries: list[str] = field(default_factory=list)
+    # Seconds and name.
+    times: list[tuple[float, str]] = field(default_factory=list)
+
+    def read_output(self, output: str) -> list[str]:
+        """Notes the skips and retries that tests have reported, and returns these skips."""
+        skips = re.findall(r"^skipped: (.*)$", output, re.MULTILINE)
+        self.skips += skips
+        self.retries += re.findall(r"^retried: (.*)$", output, re.MULTILINE)
+        return skips
+
+    def read_junit(self, text: str) -> None:
+        for case in ElementTree.fromstring(text).iter("testcase"):
+            name = f"{case.get('classname')} {case.get('name')}"
+            self.times.append((float(case.get("time", "0")), name))
+            skips = self.read_output("\n".join(case.findtext(tag, "") for tag in ("system-out", "system-err")))
+            if case.find("failure") is not None or case.find("error") is not None:
+                self.failed.append(name)
+            elif skips:
+                self.skipped += 1
+            else:
+                self.passed += 1
+
+    def read_uncaptured(self, output: str) -> None:
+        """The report has counted the tests that skip here as passed."""
+        tests = {re.split(r": | \(", skip)[0] for skip in self.read_output(output)}
+        skipped = min(len(tests), self.passed)
+        self.passed -= skipped
+        self.skipped += skipped
+
+    def read_list(self, text: str) -> None:
+        for suite in json.loads(text)["rust-suites"].values():
+            for name, case in suite["testcases"].items():
+                if case["ignored"]:
+                    self.ignore(name)
+
+    def read_doctests(self, output: str) -> None:
+        for name, result in re.findall(r"^test (.*) \.\.\. (ok|FAILED|ignored)", output, re.MULTILINE):
+            if result == "ok":
+                self.passed += 1
+            elif result == "ignored":
+                self.ignore(name)
+            else:
+                self.failed.append(name)
+
+    def read_stages(self, text: str) -> None:
+        """A stage can fail without a failed test: the guard does, and so does a runner that is killed."""
+        has_failed_tests = bool(self.failed)
+        for status, name in (line.split(" ", 1) for line in text.splitlines()):
+            if status != "0" and (name == "guard" or not has_failed_tests):
+                self.failed.append(f"{name} (exit code {status})")
+            elif name == "guard":
+                self.passed += 1
+
+    def ignore(self, name: str) -> None:
+        self.skipped += 1
+        self.skips.append(f"{name}: it is marked as ignored")
+
+
+def show(title: str, lines: list[str], mark: str = "") -> None:
+    if lines:
+        print(f"\n{mark}{title}:")
+        print("\n".join(f"{mark}  {line}" for line in lines))
+
+
+def main(junit: Path, notes: Path) -> int:
+    run = Run()
+    for path, read in [
+        (junit, run.read_junit),
+        (notes / "output.log", run.read_uncaptured),
+        (notes / "list.json", run.read_list),
+        (notes / "doctests.log", run.read_doctests),
+        (notes / "stages.txt", run.read_stages),
+    ]:
+        if path.exists():
+            read(path.read_text(encoding="utf-8", errors="replace"))
+    if not run.times and not run.failed:
+        run.failed.append("no test ran")
+    allowed = (Path(__file__).resolve().parent.parent / ALLOWED_SKIPS).read_text(encoding="utf-8").splitlines()
+    skips = sorted(set(run.skips))
+    unlisted = [skip for skip in skips if skip not in allowed]
+    is_gate = os.environ.get("CI") == "true"
+
+    slowest = sorted(run.times, reverse=True)[:SLOWEST_SHOWN]
+    show("The slowest tests", [f"{seconds:6.1f} s  {name}" for seconds, name in slowest])
+    show("Checks of time that were tried again", run.retries)
+    show(f"Skipped, as {ALLOWED_SKIPS} allows", [skip for skip in skips if skip in allowed])
+    verdict = "fails the gate" if is_gate else "would fail the gate"
+    show(f"SKIPPED, and not listed in {ALLOWED_SKIPS}. This {verdict}", unlisted, "!!! ")
+    show("FAILED", run.failed, "!!! ")
+    print(f"\n{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped")
+    return 1 if run.failed or (is_gate and unlisted) else 0
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    sys.exit(main(Path(sys.argv[1]), Path(sys.argv[2])))
