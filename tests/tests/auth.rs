@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use self::{
     ask::{Admin, Ask},
-    cases, clients, gateway,
     oracle::{Refusal, Who},
     world::{Caller, Tokens, World},
 };

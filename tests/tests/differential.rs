@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 
 use self::{
     generate::{Repertoire, Request, generate},
-    refusals::{self, Expect, Row, Who},
-    refused_callers,
-    side::{self, Side},
+    refusals::{Expect, Row, Who},
+    side::Side,
 };
 use daymark_tests::{
     etcd,
