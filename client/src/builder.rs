@@ -5,10 +5,12 @@ use std::fmt;
 
 use crate::{
     Client,
-    channel::Pool,
-    config::{Config, Pem},
-    error::Result,
-    login::Login,
+    low_level::{
+        channel::Pool,
+        config::{Config, Pem},
+        error::Result,
+        login::Login,
+    },
 };
 
 /// Builds a [`Client`] whose certificates or token are in memory. Debug output shows neither.

@@ -39,66 +39,41 @@
 //! The feature `tls`, which is on by default, allows encrypted endpoints. The library reports retries, silent members
 //! and lost sessions through `tracing`.
 
-mod attempt;
-pub mod auth;
-pub mod bookmark;
 mod builder;
-#[doc(hidden)]
-pub mod channel;
-pub mod cluster;
-pub mod config;
-mod controller;
-pub mod dial;
-pub mod election;
-mod entry;
-pub mod error;
-mod events;
-mod failure;
-mod feed;
-pub mod key_range;
-pub mod kv;
-pub mod lease;
-pub mod lock;
-mod login;
-pub mod maintenance;
-mod member;
-mod mirror;
-mod namespace;
-mod queue;
-mod read;
-mod registry;
-mod retry;
-mod session;
-mod stm;
-mod store;
-mod task;
-mod term;
-pub mod txn;
-pub mod watch;
-mod write;
+mod high_level;
+mod low_level;
 
-pub use attempt::CallReport;
 pub use builder::ClientBuilder;
-pub use config::Config;
-pub use controller::{Controller, Next, Reconciled};
 pub use daymark_api as api;
-pub use entry::{Entry, Key};
-pub use error::{ClientError, Result};
-pub use events::{Event, Events};
-pub use failure::Error;
-pub use feed::{Batch, Feed};
-pub use key_range::KeyRange;
-pub use namespace::Namespace;
-pub use queue::{Work, WorkQueue};
-pub use read::{Get, List, Listing};
-pub use registry::{Registration, Service};
-pub use session::Session;
-pub use stm::Stm;
-pub use store::{Change, Changes, OpenStore, Store};
-pub use term::Term;
-pub use write::{Observed, Write, Written};
+pub use high_level::{
+    attempt::CallReport,
+    controller::{Controller, Next, Reconciled},
+    entry::{Entry, Key},
+    events::{Event, Events},
+    failure::Error,
+    feed::{Batch, Feed},
+    namespace::Namespace,
+    queue::{Work, WorkQueue},
+    read::{Get, List, Listing},
+    registry::{Registration, Service},
+    session::Session,
+    stm::Stm,
+    store::{Change, Changes, OpenStore, Store},
+    term::Term,
+    write::{Observed, Write, Written},
+};
+#[doc(hidden)]
+pub use low_level::channel;
+pub use low_level::{
+    auth, bookmark, cluster, config, dial, election, error, key_range, kv, lease, lock, maintenance, txn, watch,
+};
+pub use {
+    config::Config,
+    error::{ClientError, Result},
+    key_range::KeyRange,
+};
 
-use crate::channel::Pool;
+use crate::low_level::channel::Pool;
 
 /// A client of one cluster. It dereferences to the [`Namespace`] of all keys. Cloning is cheap; clones share the
 /// connections.

@@ -1,0 +1,289 @@
+//! [`Feed`], a durable consumer of the changes under a prefix, which [`Namespace::feed`] opens. The consumer commits
+//! its own writes in one transaction with its new position, so they happen exactly once for each change.
+//!
+//! A feed is built on a bookmark: a named watch position, for which Daymark keeps the unacknowledged events even
+//! through compactions. The module `bookmark` has the calls of that service.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    time::Duration,
+};
+
+use daymark_api::{
+    daymark::v1::{CreateRequest, DeleteRequest, ListRequest, bookmarks_client::BookmarksClient},
+    etcdserverpb::RangeRequest,
+};
+use tonic::{Code, transport::Channel};
+
+use super::{
+    attempt::Effect,
+    entry::Key,
+    events::Event,
+    failure::Error,
+    namespace::{Namespace, revision_of},
+    write::Write,
+};
+use crate::low_level::{
+    bookmark::{Bookmark, BookmarkWatcher, Bookmarks, State, must_list_again},
+    key_range::KeyRange,
+    watch::Update,
+};
+
+/// Where a namespace keeps the positions of its feeds. No feed returns their changes.
+const POSITIONS: &str = ".feed/";
+/// The most events in a batch. Three writes for each event still fit into the server's default limit of 128 operations
+/// in a transaction.
+const BATCH_EVENTS_MAX: usize = 32;
+/// Time without a response after which the feed opens another stream, because its member may be frozen.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// What the position key holds: the id of the bookmark, and the [`EventId`] of the last handled event.
+type Position = (i64, EventId);
+/// The revision of an event, and its number among the feed's events of that revision, counted from 1.
+type EventId = (i64, u64);
+
+impl Namespace {
+    /// Opens the feed `name`, which returns the changes of the keys with `prefix`. A feed that does not exist yet is
+    /// created, and begins with the next change. This needs a Daymark cluster; etcd has no bookmarks. See [`Feed`] for
+    /// an example.
+    ///
+    /// # Errors
+    /// As [`Feed::next`], or [`Error::Refused`] if the feed already exists with another prefix.
+    pub fn feed<P: AsRef<[u8]>>(
+        &self,
+        name: &str,
+        prefix: P,
+    ) -> impl Future<Output = Result<Feed, Error>> + Send + use<P> {
+        Feed::open(self.clone(), name.to_owned(), KeyRange::Prefix(self.full_key(prefix)))
+    }
+
+    /// Deletes a feed, if it exists, and the events that the cluster keeps for it. See [`Feed`] for an example.
+    ///
+    /// # Errors
+    /// As [`delete`](Self::delete). The call may be repeated after any error.
+    pub fn delete_feed(&self, name: &str) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let (caller, request) = (self.caller.clone(), DeleteRequest { name: bookmark_name(self, name) });
+        let position = self.delete(format!("{POSITIONS}{name}"));
+        async move {
+            // The position goes first, because only that write is fenced.
+            position.await?;
+            let send = |channel: Channel, request| async { BookmarksClient::new(channel).delete(request).await };
+            match caller.call("BookmarkDelete", Effect::Write, request, send).await {
+                Ok(_) | Err(Error::Refused { code: Code::NotFound, .. }) => Ok(()),
+                Err(error) => Err(error),
+            }
+        }
+    }
+}
+
+/// The changes of a prefix for a named consumer, whose writes happen exactly once for each change.
+///
+/// The position of the consumer is the key `.feed/NAME`. [`Batch::done`] moves it, in the same transaction as the
+/// writes that the batch causes. [`next`](Self::next) always continues at the stored position. So after a crash, a lost
+/// answer or a conflict with a second copy, the consumer calls `next` again and gets what is still to do.
+///
+/// The feed's [bookmark](crate::bookmark) makes the cluster keep up to 256 MiB of unhandled events, even if their
+/// revisions are compacted.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Error};
+/// # async fn example(client: Client) -> Result<(), Error> {
+/// let mut feed = client.feed("billing", "jobs/").await?;
+/// loop {
+///     let batch = match feed.next().await {
+///         Err(Error::Compacted) => return client.delete_feed("billing").await,
+///         batch => batch?,
+///     };
+///     let mut write = batch.done();
+///     for event in batch.events.iter().filter(|event| event.entry.is_none()) {
+///         write = write.and(client.put(format!("invoices/{}", event.key.name()), "open"));
+///     }
+///     if let Err(error) = write.await {
+///         println!("trying again: {error}");
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Feed {
+    namespace: Namespace,
+    position_key: Key,
+    /// The `create_revision` of the position; 0 before its first read. Another value means that somebody has deleted
+    /// the feed and created it again.
+    create_revision: i64,
+    bookmark: Bookmark,
+    watcher: BookmarkWatcher,
+    /// The events that the watcher has returned, from the stored position on. It acknowledges only when this is empty.
+    received: VecDeque<(EventId, Event)>,
+    /// How long the next response may take. It begins at [`SILENCE_MAX`], and doubles with each timeout until a
+    /// response arrives. A revision may have 64 MiB, and each new stream sends it from its beginning.
+    silence_max: Duration,
+}
+
+/// The events that one call of [`Feed::next`] returns. See [`Feed`] for an example.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Batch {
+    /// Between 1 and 32 events, in order. Their keys differ, because a transaction may write a key only once.
+    pub events: Vec<Event>,
+    namespace: Namespace,
+    position_key: Key,
+    /// The `mod_revision` of the position before the batch.
+    guard: i64,
+    end: Position,
+}
+
+impl Batch {
+    /// Returns the write that marks the batch as handled. Add the consumer's own writes to it with [`Write::and`], and
+    /// await it. It fails with [`Error::Conflict`] if the feed's position has moved meanwhile.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Batch, Client, Error};
+    /// # async fn example(client: Client, batch: Batch) -> Result<(), Error> {
+    /// batch.done().and(client.put_json("batch-size", &batch.events.len())).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn done(&self) -> Write {
+        self.namespace.put_json(&self.position_key, &self.end).if_mod_revision(self.guard)
+    }
+}
+
+impl Feed {
+    async fn open(namespace: Namespace, name: String, range: KeyRange) -> Result<Self, Error> {
+        let ((key, range_end), position_key) = (range.into_wire(), Key::new(format!("{POSITIONS}{name}")));
+        let name = bookmark_name(&namespace, &name);
+        // A backup has the position but no bookmarks, and ids count from 1 again after a restore. So a new bookmark
+        // could get the id of the missing one, and a running copy of the consumer would take it for its own.
+        if namespace.get(&position_key).await?.is_some() && !has_bookmark(&namespace, &name).await? {
+            return Err(Error::Compacted);
+        }
+        let request = CreateRequest { name, key, range_end, ..Default::default() };
+        let send = |channel: Channel, request| async { BookmarksClient::new(channel).create(request).await };
+        // A repetition has no further effect, so it is sent as a read.
+        let created = namespace.caller.call("BookmarkCreate", Effect::Read, request, send).await?;
+        let bookmark = created.bookmark.unwrap_or_default();
+        // The position names the bookmark from the start. So a lost bookmark is noticed although it was just replaced.
+        let start: Position = (bookmark.id, (0, 0));
+        match namespace.caller.persist(|| namespace.put_json(&position_key, &start).if_absent()).await {
+            Ok(_) | Err(Error::Conflict(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let watcher = Bookmarks::new(namespace.caller.pool.clone()).watch(&bookmark);
+        let mut feed = Self {
+            namespace,
+            position_key,
+            create_revision: 0,
+            bookmark,
+            watcher,
+            received: VecDeque::new(),
+            silence_max: SILENCE_MAX,
+        };
+        feed.read_position().await?;
+        Ok(feed)
+    }
+
+    /// Waits for the events after the stored position, also while no member is reachable. The future may be dropped
+    /// without loss.
+    ///
+    /// # Errors
+    /// [`Error::Compacted`] if events are missing: the consumer lagged too far, the feed was deleted, or the cluster
+    /// was restored from a backup or migrated. The error persists until [`Namespace::delete_feed`] is called. Other
+    /// errors mean that the server refuses the feed.
+    pub async fn next(&mut self) -> Result<Batch, Error> {
+        loop {
+            let (guard, handled) = self.read_position().await?;
+            loop {
+                while self.received.pop_front_if(|(id, _)| *id <= handled).is_some() {}
+                if let Some(batch) = self.batch(guard) {
+                    return Ok(batch);
+                }
+                self.watcher.acknowledge();
+                if !self.receive().await? {
+                    break self.reopen();
+                }
+            }
+        }
+    }
+
+    /// Returns the `mod_revision` of the position, and the last handled event.
+    async fn read_position(&mut self) -> Result<(i64, EventId), Error> {
+        let caller = &self.namespace.caller;
+        let request = RangeRequest { key: self.namespace.full_key(&self.position_key), ..Default::default() };
+        let answer = caller.persist(|| caller.range(request.clone())).await?;
+        // The cluster was restored to an older state, so the received events are invalid. A new stream shows whether
+        // the bookmark still exists.
+        if revision_of(answer.header.as_ref()) < self.watcher.revision() {
+            self.reopen();
+        }
+        let pair = answer.kvs.first().ok_or(Error::Compacted)?;
+        let (bookmark_id, handled) = self.namespace.entry(pair).json::<Position>()?.value;
+        if self.create_revision == 0 {
+            self.create_revision = pair.create_revision;
+        }
+        // The feed's own bookmark is older than its position. One that was made after a restore may have the same id.
+        let is_newer = self.bookmark.state() == State::New && self.bookmark.revision >= pair.create_revision;
+        if bookmark_id != self.bookmark.id || is_newer || pair.create_revision != self.create_revision {
+            return Err(Error::Compacted);
+        }
+        Ok((pair.mod_revision, handled))
+    }
+
+    fn batch(&self, guard: i64) -> Option<Batch> {
+        let mut keys = HashSet::new();
+        let fitting = self.received.iter().take(BATCH_EVENTS_MAX).take_while(|(_, event)| keys.insert(&event.key));
+        let (ids, events): (Vec<_>, _) = fitting.cloned().unzip();
+        let (namespace, position_key) = (self.namespace.clone(), self.position_key.clone());
+        Some(Batch { events, namespace, position_key, guard, end: (self.bookmark.id, *ids.last()?) })
+    }
+
+    /// Receives one response. Returns `false` if that needs another stream.
+    async fn receive(&mut self) -> Result<bool, Error> {
+        let Ok(update) = tokio::time::timeout(self.silence_max, self.watcher.next()).await else {
+            // One timeout is normal for a quiet range. But a new stream has a response at once.
+            if self.silence_max > SILENCE_MAX {
+                tracing::warn!(feed = self.bookmark.name, waited = ?self.silence_max, "no response; trying again");
+            }
+            self.silence_max = self.silence_max.saturating_mul(2);
+            return Ok(false);
+        };
+        if update.is_ok() {
+            self.silence_max = SILENCE_MAX;
+        }
+        let events = match update {
+            Ok(Update::Events(events)) => events,
+            Ok(Update::Progress(_)) => return Ok(true),
+            // A stream that resumes is also refused if a second copy has acknowledged more. A new stream is not.
+            Err(error) if must_list_again(&error) && self.watcher.revision() == 0 => return Err(Error::Compacted),
+            Err(error) if !must_list_again(&error) => return Err(Error::of_read(error)),
+            Err(_) => return Ok(false),
+        };
+        let events = events.iter().filter_map(|event| Event::from_wire(event, &self.namespace));
+        // A response has whole revisions, so each stream gives an event the same id.
+        let mut id = (0, 0);
+        for event in events.filter(|event| !event.key.starts_with(POSITIONS.as_bytes())) {
+            id = (event.revision, if event.revision == id.0 { id.1 + 1 } else { 1 });
+            self.received.push_back((id, event));
+        }
+        Ok(true)
+    }
+
+    fn reopen(&mut self) {
+        self.watcher = Bookmarks::new(self.namespace.caller.pool.clone()).watch(&self.bookmark);
+        self.received.clear();
+    }
+}
+
+/// Whether a bookmark with this name exists, even a lost one.
+async fn has_bookmark(namespace: &Namespace, name: &str) -> Result<bool, Error> {
+    let send = |channel: Channel, request| async { BookmarksClient::new(channel).list(request).await };
+    match namespace.caller.call("BookmarkList", Effect::Read, ListRequest { name: name.to_owned() }, send).await {
+        Ok(_) => Ok(true),
+        Err(Error::Refused { code: Code::NotFound, .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// The names of bookmarks are global, so they begin with the prefix of the namespace.
+fn bookmark_name(namespace: &Namespace, name: &str) -> String {
+    format!("{}{name}", namespace.prefix.escape_ascii())
+}

@@ -1,0 +1,463 @@
+//! [`Store`], a local cache of the keys under a prefix, like an informer in Kubernetes. [`Namespace::store`] opens it.
+//! A background task lists the keys, watches them from that revision, and lists them again if the history is gone.
+//! Callers read the cache without a request to the cluster, or subscribe to its [`Changes`].
+
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque, hash_map},
+    fmt,
+    hash::{DefaultHasher, Hasher},
+    pin::Pin,
+    sync::{Arc, Mutex, Weak},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde_core::de::DeserializeOwned;
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    entry::{Decoder, Entry, Key, from_json},
+    failure::Error,
+    namespace::Namespace,
+    read::Listing,
+    task::{Lazy, Lifetime, lifetime, lock},
+};
+
+/// Changes by which a subscriber may fall behind before they are merged: over a minute at 1,000 writes a second.
+const BACKLOG_MAX: usize = 1 << 16;
+
+impl Namespace {
+    /// Opens a cache of all keys with a prefix. See [`Store`] for an example.
+    pub fn store(&self, prefix: impl AsRef<[u8]>) -> OpenStore {
+        OpenStore { namespace: self.clone(), prefix: Key::new(prefix), decoder: Ok, future: Lazy::new() }
+    }
+}
+
+/// The future that [`Namespace::store`] returns. It yields the [`Store`] once all keys have been listed. See [`Store`]
+/// for an example.
+#[derive(Debug)]
+#[must_use = "a call does nothing until it is awaited"]
+pub struct OpenStore<T = Bytes> {
+    namespace: Namespace,
+    prefix: Key,
+    decoder: Decoder<T>,
+    future: Lazy<Store<T>>,
+}
+
+impl<T> OpenStore<T> {
+    /// Decodes the values as JSON.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let replicas = client.store("replicas/").json::<u32>().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn json<U: DeserializeOwned>(self) -> OpenStore<U> {
+        self.decode(from_json)
+    }
+
+    /// Decodes the values with `decoder`, which returns the reason as its error if a value is invalid.
+    ///
+    /// ```no_run
+    /// # use bytes::Bytes;
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let as_text = |value: Bytes| String::from_utf8(value.into()).map_err(|error| error.to_string());
+    /// let names = client.store("names/").decode(as_text).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn decode<U>(self, decoder: fn(Bytes) -> Result<U, String>) -> OpenStore<U> {
+        OpenStore { namespace: self.namespace, prefix: self.prefix, decoder, future: Lazy::new() }
+    }
+}
+
+impl<T: Send + Sync + 'static> Future for OpenStore<T> {
+    type Output = Result<Store<T>, Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { namespace, prefix, decoder, future } = self.get_mut();
+        future.poll(cx, || Store::open(namespace.clone(), prefix.clone(), *decoder))
+    }
+}
+
+/// A cache of all keys with a prefix. It always holds their state at one revision. A background task keeps it current
+/// through lost members, compactions and restores, until the last clone is dropped.
+///
+/// A value that cannot be decoded does not stop the store. Its key is left out, and reported as [`Change::Invalid`].
+///
+/// ```no_run
+/// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
+/// let offers = client.store("offers/").json::<u32>().await?;
+/// client.put_json("offers/a", &8).await?;
+/// offers.sync().await?;
+/// assert!(offers.get("offers/a").is_some());
+/// let free: u32 = offers.entries().iter().map(|offer| offer.value).sum();
+/// println!("{free} free at revision {}, at most {:?} ago", offers.revision(), offers.age());
+/// # Ok(()) }
+/// ```
+pub struct Store<T = Bytes> {
+    reflector: Arc<Reflector<T>>,
+    task: Arc<Lifetime>,
+}
+
+/// One change of a [`Store`]. See [`Changes`] for an example.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Change<T = Bytes> {
+    /// A key was created or changed.
+    Put {
+        /// The entry before, if the store had one.
+        old: Option<Arc<Entry<T>>>,
+        /// The entry now.
+        new: Arc<Entry<T>>,
+    },
+    /// A key was deleted.
+    Deleted {
+        /// Its last entry.
+        old: Arc<Entry<T>>,
+    },
+    /// A key got a value that cannot be decoded, so the store leaves it out.
+    Invalid {
+        /// The entry before, if the store had one.
+        old: Option<Arc<Entry<T>>>,
+        /// An [`Error::InvalidValue`], which names the key.
+        error: Error,
+    },
+}
+
+/// A subscription to a [`Store`]. It first returns the entries that the store had when the subscription began, as puts,
+/// and then each later change once.
+///
+/// The `old` entry of a change is always the last `new` one of its key. Several changes of a key become one in two
+/// cases: their history was compacted during an outage, or the subscriber is 65,536 changes behind.
+/// [`Events`](crate::Events) never merges changes.
+///
+/// ```no_run
+/// # use daymark_client::{Change, Error, Store};
+/// # async fn example(offers: Store<u32>) -> Result<(), Error> {
+/// let mut changes = offers.changes();
+/// loop {
+///     match changes.next().await? {
+///         Change::Put { old, new } => println!("{}: {:?} to {}", new.key, old.map(|old| old.value), new.value),
+///         Change::Deleted { old } => println!("{} is gone", old.key),
+///         other => println!("{other:?}"),
+///     }
+/// }
+/// # }
+/// ```
+pub struct Changes<T = Bytes> {
+    store: Store<T>,
+    backlog: Arc<Mutex<Backlog<T>>>,
+}
+
+impl<T: Send + Sync + 'static> Store<T> {
+    async fn open(namespace: Namespace, prefix: Key, decoder: Decoder<T>) -> Result<Self, Error> {
+        let complete_at = Instant::now();
+        let listing = namespace.list(&prefix).await?;
+        let cache = Cache { items: BTreeMap::new(), revision: 0, complete_at, failure: None, backlogs: Vec::new() };
+        let (cache, changed, wanted) = (Mutex::new(cache), Notify::new(), Notify::new());
+        let reflector = Arc::new(Reflector { namespace, prefix, decoder, cache, changed, wanted });
+        reflector.replace(listing, complete_at);
+        let ((task, end), running) = (lifetime(), reflector.clone());
+        tokio::spawn(async move {
+            // The inner task may panic in a decoder. Subscribers must not wait for ever then.
+            let inner = running.clone();
+            let failure = match tokio::spawn(async move { end.limit(inner.run()).await }).await {
+                Ok(None) => return,
+                Ok(Some(failure)) => failure,
+                Err(panic) => Error::Local(panic.to_string()),
+            };
+            tracing::error!(prefix = %running.prefix, %failure, "the store has stopped");
+            lock(&running.cache).failure = Some(failure);
+            running.changed.notify_waiters();
+        });
+        Ok(Self { reflector, task: Arc::new(task) })
+    }
+}
+
+impl<T> Store<T> {
+    /// Returns the cached entry of `key`, which must include the store's prefix. `None` if the key does not exist, or
+    /// if its value cannot be decoded.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Arc<Entry<T>>> {
+        lock(&self.reflector.cache).items.get(key.as_ref())?.entry.clone().ok()
+    }
+
+    /// All entries, in the order of their keys.
+    pub fn entries(&self) -> Vec<Arc<Entry<T>>> {
+        lock(&self.reflector.cache).items.values().filter_map(|item| item.entry.clone().ok()).collect()
+    }
+
+    /// The revision whose state the store holds.
+    pub fn revision(&self) -> i64 {
+        lock(&self.reflector.cache).revision
+    }
+
+    /// An upper bound on how stale the cache is: it contains every write that was acknowledged longer ago than this.
+    /// The age stays near one second while the cluster is reachable, and grows otherwise.
+    pub fn age(&self) -> Duration {
+        lock(&self.reflector.cache).complete_at.elapsed()
+    }
+
+    /// Waits until the store has every write that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// The error that has stopped the store, such as [`Error::Denied`].
+    pub async fn sync(&self) -> Result<(), Error> {
+        let asked = Instant::now();
+        let is_synced = |cache: &Cache<T>| {
+            if cache.complete_at >= asked {
+                return Some(());
+            }
+            self.reflector.wanted.notify_one();
+            None
+        };
+        self.reflector.wait_for(is_synced).await
+    }
+
+    /// Subscribes to the store. See [`Changes`] for an example.
+    pub fn changes(&self) -> Changes<T> {
+        let mut cache = lock(&self.reflector.cache);
+        let put = |(key, item): (&Key, &Item<T>)| Delta { key: key.clone(), old: None, new: Some(item.entry.clone()) };
+        let deltas: VecDeque<_> = cache.items.iter().map(put).collect();
+        let backlog = Arc::new(Mutex::new(Backlog { merge_at: deltas.len() + BACKLOG_MAX, deltas }));
+        cache.backlogs.retain(|backlog| backlog.strong_count() > 0);
+        cache.backlogs.push(Arc::downgrade(&backlog));
+        Changes { store: self.clone(), backlog }
+    }
+
+    pub(crate) fn namespace(&self) -> &Namespace {
+        &self.reflector.namespace
+    }
+}
+
+impl<T> Changes<T> {
+    /// Waits for the next change, which the store has already applied. Dropping the future loses no change.
+    ///
+    /// # Errors
+    /// The error that has stopped the store, such as [`Error::Denied`]. Outages and compactions do not stop it.
+    pub async fn next(&mut self) -> Result<Change<T>, Error> {
+        let take = |_: &Cache<T>| {
+            let mut backlog = lock(&self.backlog);
+            std::iter::from_fn(|| backlog.deltas.pop_front()).find_map(Delta::into_change)
+        };
+        self.store.reflector.wait_for(take).await
+    }
+}
+
+impl<T> Clone for Store<T> {
+    fn clone(&self) -> Self {
+        Self { reflector: self.reflector.clone(), task: self.task.clone() }
+    }
+}
+
+impl<T> fmt::Debug for Store<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").field("prefix", &self.reflector.prefix).field("revision", &self.revision()).finish()
+    }
+}
+
+impl<T> fmt::Debug for Changes<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").field("store", &self.store).finish_non_exhaustive()
+    }
+}
+
+/// What the task and the readers of a store share. Only the task changes the items.
+struct Reflector<T> {
+    namespace: Namespace,
+    prefix: Key,
+    decoder: Decoder<T>,
+    cache: Mutex<Cache<T>>,
+    /// Wakes readers after each change of the cache.
+    changed: Notify,
+    /// Asks the task to check at once how current the cache is.
+    wanted: Notify,
+}
+
+struct Cache<T> {
+    items: BTreeMap<Key, Item<T>>,
+    revision: i64,
+    complete_at: Instant,
+    failure: Option<Error>,
+    backlogs: Vec<Weak<Mutex<Backlog<T>>>>,
+}
+
+struct Item<T> {
+    fingerprint: u64,
+    entry: Result<Arc<Entry<T>>, Error>,
+}
+
+/// Tells two states of a key apart. The revision is not enough, because a restored cluster uses revisions again.
+fn fingerprint(entry: &Entry) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for number in [entry.create_revision, entry.mod_revision, entry.lease.unwrap_or(0)] {
+        hasher.write_i64(number);
+    }
+    hasher.write(&entry.value);
+    hasher.finish()
+}
+
+impl<T> Reflector<T> {
+    /// Keeps the cache current. Returns the error that no new attempt can fix.
+    async fn run(&self) -> Error {
+        let (caller, mut failures) = (&self.namespace.caller, 0);
+        loop {
+            match self.follow(&mut failures).await {
+                Error::Compacted => {
+                    tracing::info!(prefix = %self.prefix, "the history is gone; listing again");
+                    let list = || async { Ok((Instant::now(), self.namespace.list(&self.prefix).await?)) };
+                    match caller.persist(list).await {
+                        Ok((begun, listing)) => self.replace(listing, begun),
+                        Err(error) => return error,
+                    }
+                }
+                error if error.is_transient() => caller.pause(&mut failures, &error).await,
+                error => return error,
+            }
+        }
+    }
+
+    async fn follow(&self, failures: &mut u32) -> Error {
+        let revision = lock(&self.cache).revision;
+        let mut events = self.namespace.events(&self.prefix, revision);
+        loop {
+            let batch = tokio::select! {
+                batch = events.advance() => batch,
+                () = self.wanted.notified() => {
+                    events.check_now();
+                    continue;
+                }
+            };
+            let items = match batch {
+                Ok(batch) => batch.into_iter().map(|event| (event.key, event.entry.map(|entry| self.item(entry)))),
+                Err(error) => return error,
+            };
+            *failures = 0;
+            self.apply(items.collect(), events.revision(), events.complete_at());
+        }
+    }
+
+    /// Applies the difference between the cache and a list that was begun at `begun`.
+    fn replace(&self, listing: Listing, begun: Instant) {
+        let mut known: BTreeMap<Key, u64> =
+            lock(&self.cache).items.iter().map(|(key, item)| (key.clone(), item.fingerprint)).collect();
+        let changed = listing.entries.into_iter().filter(|entry| known.remove(&entry.key) != Some(fingerprint(entry)));
+        let puts: Vec<_> = changed.map(|entry| (entry.key.clone(), Some(self.item(entry)))).collect();
+        self.apply(known.into_keys().map(|key| (key, None)).chain(puts).collect(), listing.revision, Some(begun));
+    }
+
+    fn item(&self, entry: Entry) -> Item<T> {
+        let fingerprint = fingerprint(&entry);
+        let entry = entry.decode(self.decoder).inspect_err(|error| tracing::warn!(%error, "the store omits a key"));
+        Item { fingerprint, entry: entry.map(Arc::new) }
+    }
+
+    /// Applies all changes under one lock, so that no reader sees a part of a revision.
+    fn apply(&self, items: Vec<(Key, Option<Item<T>>)>, revision: i64, complete_at: Option<Instant>) {
+        let mut cache = lock(&self.cache);
+        let backlogs: Vec<_> = cache.backlogs.iter().filter_map(Weak::upgrade).collect();
+        for (key, item) in items {
+            let new = item.as_ref().map(|item| item.entry.clone());
+            let old = match item {
+                Some(item) => cache.items.insert(key.clone(), item),
+                None => cache.items.remove(&key),
+            };
+            let old = old.and_then(|item| item.entry.ok());
+            for backlog in &backlogs {
+                lock(backlog).push(Delta { key: key.clone(), old: old.clone(), new: new.clone() });
+            }
+        }
+        cache.revision = revision;
+        cache.complete_at = complete_at.unwrap_or(cache.complete_at);
+        drop(cache);
+        self.changed.notify_waiters();
+    }
+
+    async fn wait_for<R>(&self, mut find: impl FnMut(&Cache<T>) -> Option<R>) -> Result<R, Error> {
+        loop {
+            // Created before the cache is read, so that a change in between is not missed.
+            let changed = self.changed.notified();
+            {
+                let cache = lock(&self.cache);
+                if let Some(outcome) = find(&cache).map(Ok).or_else(|| cache.failure.clone().map(Err)) {
+                    return outcome;
+                }
+            }
+            changed.await;
+        }
+    }
+}
+
+/// The changes that one subscriber has not taken yet. A slow subscriber neither delays the cache nor fills the memory.
+struct Backlog<T> {
+    /// `deltas.len() <= merge_at`.
+    deltas: VecDeque<Delta<T>>,
+    merge_at: usize,
+}
+
+struct Delta<T> {
+    key: Key,
+    old: Option<Arc<Entry<T>>>,
+    new: Option<Result<Arc<Entry<T>>, Error>>,
+}
+
+impl<T> Backlog<T> {
+    fn push(&mut self, delta: Delta<T>) {
+        self.deltas.push_back(delta);
+        if self.deltas.len() <= self.merge_at {
+            return;
+        }
+        let (mut merged, mut positions) = (VecDeque::<Delta<T>>::new(), HashMap::<Key, usize>::new());
+        for delta in self.deltas.drain(..) {
+            match positions.entry(delta.key.clone()) {
+                hash_map::Entry::Occupied(position) => merged[*position.get()].new = delta.new,
+                hash_map::Entry::Vacant(position) => {
+                    position.insert(merged.len());
+                    merged.push_back(delta);
+                }
+            }
+        }
+        merged.retain(|delta| delta.old.is_some() || delta.new.is_some());
+        (self.merge_at, self.deltas) = (merged.len() + BACKLOG_MAX, merged);
+    }
+}
+
+impl<T> Delta<T> {
+    fn into_change(self) -> Option<Change<T>> {
+        let old = self.old;
+        match self.new {
+            Some(Ok(new)) => Some(Change::Put { old, new }),
+            Some(Err(error)) => Some(Change::Invalid { old, error }),
+            None => old.map(|old| Change::Deleted { old }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delta(key: &str, old: Option<usize>, new: Option<usize>) -> Delta<usize> {
+        let key = Key::new(key);
+        let entry = |value| {
+            Arc::new(Entry { key: key.clone(), value, create_revision: 1, mod_revision: 1, version: 1, lease: None })
+        };
+        Delta { old: old.map(entry), new: new.map(entry).map(Ok), key }
+    }
+
+    #[test]
+    fn a_full_backlog_keeps_the_first_old_and_last_new_value() {
+        let mut backlog = Backlog { deltas: VecDeque::new(), merge_at: BACKLOG_MAX };
+        backlog.push(delta("brief", None, Some(1)));
+        backlog.push(delta("gone", Some(7), None));
+        backlog.push(delta("brief", Some(1), None));
+        (0..BACKLOG_MAX - 2).for_each(|value| backlog.push(delta("busy", Some(value), Some(value + 1))));
+        let changes: Vec<_> = backlog.deltas.into_iter().map(Delta::into_change).collect();
+        let [Some(Change::Deleted { old: gone }), Some(Change::Put { old: Some(old), new })] = &changes[..] else {
+            panic!("{} changes", changes.len())
+        };
+        assert_eq!((gone.value, old.value, new.value), (7, 0, BACKLOG_MAX - 2));
+    }
+}

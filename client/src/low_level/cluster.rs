@@ -1,0 +1,120 @@
+//! The client of etcd's Cluster service, which lists, adds, removes, promotes and updates members. `Client::cluster`
+//! returns it.
+
+use daymark_api::etcdserverpb::{
+    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
+    cluster_client::ClusterClient,
+};
+use tonic::transport::Channel;
+
+use super::{
+    channel::{ANSWER_BYTES_MAX, Pool},
+    error::Result,
+    retry,
+};
+
+/// Lists and changes the members of the cluster.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result};
+/// # async fn example(client: Client) -> Result<()> {
+/// for member in client.cluster().member_list(true).await?.members {
+///     println!("{:x} is {}", member.id, member.name);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    pool: Pool,
+}
+
+impl Cluster {
+    pub(crate) fn new(pool: Pool) -> Self {
+        Self { pool }
+    }
+
+    /// All members. With `linearizable` the list is up to date. Otherwise the member that is asked answers from its own
+    /// state.
+    pub async fn member_list(&self, linearizable: bool) -> Result<MemberListResponse> {
+        retry::read(&self.pool, |channel| {
+            let request = self.pool.request(MemberListRequest { linearizable });
+            async move { client(channel).member_list(request).await }
+        })
+        .await
+    }
+
+    /// Adds a voter, or a learner if `is_learner` is set. Start the new member's process after this call.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// let added = cluster.member_add(&["http://10.0.0.4:2380".to_owned()], true).await?;
+    /// println!("the learner is {:x}", added.member.unwrap_or_default().id);
+    /// # Ok(()) }
+    /// ```
+    pub async fn member_add(&self, peer_urls: &[String], is_learner: bool) -> Result<MemberAddResponse> {
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(MemberAddRequest { peer_ur_ls: peer_urls.to_vec(), is_learner });
+            async move { client(channel).member_add(request).await }
+        })
+        .await
+    }
+
+    /// Removes a member permanently.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// let members = cluster.member_list(true).await?.members;
+    /// if let Some(old) = members.iter().find(|member| member.name == "old") {
+    ///     cluster.member_remove(old.id).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn member_remove(&self, id: u64) -> Result<MemberRemoveResponse> {
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(MemberRemoveRequest { id });
+            async move { client(channel).member_remove(request).await }
+        })
+        .await
+    }
+
+    /// Makes a learner a voter.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// for learner in cluster.member_list(true).await?.members.iter().filter(|member| member.is_learner) {
+    ///     cluster.member_promote(learner.id).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse> {
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(MemberPromoteRequest { id });
+            async move { client(channel).member_promote(request).await }
+        })
+        .await
+    }
+
+    /// Changes the URLs at which the other members reach a member.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster, id: u64) -> Result<()> {
+    /// cluster.member_update(id, &["https://10.0.0.4:2380".to_owned()]).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn member_update(&self, id: u64, peer_urls: &[String]) -> Result<MemberUpdateResponse> {
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(MemberUpdateRequest { id, peer_ur_ls: peer_urls.to_vec() });
+            async move { client(channel).member_update(request).await }
+        })
+        .await
+    }
+}
+
+fn client(channel: Channel) -> ClusterClient<Channel> {
+    ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
