@@ -11,86 +11,30 @@
 //! - [`watch`] sends the change to watchers.
 //!
 //! [`member`] builds, starts and stops all of these parts.
+//!
+//! The code is in five crates below this one, whose modules are gathered here: `daymark-core`, `daymark-net`,
+//! `daymark-state`, `daymark-member` and, with the feature `rocksdb`, `daymark-tools`.
 
-#![deny(clippy::unwrap_used)]
-#![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "some items serve only the sub-commands"))]
-
-pub mod budget;
-pub mod check;
-#[allow(clippy::disallowed_methods, reason = "it reads certificates")]
-#[cfg(feature = "rocksdb")]
-pub mod client_flags;
-pub mod command;
-#[allow(clippy::disallowed_methods, reason = "it reads its file")]
-pub mod config;
-pub mod error;
-mod go_duration;
 pub mod limits;
-#[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
-pub mod logging;
-#[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
-pub mod machine;
-pub mod matcher;
-#[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]
-pub mod metrics;
-pub mod published;
-pub mod query;
-pub mod request;
-pub mod rpc;
-pub mod version;
 
-#[allow(clippy::disallowed_methods, reason = "commands wait for members, and read files")]
+pub use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION, VERSION};
+pub use daymark_core::{budget, command, error, machine, request, rpc, version};
+pub use daymark_member::{
+    access, background, bootstrap, config, frontend, logging, member, peers, pool, propose, read, services,
+};
+pub use daymark_net as net;
+pub use daymark_state::{apply, auth, check, matcher, published, query, watch};
 #[cfg(feature = "rocksdb")]
-pub mod cli;
-#[cfg(feature = "rocksdb")]
-pub mod etcd_snapshot;
+pub use daymark_tools::{backup, blocking, cli, client_flags, etcd_snapshot, migrate, source};
+
+/// The metrics of a member.
+pub mod metrics {
+    pub use daymark_core::metrics::*;
+    pub use daymark_member::member::traffic;
+}
+
 /// Without the feature `rocksdb`, this module has only the writer, which a member needs to answer `Snapshot` calls.
 #[cfg(not(feature = "rocksdb"))]
 pub mod etcd_snapshot {
-    pub mod writer;
+    pub use daymark_state::snapshot_writer as writer;
 }
-
-#[allow(clippy::disallowed_methods, reason = "backups have times, and are files")]
-#[cfg(feature = "rocksdb")]
-pub mod backup;
-#[cfg(feature = "rocksdb")]
-pub mod blocking;
-#[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
-#[cfg(feature = "rocksdb")]
-pub mod migrate;
-#[cfg(feature = "rocksdb")]
-pub mod source;
-
-pub mod auth;
-
-#[allow(clippy::disallowed_methods, reason = "times for metrics and warnings, which decide nothing")]
-pub mod apply;
-
-#[allow(clippy::disallowed_methods, reason = "reads and callers have time-outs")]
-pub mod access;
-#[allow(clippy::disallowed_methods, reason = "it looks at time and then proposes")]
-pub mod background;
-pub mod bootstrap;
-#[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
-pub mod frontend;
-#[allow(clippy::disallowed_methods, reason = "other members take time to answer")]
-pub mod peers;
-#[allow(clippy::disallowed_methods, reason = "it starts threads")]
-pub mod pool;
-#[allow(clippy::disallowed_methods, reason = "command batches have time-outs")]
-pub mod propose;
-#[allow(clippy::disallowed_methods, reason = "read barriers have time-outs")]
-pub mod read;
-#[allow(
-    clippy::disallowed_methods,
-    reason = "callers wait, and what needs a clock or chance is decided before it is proposed"
-)]
-pub mod services;
-pub mod watch;
-
-#[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]
-pub mod member;
-#[allow(clippy::disallowed_methods, reason = "connections have time-outs, and certificates are files")]
-pub mod net;
-
-pub use version::{CLUSTER_VERSION, ETCD_VERSION, VERSION};

@@ -1,23 +1,6 @@
-//! The tests of this crate that need more than one part of it, in one binary.
+//! The tests that run the program `daymark`, in one binary.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests use real files and real time")]
 
-mod auth;
-mod bookmarks;
-mod commands;
-mod coordination;
-mod frontend;
-mod language;
-mod leases;
-mod maintenance;
-mod member;
-mod members;
-mod pages;
-mod peer_port;
 mod process;
-mod range_stream;
-mod reads_beside_writes;
-mod replay;
-mod scripts;
 mod settings;
-mod snapshot;

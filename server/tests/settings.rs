@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use daymark_server::config::table::{self, Flag, Handling};
 use daymark_server::config::{self, env::environment_name, file, flags};
-use daymark_tests::{cluster::Cluster, process::Program};
+use daymark_tests::{changing::Cluster, process::Program};
 
 fn fixture(name: &str) -> String {
     std::fs::read_to_string(format!("../tests/fixtures/released/{name}")).expect("a fixture")

@@ -179,7 +179,7 @@ fn a_lock_that_lost_its_place_is_told() {
 
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
-/// Texts of `server/src/error.rs` that no row asks for, each with the reason.
+/// Texts of `server/core/src/error.rs` that no row asks for, each with the reason.
 const NOT_ASKED: &[(&str, &str)] = &[
     ("daymark: a reflection request must ask something", "etcd has no reflection"),
     (SESSION_EXPIRED, "a test of its own: a_lock_that_lost_its_place_is_told"),
@@ -191,54 +191,54 @@ const NOT_ASKED: &[(&str, &str)] = &[
     ("etcdserver: not capable", "needs members of several versions"),
     ("etcdserver: server stopped", "told between SIGTERM and the end, which no client can time"),
     ("etcdserver: request timed out", "needs a disk that hangs, or a lost quorum"),
-    ("auth: token signing attempted with verify-only key", "needs JSON web tokens: server/src/auth has the test"),
+    ("auth: token signing attempted with verify-only key", "needs JSON web tokens: server/state/src/auth has the test"),
     ("etcdserver: revision of auth store is old", "needs JSON web tokens, or a change between two steps of a request"),
     ("context deadline exceeded", "etcd's gRPC library resets the stream then, and the client has its own clock"),
     ("etcdserver: cluster version not found during downgrade", "needs a member that has not joined"),
     (
         "daymark: the rest of the request did not come while others waited for its memory: try again",
-        "Daymark's own: etcd waits for ever; server/src/net",
+        "Daymark's own: etcd waits for ever; server/net/src",
     ),
     (
         "daymark: the answer was given up, as nobody read it while others needed its memory: try again",
-        "Daymark's own: etcd has no bound; server/src/net",
+        "Daymark's own: etcd has no bound; server/net/src",
     ),
     (
         "daymark: the request was carried out, but there is no memory for its answer: look before you repeat it",
-        "Daymark's own: etcd has no bound; server/tests",
+        "Daymark's own: etcd has no bound; server/member/tests",
     ),
-    ("daymark: too many streams: try again later", "Daymark's own: etcd has no bound; server/src/net"),
+    ("daymark: too many streams: try again later", "Daymark's own: etcd has no bound; server/net/src"),
     (
         "daymark: no earlier version of Daymark can read this data: to go back to etcd, restore a snapshot with etcdutl",
-        "Daymark's own: etcd does as it is told; server/tests/scripts",
+        "Daymark's own: etcd does as it is told; server/member/tests/scripts",
     ),
     (
         "etcdserver: member ID already exist",
-        "the same addresses in the same second: server/src/services/reconfigure.rs",
+        "the same addresses in the same second: server/member/src/services/reconfigure.rs",
     ),
     (
         "etcdserver: can only promote a learner member which is in sync with leader",
-        "needs several members: server/tests/members.rs",
+        "needs several members: server/member/tests/members.rs",
     ),
-    ("etcdserver: too many learner members in cluster", "needs several members: server/tests/members.rs"),
+    ("etcdserver: too many learner members in cluster", "needs several members: server/member/tests/members.rs"),
     (
         "etcdserver: request timed out, possibly due to previous leader failure",
-        "needs several members: server/src/services/mod.rs",
+        "needs several members: server/member/src/services/mod.rs",
     ),
     (
         "etcdserver: request timed out, possibly due to connection lost",
-        "needs several members: server/src/services/mod.rs",
+        "needs several members: server/member/src/services/mod.rs",
     ),
-    ("etcdserver: unhealthy cluster", "needs several members: server/tests/members.rs"),
+    ("etcdserver: unhealthy cluster", "needs several members: server/member/tests/members.rs"),
     ("etcdserver: rpc not supported for learner", "needs several members: tests/tests/cluster.rs"),
     ("etcdserver: request timed out, leader transfer took too long", "needs several members that do not answer"),
     (
         "daymark: the disk has not enough room to make a snapshot: free some, or back up with less history after a compaction",
-        "needs a full disk: server/tests",
+        "needs a full disk: server/member/tests",
     ),
     (
         "daymark: the disk has not enough room to defragment, which writes new files before it removes the old ones: free some",
-        "needs a full disk: server/tests",
+        "needs a full disk: server/member/tests",
     ),
     (
         "daymark: the revision is compacted, but the disk has not enough room to remove its history yet: free some",
@@ -246,11 +246,11 @@ const NOT_ASKED: &[(&str, &str)] = &[
     ),
     (
         "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before",
-        "Daymark's own: etcd has no bound; server/tests",
+        "Daymark's own: etcd has no bound; server/member/tests",
     ),
     (
         "daymark: too many watchers: cancel some, or spread them over connections and members",
-        "Daymark's own: etcd has no bound; server/src/watch/tests",
+        "Daymark's own: etcd has no bound; server/state/src/watch/tests",
     ),
     ("context canceled", "told to a client that has cancelled, which reads no more"),
 ];
@@ -259,7 +259,7 @@ const NOT_ASKED: &[(&str, &str)] = &[
 /// does.
 #[test]
 fn every_text_of_the_error_table_is_asked_for() {
-    let source = daymark_tests::package().join("../server/src/error.rs");
+    let source = daymark_tests::package().join("../server/core/src/error.rs");
     let source = std::fs::read_to_string(source).expect("the table of errors");
     // etcd has no bookmarks; `bookmarks.rs` and the tests of their table ask for these texts.
     let texts: Vec<_> = source.lines().filter_map(table_text).filter(|text| !text.contains("bookmark")).collect();

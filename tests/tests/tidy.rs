@@ -19,35 +19,42 @@ const GENERATED: &str = "api/src/generated";
 /// Most methods of a type, in all of its files together. A type with more has several tasks.
 const METHODS_MAX: usize = 40;
 
+/// Most lines of a crate, without its tests. A larger one takes too long to compile after each change.
+const CRATE_LINES_MAX: usize = 20_000;
+
 /// Crates, and which of ours each may depend on outside its tests.
 const CRATES: &[(&str, &[&str])] = &[
     ("storage", &[]),
     ("raft", &["storage"]),
     ("api", &[]),
     ("tls", &[]),
-    ("server", &["api", "raft", "storage", "tls", "client", "benches"]),
+    ("server/core", &["api", "raft", "storage"]),
+    ("server/net", &["api", "tls", "core"]),
+    ("server/state", &["api", "raft", "storage", "tls", "core"]),
+    ("server/member", &["api", "raft", "storage", "tls", "client", "core", "net", "state"]),
+    ("server/tools", &["api", "raft", "storage", "tls", "client", "benches", "core", "net", "state", "member"]),
+    ("server", &["core", "net", "state", "member", "tools"]),
     ("client", &["api", "tls"]),
     ("benches", &["client", "api"]),
     ("testing", &["server", "client"]),
-    ("tests", &["storage", "raft", "api", "tls", "server", "client", "benches"]),
+    // They run the program, so a change of the server does not compile them again.
+    ("tests", &["api", "tls", "client"]),
 ];
 
-/// Parts of the server, and what each may not use outside its tests: other parts, and crates of ours.
+/// Parts of the server, and what each may not use outside its tests: other parts, and crates of ours. What a
+/// whole crate may not use follows from [`CRATES`].
 const FORBIDDEN: &[(&str, &[&str])] = &[
-    ("net", &["apply", "propose", "services", "daymark_raft", "daymark_storage"]),
-    ("services", &["net"]),
-    ("watch", &["net", "apply", "services", "daymark_raft"]),
-    ("background", &["net", "services"]),
-    // It gives the same result on every member.
-    ("apply", &["net", "config", "propose", "services"]),
-    ("auth", &["net", "services", "daymark_raft", "daymark_storage"]),
+    ("member/services", &["daymark_net"]),
+    ("member/background", &["daymark_net", "member/services"]),
+    ("state/watch", &["state/apply", "daymark_raft"]),
+    ("state/auth", &["daymark_raft", "daymark_storage"]),
 ];
 
 /// Names of outside crates, and the only places that may use them.
 const CONFINED: &[(&str, &[&str])] = &[
     ("openraft::", &["raft/"]),
     ("rocksdb::", &["storage/src/backend/rocks"]),
-    ("tonic::", &["server/src/net/", "client/", "api/", "benches/", "tests/"]),
+    ("tonic::", &["server/net/", "client/", "api/", "benches/", "tests/"]),
 ];
 
 fn root() -> PathBuf {
@@ -113,39 +120,63 @@ fn crates_depend_in_one_direction() {
     assert_none("dependencies against the direction", &wrong);
 }
 
-/// Users of `daymark-testing` must not have to compile RocksDB. The build of the workspace cannot show that, because
-/// other crates turn the feature on.
-#[test]
-fn the_server_for_tests_needs_no_rocksdb() {
-    let mut tree = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    let tree = tree.args(["tree", "--locked", "--offline", "--package=daymark-testing"]).current_dir(root());
-    let output = tree.output().expect("cargo starts");
-    let crates = String::from_utf8_lossy(&output.stdout);
-    assert!(crates.contains("daymark-server"), "{}", String::from_utf8_lossy(&output.stderr));
-    let found = crates.lines().filter(|line| line.contains("rocksdb") || line.contains("jemalloc"));
-    assert_none("crates that only a member on disk needs", &found.map(str::to_owned).collect::<Vec<_>>());
+/// The lines of a source file that are compiled into the product: none of a file of tests.
+fn production<'a>(path: &str, text: &'a str) -> &'a str {
+    if path.contains("/tests") { "" } else { text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default() }
 }
 
-/// The parts of the server, which are the folders and files right below `server/src`, and what each uses outside its
-/// tests: other parts, and crates of ours as `daymark_raft`.
+#[test]
+fn crates_are_of_a_size_that_compiles_quickly() {
+    let mut lines: BTreeMap<String, usize> = BTreeMap::new();
+    for (path, text) in files(".rs") {
+        if let Some((name, _)) = path.split_once("/src/") {
+            *lines.entry(name.to_owned()).or_default() += production(&path, &text).lines().count();
+        }
+    }
+    println!("production lines: {lines:#?}");
+    assert!(lines["server/member"] > 0, "no lines were found: the rule would check nothing");
+    let large = lines.into_iter().filter(|(_, lines)| *lines > CRATE_LINES_MAX);
+    assert_none("crates over the limit", &large.map(|(name, lines)| format!("{name}: {lines}")).collect::<Vec<_>>());
+}
+
+/// Users of `daymark-testing` must not have to compile RocksDB, nor must the tests of the network layer and the state.
+/// The build of the workspace cannot show that, because other crates turn the feature on.
+#[test]
+fn some_crates_build_and_test_without_rocksdb() {
+    for (package, unwanted) in [
+        ("daymark-testing", &["rocksdb", "jemalloc"][..]),
+        ("daymark-state", &["rocksdb", "jemalloc"]),
+        ("daymark-net", &["rocksdb", "jemalloc", "daymark-raft", "daymark-storage"]),
+    ] {
+        let mut tree = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+        let tree = tree.args(["tree", "--locked", "--offline", "--package", package]).current_dir(root());
+        let output = tree.output().expect("cargo starts");
+        let crates = String::from_utf8_lossy(&output.stdout);
+        assert!(crates.contains("daymark-core"), "{}", String::from_utf8_lossy(&output.stderr));
+        let found = crates.lines().filter(|line| unwanted.iter().any(|name| line.contains(name)));
+        assert_none(&format!("crates that {package} does not need"), &found.map(str::to_owned).collect::<Vec<_>>());
+    }
+}
+
+/// The parts of the server, which are the folders and files right below the `src` of its crates, as `member/services`,
+/// and what each uses outside its tests: other parts of its crate, and crates of ours as `daymark_raft`.
 fn parts_of_the_server() -> BTreeMap<String, BTreeSet<String>> {
     let mut parts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (path, text) in files(".rs") {
-        let Some(path) = path.strip_prefix("server/src/").filter(|path| !path.contains("/tests")) else { continue };
-        let part = path.split('/').next().unwrap_or_default().trim_end_matches(".rs").to_owned();
+        let Some((owner, within)) = path.strip_prefix("server/").and_then(|path| path.split_once("/src/")) else {
+            continue;
+        };
+        let part = format!("{owner}/{}", within.split('/').next().unwrap_or_default().trim_end_matches(".rs"));
         let uses = parts.entry(part.clone()).or_default();
-        let text = text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default();
-        for line in text.lines().map(code) {
+        for line in production(&path, &text).lines().map(code) {
             let is_name = |letter: char| letter.is_ascii_lowercase() || letter == '_';
             let name = |rest: &str| rest.split(|letter| !is_name(letter)).next().unwrap_or_default().to_owned();
-            uses.extend(line.split("crate::").skip(1).map(name));
+            uses.extend(line.split("crate::").skip(1).map(|rest| format!("{owner}/{}", name(rest))));
             uses.extend(line.split("daymark_").skip(1).map(|rest| format!("daymark_{}", name(rest))));
         }
         uses.remove(&part);
     }
-    for root in ["main", "lib"] {
-        parts.remove(root);
-    }
+    parts.retain(|part, _| !part.ends_with("/lib"));
     assert!(parts.len() > 10, "few parts were found: the rules would check nothing");
     parts
 }
@@ -256,12 +287,13 @@ fn no_type_has_more_methods_than_can_be_known() {
     assert_eq!(implemented_type("impl<T> From<T> for Core {"), None);
     let mut methods: BTreeMap<(String, String), usize> = BTreeMap::new();
     for (path, text) in files(".rs") {
-        let is_product = ["server/src/", "raft/src/", "storage/src/"].iter().any(|sources| path.starts_with(sources));
+        let is_product = ["server/", "raft/src/", "storage/src/"].iter().any(|sources| path.starts_with(sources));
         if !is_product || path.contains("/tests") {
             continue;
         }
         // Types of the same name in different parts are different types.
-        let part = path.split('/').take(3).collect::<Vec<_>>().join("/").trim_end_matches(".rs").to_owned();
+        let (owner, within) = path.split_once("/src/").expect("the product is in src");
+        let part = format!("{owner}/{}", within.split('/').next().unwrap_or_default().trim_end_matches(".rs"));
         let mut within = None;
         for line in text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default().lines() {
             match line.chars().next() {
@@ -379,8 +411,7 @@ fn links_to_headings_resolve() {
 #[test]
 fn metrics_of_our_own_are_documented() {
     let page = fs::read_to_string(root().join("docs/metrics.md")).expect("a document");
-    let sources =
-        files(".rs").into_iter().filter(|(path, _)| path.starts_with("server/src/") && path.contains("metrics"));
+    let sources = files(".rs").into_iter().filter(|(path, _)| path.starts_with("server/") && path.contains("metrics"));
     let metrics: String = sources.map(|(_, text)| text).collect();
     let names: Vec<_> = metrics.split('"').filter(|text| text.starts_with("daymark_")).collect();
     assert!(!names.is_empty(), "no names found: the rule would check nothing");

@@ -1,6 +1,6 @@
 //! A member with TLS as a process: etcdctl with certificates of every kind, names as users, files that rotate under
 //! load, connections that never get anywhere, unix sockets and listeners apart. The parts are tested in
-//! `server/src/net`.
+//! `server/net/src`.
 
 use std::{
     collections::BTreeSet,

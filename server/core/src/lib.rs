@@ -1,0 +1,22 @@
+//! What all parts of a Daymark member share: the requests and replies of the API ([`request`], [`rpc`]), the
+//! [`command`]s of the log, [`error`]s, [`limits`] and [`metrics`]. A change here recompiles all other parts, so only
+//! what several of them need belongs here.
+
+#![deny(clippy::unwrap_used)]
+
+pub mod budget;
+pub mod command;
+pub mod error;
+pub mod go_duration;
+pub mod limits;
+#[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
+pub mod machine;
+pub mod messages;
+#[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]
+pub mod metrics;
+#[cfg(feature = "replication")]
+mod replication_errors;
+pub mod request;
+pub mod rpc;
+pub mod values;
+pub mod version;

@@ -1,0 +1,51 @@
+//! Questions about API messages that need no keyspace: what a transaction contains, and how much memory the pairs of a
+//! response take.
+
+use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_api::mvccpb;
+use smallvec::{SmallVec, smallvec};
+
+use crate::limits;
+
+/// Iterates over the ranges, puts and deletes in both branches of a transaction and of its nested transactions.
+pub fn all_ops(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
+    let mut left: SmallVec<[std::slice::Iter<'_, pb::RequestOp>; 4]> =
+        smallvec![txn.success.iter(), txn.failure.iter()];
+    std::iter::from_fn(move || {
+        loop {
+            match left.last_mut()?.next().map(|op| &op.request) {
+                Some(Some(Op::RequestTxn(nested))) => left.extend([nested.success.iter(), nested.failure.iter()]),
+                Some(Some(op)) => return Some(op),
+                Some(None) => {}
+                None => drop(left.pop()),
+            }
+        }
+    })
+}
+
+/// Whether a transaction may put a key.
+pub fn contains_put(txn: &pb::TxnRequest) -> bool {
+    all_ops(txn).any(|op| matches!(op, Op::RequestPut(_)))
+}
+
+/// Whether a transaction may put or delete a key.
+pub fn contains_write(txn: &pb::TxnRequest) -> bool {
+    all_ops(txn).any(|op| matches!(op, Op::RequestPut(_) | Op::RequestDeleteRange(_)))
+}
+
+/// Estimates the bytes of memory that a pair of size `bytes` takes until its response is sent. The pair exists twice:
+/// as it was read, and encoded.
+pub fn memory(bytes: usize) -> usize {
+    2 * bytes + limits::PAIR_OVERHEAD_BYTES
+}
+
+/// The most pairs of one list that [`memory_of`] looks at.
+const WEIGHED_PAIRS_MAX: usize = 4096;
+
+/// Estimates the sum of [`memory`] over a list of pairs. This function runs on a thread that serves clients and must be
+/// quick, so it looks only at a sample of a long list.
+pub fn memory_of(kvs: &[mvccpb::KeyValue]) -> usize {
+    let step = kvs.len() / WEIGHED_PAIRS_MAX + 1;
+    step * kvs.iter().step_by(step).map(|kv| memory(kv.key.len() + kv.value.len())).sum::<usize>()
+}

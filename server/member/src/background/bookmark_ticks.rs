@@ -1,0 +1,61 @@
+//! The background task that proposes `BookmarkTick` commands (ticks) to Raft. A bookmark is a named, replicated
+//! position from which a client resumes a watch. The cluster stores the events that follow this position.
+//!
+//! A bookmark measures in seconds how far its client lags. A member must not read a clock while it applies a
+//! command, so a tick carries the leader's time. A tick also deletes stored events that no bookmark needs any more.
+//!
+//! Only the leader proposes ticks, and only if a tick would change something. So idle bookmarks add nothing to the log.
+
+use std::time::Duration;
+
+use daymark_core::command::{BookmarkTick, Kind};
+use daymark_core::error::Error;
+use daymark_core::machine;
+use daymark_raft::Handle;
+use daymark_state::apply::state::bookmarks::rows::{self, Listing};
+use daymark_state::published::Published;
+
+use crate::pool::Pool;
+use crate::propose::Proposer;
+
+/// Time between two ticks, and so the precision of a lag in seconds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two ticks while old events are left. It leaves most of apply's time to clients.
+const TRIM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Proposes ticks whenever this member leads and one is due. Returns only if the stored bookmarks cannot be read.
+pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &Proposer) -> Error {
+    // What the rows said at this applied index: when a tick is due, and whether old events are left.
+    let (mut read_at, mut due, mut has_garbage) = (None, None, false);
+    loop {
+        published.activity.pause(if has_garbage { TRIM_INTERVAL } else { INTERVAL }).await;
+        if !raft.status().is_leader {
+            (read_at, has_garbage) = (None, false);
+            continue;
+        }
+        let applied = Some(published.applied_index());
+        if read_at != applied {
+            (due, has_garbage) = match listing(published, pool).await {
+                Ok(listing) => listing.map_or((None, false), |listing| (listing.tick_due(), listing.has_garbage())),
+                Err(error @ Error::Internal(_)) => return error,
+                Err(_) => continue,
+            };
+            read_at = applied;
+        }
+        let unix_secs = machine::unix_secs() as i64;
+        if has_garbage || due.is_some_and(|due| due <= unix_secs) {
+            // After a failure the tick stays due.
+            has_garbage &= proposer.propose_own(Kind::BookmarkTick, &BookmarkTick { unix_secs }).await.is_ok();
+            read_at = None;
+        }
+    }
+}
+
+/// Reads all bookmarks from storage, on `pool`. Returns `None` if no bookmark was ever created.
+pub async fn listing(published: &Published, pool: &Pool) -> Result<Option<Listing>, Error> {
+    let keyspace = published.keyspace.clone();
+    if keyspace.meta(rows::LAST_ID)?.is_none() {
+        return Ok(None);
+    }
+    pool.run(move |_| Ok(Some(Listing::read(&keyspace.pin().tables()?)?))).await
+}

@@ -1,0 +1,208 @@
+//! The background task that tells the operator about problems between members. It logs these problems:
+//!
+//! - This member has seen no leader since it started. The message lists the unreachable members.
+//! - A snapshot from the leader takes long to arrive.
+//! - A peer belongs to another cluster. The cause and the remedy also appear in the metrics.
+//! - A peer's clock differs from this member's clock.
+//!
+//! Each problem is logged when it appears, and again at long intervals.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use daymark_core::limits::{WAIT_LOG_INTERVAL, WAIT_LOGGED_AFTER};
+use daymark_core::values::duration_text;
+use daymark_raft::{Handle, Unreachable};
+use daymark_state::published::Published;
+use daymark_state::published::members::name;
+use hashbrown::HashMap;
+use tokio::time::Instant;
+
+use crate::bootstrap::cluster_mismatch::{self, ClusterInfo, LocalMember};
+use crate::peers::ask;
+use crate::peers::tls::PeerTls;
+
+/// Time between two checks.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two messages about a problem that stays until an operator solves it.
+const REMINDER: Duration = Duration::from_secs(600);
+/// A larger difference between two clocks is logged, as in etcd.
+const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
+/// Time between two questions to a member of another cluster.
+const ASK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a member of another cluster may take to answer.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The inputs of the monitoring task. A member fills them in at startup and spawns [`PeerMonitor::run`].
+pub struct PeerMonitor {
+    /// The member's shared state. The task reads the member list from it. If a peer belongs to another cluster, the
+    /// task stores the cause and the remedy there for the metrics.
+    pub published: Arc<Published>,
+    pub raft: Handle,
+    /// The TLS settings with which the task connects to a peer to ask for the peer's cluster. `None` without peer TLS.
+    pub tls: Option<Arc<PeerTls>>,
+    /// This member as its command-line flags describe it. The task uses this to suggest remedies in log messages.
+    pub me: LocalMember,
+    /// The election timeout.
+    pub election: Duration,
+}
+
+/// The time at which each problem was logged last.
+#[derive(Default)]
+struct LogTimes(HashMap<Subject, Instant>);
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Subject {
+    NoLeader,
+    Snapshot,
+    /// Asking a member which cluster it belongs to.
+    Question(u64),
+    /// The remedy for a member of another cluster. It changes when one of the clusters begins to serve.
+    OtherCluster(u64, String),
+    Clock(u64),
+}
+
+impl LogTimes {
+    /// Whether the problem must be logged now, perhaps again.
+    fn is_due(&mut self, subject: Subject, reminder: Duration) -> bool {
+        let now = Instant::now();
+        let is_due = self.0.get(&subject).is_none_or(|logged| now.duration_since(*logged) >= reminder);
+        if is_due {
+            self.0.insert(subject, now);
+        }
+        is_due
+    }
+}
+
+impl PeerMonitor {
+    /// Checks the other members at intervals and logs problems. Never returns.
+    pub async fn run(self) {
+        let (mut logged, mut led) = (LogTimes::default(), Instant::now());
+        let mut receiving_since = None;
+        loop {
+            self.published.activity.pause(LOOK_INTERVAL).await;
+            let mut unreachable = self.raft.unreachable();
+            unreachable.sort_by_key(|member| member.member_id);
+            // If there was a leader before, raft logs its loss.
+            if !self.raft.is_leaderless() || self.raft.status().leader_changes_seen > 0 {
+                led = Instant::now();
+                logged.0.remove(&Subject::NoLeader);
+            } else if led.elapsed() >= WAIT_LOGGED_AFTER.max(2 * self.election)
+                && logged.is_due(Subject::NoLeader, WAIT_LOG_INTERVAL)
+            {
+                self.log_leaderless(&unreachable);
+            }
+            for member in unreachable.iter().filter(|member| member.is_of_other_cluster) {
+                if logged.is_due(Subject::Question(member.member_id), ASK_INTERVAL) {
+                    self.explain(member.member_id, &mut logged).await;
+                }
+            }
+            self.follow_snapshot(&mut receiving_since, &mut logged);
+            self.compare_clocks(&mut logged);
+        }
+    }
+
+    fn log_leaderless(&self, unreachable: &[Unreachable]) {
+        let members = self.published.known_members();
+        let why = |member: &Unreachable| {
+            let known = members.iter().find(|known| known.id == member.member_id)?;
+            Some(format!("{}: {}", name(known), member.why))
+        };
+        let why: Vec<_> = unreachable.iter().filter_map(why).collect();
+        match self.raft.reachability() {
+            // A new member knows no other one before it receives a log.
+            reachability if reachability.voters == 0 => {
+                tracing::warn!(
+                    unreachable = ?why,
+                    "peer-urls" = ?self.me.peer_urls,
+                    remedy = "let these URLs lead from the other machines to --listen-peer-urls of this member; the \
+                              log of the leader says why it cannot connect",
+                    "still waiting for the cluster to reach this member"
+                );
+            }
+            reachability => tracing::warn!(unreachable = ?why, "still waiting for a leader: {reachability}"),
+        }
+    }
+
+    /// Logs a snapshot that takes long to arrive or to be installed. Only its sender logs the bytes and the speed.
+    fn follow_snapshot(&self, since: &mut Option<Instant>, logged: &mut LogTimes) {
+        let traffic = self.raft.peer_traffic();
+        let Some(sender) = traffic.iter().find(|peer| peer.received_snapshots.under_way > 0) else {
+            *since = None;
+            return;
+        };
+        let waited = since.get_or_insert_with(Instant::now).elapsed();
+        if waited >= WAIT_LOGGED_AFTER && logged.is_due(Subject::Snapshot, WAIT_LOG_INTERVAL) {
+            let from =
+                self.published.member_name(sender.member_id).unwrap_or_else(|| format!("{:x}", sender.member_id));
+            tracing::info!(
+                waited_secs = waited.as_secs(),
+                "still waiting for a snapshot from {from}, whose log shows the progress"
+            );
+        }
+    }
+
+    /// Asks the other member about its cluster, and logs what differs.
+    async fn explain(&self, member_id: u64, logged: &mut LogTimes) {
+        let members = self.published.known_members();
+        let Some(member) = members.iter().find(|member| member.id == member_id) else { return };
+        for url in &member.peer_ur_ls {
+            let Ok(mut theirs) = ask::ask(url, self.tls.as_deref(), ASK_TIMEOUT).await else { continue };
+            let ours =
+                ClusterInfo { cluster_id: self.published.cluster_id, members: members.clone(), removed: Vec::new() };
+            if theirs.cluster_id != ours.cluster_id {
+                let them = format!("{} ({url})", name(member));
+                // A new member whose initial cluster names only itself serves at once. If it has never served in this
+                // cluster, it is the one that is misconfigured.
+                let serves_alone = theirs.members.len() == 1
+                    && member.client_ur_ls.is_empty()
+                    && cluster_mismatch::is_serving(&theirs)
+                    && cluster_mismatch::is_serving(&ours);
+                if serves_alone {
+                    theirs.members[0].client_ur_ls.clear();
+                }
+                let (error, mut remedy) = cluster_mismatch::explain(&ours, &theirs, &them, &self.me);
+                if serves_alone {
+                    remedy
+                        .push_str("; it serves as a cluster of its own, so first save what clients have written to it");
+                }
+                self.published.diagnosis.note_other_cluster(member_id, &error, &remedy);
+                if logged.is_due(Subject::OtherCluster(member_id, remedy.clone()), REMINDER) {
+                    tracing::error!(error, remedy, "a member does not belong to this cluster");
+                }
+            }
+            return;
+        }
+    }
+
+    fn compare_clocks(&self, logged: &mut LogTimes) {
+        for peer in self.raft.peer_traffic() {
+            let difference = Duration::from_millis(peer.clock_ahead_ms.unsigned_abs());
+            if difference > CLOCK_DIFFERENCE_MAX && logged.is_due(Subject::Clock(peer.member_id), REMINDER) {
+                let members = self.published.known_members();
+                let member = members.iter().find(|member| member.id == peer.member_id);
+                tracing::warn!(
+                    "remote-peer-id" = format!("{:x}", peer.member_id),
+                    name = member.map(name),
+                    "clock-drift" = duration_text(difference),
+                    "is-ahead" = peer.clock_ahead_ms > 0,
+                    remedy = "set the clocks of both machines, as by NTP: certificates and tokens depend on them",
+                    "prober found high clock drift"
+                );
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lasting_problem_is_logged_rarely() {
+        let mut logged = LogTimes::default();
+        assert!(logged.is_due(Subject::Clock(1), REMINDER) && !logged.is_due(Subject::Clock(1), REMINDER));
+        assert!(logged.is_due(Subject::Clock(2), REMINDER) && logged.is_due(Subject::Question(1), REMINDER));
+        assert!(logged.is_due(Subject::Clock(1), Duration::ZERO));
+    }
+}

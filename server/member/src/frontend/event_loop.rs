@@ -1,0 +1,156 @@
+//! The background tasks of a net thread, which is a thread that serves client connections. Each net thread has one
+//! [`Frontend`], which checks and answers the thread's requests. The tasks are methods of that type.
+//!
+//! [`Frontend::run`] proposes the thread's writes to Raft, in batches. A separate thread applies the committed entries
+//! and leaves the results in the net thread's [`Mailbox`]. `run` empties the mailbox: it passes replies to the waiting
+//! callers, wakes reads that wait for the applied index, and sends events to watchers. [`Frontend::check_streams`] ends
+//! the streams that require a leader when this member has none.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use daymark_core::limits;
+use daymark_state::published::mailbox::Mailbox;
+use daymark_state::watch::WatchTurn;
+use daymark_state::watch::gauges::WatchGauges;
+use futures_util::FutureExt;
+use tokio::time::Instant;
+
+use super::Frontend;
+use super::leaderless::LeaderlessChecks;
+use daymark_core::limits::NET_TICK;
+
+impl Frontend {
+    /// Proposes batches of writes and handles everything that arrives in the mailbox. Also starts two tasks: one tracks
+    /// the leader, and the other fails writes that have timed out. Must be spawned once on the net thread. Never
+    /// returns.
+    pub async fn run(self: Rc<Self>) {
+        let mailbox = self.mailbox().clone();
+        let batcher = &self.proposer.batcher;
+        batcher.set_keys_max(self.deletes.keys_per_batch());
+        // These are tasks of their own, because the loop below wakes several times for each batch.
+        let following = self.clone();
+        tokio::task::spawn_local(async move { following.proposer.follow_leadership().await });
+        tokio::task::spawn_local(self.clone().tick());
+        let mail = async {
+            loop {
+                if mailbox.wait().now_or_never().is_some() {
+                    // The mailbox was woken again since the last round. Let other tasks run first.
+                    tokio::task::yield_now().await;
+                } else {
+                    mailbox.wait().await;
+                }
+                while let Some(replies) = mailbox.pop_replies() {
+                    batcher.handle_replies(replies);
+                }
+                self.reader.wake_applied();
+                self.serve_watchers();
+            }
+        };
+        tokio::join!(batcher.run(), mail);
+    }
+
+    /// Fails writes that have timed out, and serves watchers even if nothing has woken the thread. Never returns.
+    async fn tick(self: Rc<Self>) {
+        let (batcher, activity) = (&self.proposer.batcher, &self.shared.published.activity);
+        loop {
+            activity.pause(NET_TICK).await;
+            if batcher.has_commands() {
+                activity.note();
+            }
+            batcher.expire(Instant::now());
+            batcher.set_keys_max(self.deletes.keys_per_batch());
+            self.engine.borrow_mut().on_tick();
+            self.serve_watchers();
+        }
+    }
+
+    /// Ends streams that require a leader when there has been none for three election timeouts, and regularly copies
+    /// this thread's watch statistics to `gauges`. Never returns.
+    pub async fn check_streams(self: Rc<Self>, gauges: Arc<WatchGauges>) {
+        let (mut checks, activity) = (LeaderlessChecks::default(), &self.shared.published.activity);
+        loop {
+            activity.pause(limits::STREAM_CHECK_INTERVAL).await;
+            gauges.store(&self.engine.borrow().stats());
+            let has_leader = self.reader.has_leader();
+            if !has_leader {
+                // The checks count time, so they have to keep their interval.
+                activity.note();
+            }
+            if checks.record(has_leader, self.shared.settings.election) {
+                self.end_leaderless();
+            }
+        }
+    }
+
+    /// Ends the streams whose clients have set etcd's "require leader" option, with `Error::NoLeader`.
+    pub fn end_leaderless(&self) {
+        self.leaderless.notify_waiters();
+        self.engine.borrow_mut().cut_leaderless();
+    }
+
+    fn mailbox(&self) -> &Arc<Mailbox> {
+        &self.shared.published.mailboxes[self.thread]
+    }
+
+    fn serve_watchers(&self) {
+        serve_watchers(self.mailbox(), &mut *self.engine.borrow_mut(), limits::TURN_TIME_MAX);
+    }
+}
+
+/// Delivers applied batches to watchers, and then lets the watch engine serve the watchers that are behind. After
+/// `time_max`, the remaining batches wait until other tasks have run. Otherwise, apply could keep this function busy
+/// for any length of time.
+fn serve_watchers(mailbox: &Mailbox, watch: &mut impl WatchTurn, time_max: Duration) {
+    let mut begun = None;
+    while let Some(batch) = mailbox.pop_applied() {
+        watch.handle_applied(batch);
+        // Mostly there is only one batch. Then the clock is not read.
+        if mailbox.has_applied() && begun.get_or_insert_with(Instant::now).elapsed() >= time_max {
+            mailbox.wake();
+            break;
+        }
+    }
+    watch.turn();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use daymark_state::published::mailbox::AppliedBatch;
+
+    #[derive(Default)]
+    struct CountingWatch {
+        batches: usize,
+        turns: usize,
+    }
+
+    impl WatchTurn for CountingWatch {
+        fn handle_applied(&mut self, _: Arc<AppliedBatch>) {
+            self.batches += 1;
+        }
+
+        fn turn(&mut self) {
+            self.turns += 1;
+        }
+
+        fn on_tick(&mut self) {}
+    }
+
+    #[test]
+    fn watchers_with_long_backlogs_share_the_thread() {
+        let (mailbox, mut watch) = (Mailbox::new(1 << 10), CountingWatch::default());
+        mailbox.set_wants_events(true);
+        for first_revision in 2..12 {
+            let batch = AppliedBatch { first_revision, last_revision: first_revision, events: Vec::new(), bytes: 1 };
+            assert!(mailbox.push_applied(&Arc::new(batch)));
+        }
+        let is_woken = || mailbox.wait().now_or_never().is_some();
+        assert!(!is_woken());
+        serve_watchers(&mailbox, &mut watch, Duration::ZERO);
+        assert_eq!((watch.batches, watch.turns, is_woken()), (1, 1, true));
+        serve_watchers(&mailbox, &mut watch, Duration::MAX);
+        assert_eq!((watch.batches, watch.turns, is_woken()), (10, 2, false));
+    }
+}

@@ -1,0 +1,48 @@
+//! Answers the requests that other members send to this one outside of Raft. Followers forward what only the leader can
+//! do: renewing a lease, reading the remaining time of a lease, and changing the membership. Any member may ask this
+//! member for a hash of the keys, the state of the disk space, the newest supported data format, and a status report. A
+//! [`Frontend`] handles the client requests of one thread, and its services answer other members, too.
+
+use std::rc::Rc;
+
+use daymark_core::error::Error;
+use daymark_state::published::DiskSpace;
+use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
+use tokio::sync::mpsc;
+
+use super::Frontend;
+use crate::peers::serve::{self, Question};
+use crate::peers::{PeerReply, PeerRequest};
+
+impl Frontend {
+    /// Answers the requests of other members until Raft has stopped. Each `Question` is one such request. Only one of
+    /// the threads that serve clients runs this task. `report` returns this member's status report as JSON. The other
+    /// members show the report in their web consoles.
+    pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>, report: Rc<dyn Fn() -> String>) {
+        let answer = |request| {
+            let (this, report) = (self.clone(), report.clone());
+            async move { this.answer_member(request, &*report).await.inspect_err(|error| this.stop_if_broken(error)) }
+        };
+        serve::run(answer, questions).await;
+    }
+
+    async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
+        let answer = match request {
+            PeerRequest::LeaseRenew { id } => self.leases.renew(None, id).await,
+            PeerRequest::LeaseTimeToLive { id } => self.leases.remaining(id).await,
+            PeerRequest::Change { caller, change } => {
+                self.cluster.lead_change(caller.as_ref(), &change).await.map(PeerReply::Changed)
+            }
+            PeerRequest::Hash { revision, source } => {
+                self.maintenance.member_hash(revision, source).await.map(PeerReply::Hash)
+            }
+            PeerRequest::DiskSpace => {
+                Ok(PeerReply::DiskSpace { is_ok: self.shared.published.disk_space() == DiskSpace::Ok })
+            }
+            PeerRequest::Format => Ok(PeerReply::Format(FORMAT_VERSION_MAX.into())),
+            PeerRequest::Report => Ok(PeerReply::Report(report())),
+        };
+        // This member may have lost the leadership. The other member then asks the new leader.
+        answer.map_err(|error| if error == Error::NotPrimaryLessor { Error::NotLeader } else { error })
+    }
+}

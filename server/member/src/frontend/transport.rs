@@ -1,0 +1,104 @@
+//! Connects the network layer to the request handling. The gRPC and HTTP servers in `net` decode requests and pass them
+//! to the trait [`Handler`]. This file implements that trait for [`Frontend`], which checks and authorizes each request
+//! and passes it to a service (KV, lease and so on). The implementation also reports the member's alarms and Raft
+//! status for health checks.
+
+use std::rc::Rc;
+
+use daymark_api::daymark::v1;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::error::Error;
+use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
+use daymark_net::handler::{Condition, Handler, RaftCondition};
+use daymark_state::published::DiskSpace;
+
+use super::Frontend;
+use crate::services::watch::{self, Permission};
+
+impl Handler for Frontend {
+    fn call<'a>(
+        self: &'a Rc<Self>,
+        context: &'a Context,
+        request: Request,
+    ) -> impl Future<Output = Result<Reply, Error>> + use<'a> {
+        Frontend::call(self, context, request)
+    }
+
+    async fn watch(self: &Rc<Self>, context: Context, requests: RequestStream<pb::WatchRequest>, sink: Sink) {
+        if let Err(error) = self.check_stream_context(&context) {
+            return sink.finish(Err(error));
+        }
+        let access = self.access.clone();
+        let permission: Rc<Permission> = Rc::new(move |context, create| {
+            let access = access.clone();
+            Box::pin(async move { access.admit_watch(context, create).await })
+        });
+        watch::serve_permitted(self.engine.clone(), context, requests, sink, permission).await;
+    }
+
+    async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
+        let served = async {
+            self.check_stream_context(&context)?;
+            let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
+            self.access.with_token_in_use(&context, watching).await
+        };
+        self.finish(served, context.requires_leader, &sink).await;
+    }
+
+    async fn lease_keep_alive(
+        self: &Rc<Self>,
+        context: Context,
+        requests: RequestStream<pb::LeaseKeepAliveRequest>,
+        sink: Sink,
+    ) {
+        let served = async {
+            self.check_stream_context(&context)?;
+            self.leases.keep_alive_stream(&context, requests, &sink).await
+        };
+        self.finish(served, context.requires_leader, &sink).await;
+    }
+
+    async fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) {
+        self.serve_stream(context, request, sink).await;
+    }
+
+    async fn probe(self: &Rc<Self>, serializable: bool) -> Result<(), Error> {
+        Frontend::probe(self, serializable).await
+    }
+
+    fn condition(&self) -> Condition {
+        let (published, raft) = (&self.shared.published, self.shared.raft.status());
+        let mut alarms = published.alarms.load().as_ref().clone();
+        // For a health check, it does not matter whether the quota or a full disk makes this member refuse writes.
+        let own = pb::AlarmMember { member_id: published.member_id, alarm: pb::AlarmType::Nospace as i32 };
+        if published.disk_space() != DiskSpace::Ok && !alarms.contains(&own) {
+            alarms.push(own);
+        }
+        Condition {
+            alarms,
+            has_leader: self.reader.has_leader(),
+            is_learner: published.is_learner(),
+            auth_enabled: published.auth.load().is_enabled(),
+            raft: RaftCondition {
+                member_id: raft.member_id,
+                term: raft.term,
+                committed_index: raft.committed_index.unwrap_or(0),
+                applied_index: published.applied_index(),
+                leader: raft.leader.unwrap_or(0),
+                is_leader: raft.is_leader,
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each connection allocates this memory for its calls and keeps it.
+    #[test]
+    fn a_unary_call_takes_little_memory() {
+        let bytes = daymark_net::call_bytes::<Frontend>();
+        assert!(bytes <= 2048, "{bytes} bytes: rare parts belong into a box");
+    }
+}

@@ -1,0 +1,33 @@
+//! One member of a Daymark cluster: joins the network layer, Raft and the replicated state. [`frontend`] checks a
+//! request and passes it to one of the [`services`], which [`read`] or [`propose`]. [`member`] builds, starts and stops
+//! all parts from a [`config`].
+
+#![deny(clippy::unwrap_used)]
+#![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "some items serve only a member on disk"))]
+
+#[allow(clippy::disallowed_methods, reason = "reads and callers have time-outs")]
+pub mod access;
+#[allow(clippy::disallowed_methods, reason = "it looks at time and then proposes")]
+pub mod background;
+pub mod bootstrap;
+#[allow(clippy::disallowed_methods, reason = "it reads its file")]
+pub mod config;
+#[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
+pub mod frontend;
+#[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
+pub mod logging;
+#[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]
+pub mod member;
+#[allow(clippy::disallowed_methods, reason = "other members take time to answer")]
+pub mod peers;
+#[allow(clippy::disallowed_methods, reason = "it starts threads")]
+pub mod pool;
+#[allow(clippy::disallowed_methods, reason = "command batches have time-outs")]
+pub mod propose;
+#[allow(clippy::disallowed_methods, reason = "read barriers have time-outs")]
+pub mod read;
+#[allow(
+    clippy::disallowed_methods,
+    reason = "callers wait, and what needs a clock or chance is decided before it is proposed"
+)]
+pub mod services;

@@ -1,0 +1,55 @@
+//! Keeps track of when this member's own TLS certificates expire. A background task logs the certificates that expire
+//! soon or have expired. The metrics and the web console list all certificates.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use daymark_net::listen::tls::Tls;
+use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate};
+
+use crate::peers::tls::PeerTls;
+
+/// How often the certificate files are checked for changes. Handshakes check them, too, but may be rare, because
+/// connections live for months.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The TLS configurations that hold this member's certificates.
+#[derive(Clone, Default)]
+pub(super) struct OwnCertificates {
+    /// TLS towards clients; `None` if it is not used.
+    pub clients: Option<Arc<Tls>>,
+    /// TLS between members; `None` if it is not used.
+    pub peers: Option<Arc<PeerTls>>,
+}
+
+impl OwnCertificates {
+    /// The certificates in use.
+    pub fn list(&self) -> Vec<OwnCertificate> {
+        let of_clients = self.clients.iter().map(|tls| tls.own_certificate());
+        of_clients.chain(self.peers.iter().flat_map(|tls| tls.own_certificates())).collect()
+    }
+
+    async fn reload(&self) {
+        if let Some(tls) = &self.clients {
+            tls.fresh().await;
+        }
+        if let Some(tls) = &self.peers {
+            tls.fresh().await;
+        }
+    }
+
+    /// Logs once a day which certificates expire soon, and logs at once when one has expired. Also reloads certificate
+    /// files that have changed; a reload checks the expiry of the new certificate. Never returns.
+    pub async fn watch_expiry(self) {
+        loop {
+            let left = self.list().into_iter().map(|own| own.left() + 1).filter(|left| *left > 0).min();
+            let left = left.map_or(DAY, |left| Duration::from_secs(left.unsigned_abs())).min(DAY);
+            let started = Instant::now();
+            while started.elapsed() < left {
+                tokio::time::sleep(RELOAD_INTERVAL.min(left.saturating_sub(started.elapsed()))).await;
+                self.reload().await;
+            }
+            self.list().iter().for_each(OwnCertificate::report_expiry);
+        }
+    }
+}

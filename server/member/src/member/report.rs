@@ -1,0 +1,65 @@
+//! Summarizes this member's status as JSON: leader, term, revision, sizes, certificates and watchers. The web console
+//! shows one such report for each member, and this member fetches the reports of the other members over the peer
+//! connections. Numbers that may need all 64 bits are strings, because JavaScript would round them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde_json::{Value, json};
+
+use super::certificates::OwnCertificates;
+use crate::frontend::Shared;
+
+use daymark_core::machine::unix_secs;
+use daymark_state::published::DiskSpace;
+use daymark_state::watch::gauges::WatchGauges;
+
+/// Builds the status report of this member on demand.
+#[derive(Clone)]
+pub(super) struct Reporter {
+    /// Gives access to raft, the applied state and the settings.
+    pub shared: Arc<Shared>,
+    /// The statistics of watches, one for each thread that serves clients.
+    pub watched: Arc<[Arc<WatchGauges>]>,
+    pub certificates: OwnCertificates,
+}
+
+impl Reporter {
+    /// Returns the current status. Members that run other versions of Daymark read this report, so a field must keep
+    /// its name and meaning.
+    pub fn report(&self) -> Value {
+        let (published, raft) = (&self.shared.published, self.shared.raft.status());
+        let keyspace = &published.keyspace;
+        let certificates = self.certificates.list();
+        let certificates = certificates.iter().map(|own| json!({ "use": own.usage, "expires": own.expires }));
+        json!({
+            "version": daymark_core::version::VERSION,
+            "time": unix_secs(),
+            "leader": raft.leader.map(id_text),
+            "term": raft.term.to_string(),
+            "appliedIndex": published.applied_index().to_string(),
+            "isInstalling": self.shared.raft.is_installing(),
+            "revision": keyspace.current_revision().to_string(),
+            "compactRevision": keyspace.compact_revision().to_string(),
+            "keys": keyspace.key_count(),
+            "dataBytes": published.size.bytes(keyspace),
+            "quotaBytes": self.shared.settings.quota_bytes,
+            // Not every file system reports its free space.
+            "freeBytes": Some(published.free_bytes()).filter(|bytes| *bytes < u64::MAX),
+            "refusesWrites": published.disk_space() != DiskSpace::Ok,
+            "certificates": certificates.collect::<Vec<_>>(),
+            "watchers": self.watch_total(|thread| &thread.watchers),
+            "slowWatchers": self.watch_total(|thread| &thread.behind),
+        })
+    }
+
+    /// Adds up one watch statistic over all threads that serve clients. `gauge` selects the statistic.
+    pub fn watch_total(&self, gauge: fn(&WatchGauges) -> &AtomicU64) -> u64 {
+        self.watched.iter().map(|thread| gauge(thread).load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// Formats the id of a member or a cluster in hexadecimal, as log lines and `etcdctl` do.
+pub(super) fn id_text(id: u64) -> String {
+    format!("{id:x}")
+}

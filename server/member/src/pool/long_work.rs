@@ -1,0 +1,86 @@
+//! Runs slow, blocking jobs such as a defragmentation, a physical compaction or a snapshot. Each job gets a new thread,
+//! and async code can await its result. The jobs do not use the [`Pool`](super::Pool), which runs long reads, because
+//! jobs and reads would delay each other there.
+
+use std::sync::Arc;
+use std::thread;
+
+use daymark_core::error::Error;
+use tokio::sync::{Mutex, oneshot};
+
+/// A queue of slow jobs that run one at a time, in order of arrival. Clones are handles of the same queue, so all
+/// threads that serve clients can share it.
+#[derive(Clone, Default)]
+pub struct LongWork {
+    turn: Arc<Mutex<()>>,
+}
+
+impl LongWork {
+    /// Waits until the earlier jobs have ended, then runs `work` with [`aside`] and returns its result. A job that has
+    /// begun runs to its end even if this future is dropped.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = self.turn.clone().lock_owned().await;
+        let in_turn = move || {
+            let result = work();
+            drop(turn);
+            result
+        };
+        aside(in_turn).await
+    }
+
+    /// Whether a job is running or waiting.
+    pub fn is_busy(&self) -> bool {
+        self.turn.try_lock().is_err()
+    }
+}
+
+/// Runs `work` at once on a new thread, without a queue, and returns its result. The thread is named "reclaim".
+pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
+    let (answer, result) = oneshot::channel();
+    let spawned = thread::Builder::new().name("reclaim".into()).spawn(move || {
+        // This fails if the caller has stopped waiting.
+        let _ = answer.send(work());
+    });
+    spawned.map_err(|error| Error::File(format!("the thread \"reclaim\" could not be started: {error}")))?;
+    match result.await {
+        Ok(result) => result,
+        Err(_) => Err(Error::Internal("the thread \"reclaim\" has panicked".into())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn one_at_a_time_and_to_its_end() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        runtime.block_on(async {
+            let long = LongWork::default();
+            let (release, held) = mpsc::channel::<()>();
+            let (told, done) = mpsc::channel();
+            let mut first = Box::pin(long.run(move || {
+                held.recv().expect("released");
+                told.send("first").expect("somebody waits");
+                Ok(())
+            }));
+            assert_eq!((&mut first).now_or_never(), None);
+            assert!(long.is_busy());
+            let mut second = Box::pin(long.run(|| Ok(())));
+            assert_eq!((&mut second).now_or_never(), None);
+            drop(first);
+            assert_eq!((&mut second).now_or_never(), None, "the first goes on without its caller");
+            release.send(()).expect("it waits");
+            assert_eq!(second.await, Ok(()));
+            assert_eq!(done.recv(), Ok("first"));
+            assert!(!long.is_busy());
+        });
+    }
+}

@@ -1,0 +1,159 @@
+//! Runs long reads on Tokio's blocking threads, so that they do not stall a net thread (a thread that serves client
+//! connections). Each net thread has a [`Pool`], which runs a few reads at a time while further reads wait. A
+//! [`CancelCheck`] lets a read stop early when its client has gone. Maintenance jobs use [`long_work`] instead.
+
+pub mod long_work;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_storage::mvcc::IsWanted;
+use tokio::sync::Semaphore;
+
+/// Limits how many blocking threads the reads of one net thread use at a time. Clones share the limit.
+#[derive(Clone)]
+pub struct Pool {
+    turns: Arc<Semaphore>,
+}
+
+/// Lets work on another thread check whether its caller is still waiting for the result.
+pub struct CancelCheck(Arc<AtomicBool>);
+
+impl CancelCheck {
+    /// Fails with [`Error::Canceled`] if the caller has stopped waiting.
+    pub fn check(&self) -> Result<(), Error> {
+        if self.has_gone() { Err(Error::Canceled) } else { Ok(()) }
+    }
+
+    /// Whether the caller has stopped waiting.
+    pub fn has_gone(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Returns a closure that returns `true` as long as the caller waits. Reads of the keyspace poll such a closure.
+    pub fn is_waiting(&self) -> Arc<IsWanted> {
+        let gone = self.0.clone();
+        Arc::new(move || !gone.load(Ordering::Relaxed))
+    }
+
+    #[cfg(test)]
+    pub fn gone() -> Self {
+        Self(Arc::new(AtomicBool::new(true)))
+    }
+
+    #[cfg(test)]
+    pub fn waits() -> Self {
+        Self(Arc::default())
+    }
+}
+
+/// A guard that the caller holds while it waits for the work. Dropping the guard makes the matching [`CancelCheck`]
+/// fail.
+pub struct CancelOnDrop(Arc<AtomicBool>);
+
+impl CancelOnDrop {
+    /// Returns the guard for the caller, and the [`CancelCheck`] for its work.
+    pub fn begin() -> (Self, CancelCheck) {
+        let gone = Arc::new(AtomicBool::new(false));
+        (Self(gone.clone()), CancelCheck(gone))
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Default for Pool {
+    fn default() -> Self {
+        Self { turns: Arc::new(Semaphore::new(limits::POOL_READS_MAX)) }
+    }
+}
+
+impl Pool {
+    /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll
+    /// its [`CancelCheck`] regularly and end early when the check fails. The check fails once the returned future is
+    /// dropped.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        // Work starts in order of arrival. This fails only if the semaphore is closed, which never happens.
+        let turn = self.turns.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
+        let (_waits, caller) = CancelOnDrop::begin();
+        let job = tokio::task::spawn_blocking(move || {
+            // The permit is kept until the work ends, even if the caller stops waiting: the work still uses its
+            // thread.
+            let _turn = turn;
+            caller.check()?;
+            work(&caller)
+        });
+        match job.await {
+            Ok(result) => result,
+            Err(error) if error.is_cancelled() => Err(Error::Stopped),
+            Err(error) => Err(Error::Internal(error.to_string())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    fn on_runtime(test: impl Future<Output = ()>) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+        runtime.block_on(test);
+    }
+
+    #[test]
+    fn some_work_is_under_way_and_the_rest_waits() {
+        on_runtime(async {
+            let pool = Pool::default();
+            let (release, held) = mpsc::channel::<()>();
+            let held = Arc::new(parking_lot::Mutex::new(held));
+            let mut running: Vec<_> = (0..limits::POOL_READS_MAX)
+                .map(|_| {
+                    let held = held.clone();
+                    Box::pin(pool.run(move |_| held.lock().recv().map_err(|_| Error::Stopped)))
+                })
+                .collect();
+            assert!(running.iter_mut().all(|work| work.now_or_never().is_none()));
+            let mut waiting: Vec<_> = (0..10_000).map(|_| Box::pin(pool.run(|_| Ok(())))).collect();
+            assert!(waiting.iter_mut().all(|work| work.now_or_never().is_none()));
+            running.iter().for_each(|_| release.send(()).expect("held"));
+            assert!(join_all(running).await.iter().all(Result::is_ok));
+            assert!(join_all(waiting).await.iter().all(Result::is_ok));
+        });
+    }
+
+    #[test]
+    fn work_ends_when_its_caller_goes_away() {
+        on_runtime(async {
+            let pool = Pool::default();
+            let (told, ended) = mpsc::channel();
+            let (tell_begun, begun) = mpsc::channel();
+            let mut work = Box::pin(pool.run(move |caller| {
+                tell_begun.send(()).expect("somebody waits");
+                let deadline = std::time::Instant::now() + Duration::from_secs(20);
+                while !caller.has_gone() && std::time::Instant::now() < deadline {
+                    std::thread::yield_now();
+                }
+                told.send(caller.check()).expect("somebody waits");
+                Ok(())
+            }));
+            assert!((&mut work).now_or_never().is_none());
+            begun.recv().expect("it begins");
+            drop(work);
+            assert_eq!(ended.recv().expect("it ends"), Err(Error::Canceled));
+        });
+    }
+}

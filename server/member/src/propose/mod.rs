@@ -1,0 +1,153 @@
+//! Proposes writes to Raft and waits for their results. Each net thread (a thread that serves client connections) has
+//! one [`Proposer`]. A service, such as the KV service, passes a write request to the proposer. Such a request is
+//! called a command. The service gets the result once this member has applied the command. If the command is not
+//! applied in time, the service gets the same error as in etcd.
+//!
+//! [`batcher`] combines commands into log entries. [`deletes`] reserves memory and disk space before a large delete is
+//! proposed. Callers must check permissions first.
+
+pub mod batcher;
+pub mod deletes;
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use daymark_core::command::{Identity, Kind};
+use daymark_core::error::Error;
+use daymark_raft::Handle;
+use daymark_state::check;
+use daymark_state::published::Published;
+use daymark_state::published::mailbox::CommandResult;
+use prost::Message;
+
+use crate::config::requests::Settings;
+use batcher::{Batcher, Submitted};
+
+/// A command batch with this many commands is full.
+pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
+
+/// Proposes the commands of one net thread and returns their results.
+pub struct Proposer {
+    /// Collects the commands into batches, each of which becomes one log entry.
+    pub batcher: Batcher,
+    published: Arc<Published>,
+    raft: Handle,
+    settings: Arc<Settings>,
+}
+
+impl Proposer {
+    /// Creates the proposer of the net thread with the index `thread`.
+    pub fn new(published: Arc<Published>, raft: Handle, settings: Arc<Settings>, thread: usize) -> Self {
+        let (mailbox, to_raft, shared) = (published.mailboxes[thread].clone(), raft.clone(), published.clone());
+        let propose = Box::new(move |batch| {
+            to_raft.propose(batch);
+            shared.activity.note();
+        });
+        let batcher = Batcher::new(mailbox, settings.request_timeout(), propose);
+        Self { batcher: batcher.with_revokes_first(settings.revokes_first), published, raft, settings }
+    }
+
+    /// Proposes a client's request and waits for the result of applying it. `kind` says which type of request `message`
+    /// is. `identity` is the authenticated user, if there is one.
+    pub async fn propose(&self, kind: Kind, identity: Option<Identity>, message: &impl Message) -> CommandResult {
+        self.answer(self.submit(kind, 0, identity, message, None)?).await
+    }
+
+    /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
+    /// limit for client requests does not apply.
+    pub async fn propose_own(&self, kind: Kind, message: &impl Message) -> CommandResult {
+        let result = self.batcher.submit(kind, 0, None, message, None)?.await;
+        result.inspect_err(|error| self.count_failed(error))
+    }
+
+    /// The first half of [`Self::propose`]: checks the size of the request and queues the request. Pass the returned
+    /// future to [`Self::answer`].
+    ///
+    /// `keys` is the number of puts and single-key deletes in the command; it counts towards [`Batcher::keys_max`].
+    /// `reserved` is a guard for resources that the command needs, and is dropped when the command is done.
+    pub fn submit(
+        &self,
+        kind: Kind,
+        keys: usize,
+        identity: Option<Identity>,
+        message: &impl Message,
+        reserved: Option<Box<dyn Any>>,
+    ) -> Result<Submitted, Error> {
+        check::size(message, self.settings.max_request_bytes)?;
+        self.batcher.submit(kind, keys, identity.as_ref(), message, reserved)
+    }
+
+    /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The
+    /// command may then still take effect.
+    pub async fn answer(&self, submitted: Submitted) -> CommandResult {
+        let since = submitted.since();
+        submitted.await.map_err(|error| {
+            self.count_failed(&error);
+            match error {
+                Error::TimedOut => {
+                    let raft = self.raft.status();
+                    timeout_cause(since.elapsed(), raft.leader_for, raft.leader_came_back, self.settings.election)
+                }
+                error => error,
+            }
+        })
+    }
+
+    /// Keeps the batcher informed whether there is a leader. The batcher holds commands back while there is none. Never
+    /// returns.
+    pub async fn follow_leadership(&self) {
+        let mut changed = self.raft.status_changed();
+        loop {
+            self.batcher.set_leaderless(self.raft.is_leaderless());
+            self.published.activity.note();
+            // This cannot fail, because the sender lives as long as this member.
+            let _ = changed.changed().await;
+        }
+    }
+
+    /// Counts a command that did not reach apply, or whose outcome is unknown.
+    fn count_failed(&self, error: &Error) {
+        if let Error::NoLeader
+        | Error::DeadlineExceeded
+        | Error::Stopped
+        | Error::TimedOut
+        | Error::TimedOutByLeaderLoss
+        | Error::TimedOutByConnection = error
+        {
+            self.published.failures.proposal();
+        }
+    }
+}
+
+/// The error of a command that was not answered in time. As in etcd, the error depends on what happened to the leader
+/// after the command was submitted. If this member lost its leader and found the same one again, the connection was
+/// lost. If a leader was found within two election timeouts, the command may have been lost with the previous leader.
+fn timeout_cause(waited: Duration, leader_for: Option<Duration>, came_back: bool, election: Duration) -> Error {
+    match leader_for.and_then(|time| waited.checked_sub(time)) {
+        Some(_) if came_back => Error::TimedOutByConnection,
+        Some(without) if without <= 2 * election => Error::TimedOutByLeaderLoss,
+        _ => Error::TimedOut,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_of_a_timeout_is_that_of_etcd() {
+        let secs = Duration::from_secs;
+        for (leader_for, came_back, error) in [
+            (None, false, Error::TimedOut),
+            (Some(100), false, Error::TimedOut),
+            (Some(100), true, Error::TimedOut),
+            (Some(6), false, Error::TimedOutByLeaderLoss),
+            (Some(5), false, Error::TimedOutByLeaderLoss),
+            (Some(4), false, Error::TimedOut),
+            (Some(4), true, Error::TimedOutByConnection),
+        ] {
+            assert_eq!(timeout_cause(secs(7), leader_for.map(secs), came_back, secs(1)), error, "{leader_for:?}");
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The read path. Services use a [`Reader`] to answer `Range` requests and read-only transactions from this member's
+//! copy of the data. Permissions are checked elsewhere.
+//!
+//! A linearizable read first waits for a read barrier. That means that the reader gets a read index from Raft, and
+//! waits until this member has applied that index. The read is then tried on the net thread, the thread that serves the
+//! client's connection. If the read takes too long there, it starts again on a [`Pool`] of threads.
+//!
+//! ```text
+//! read barrier -> view of the current revision -> scan on the net thread -> if too long, scan on the pool
+//! ```
+
+pub mod scan;
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_core::budget::Budget;
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_raft::Handle;
+use daymark_state::published::Published;
+use daymark_storage::mvcc::{Keyspace, ReadTxn};
+use tokio::time::Instant;
+
+use crate::config::requests::Settings;
+use crate::pool::Pool;
+use scan::{Long, Short};
+
+/// A read barrier that takes longer is logged and counted, as in etcd.
+pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
+/// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
+pub const READ_TRIES_MAX: usize = 8;
+
+/// Gives one net thread access to the member's state. A reader reads keys, waits for read barriers and builds response
+/// headers.
+pub struct Reader {
+    /// The keyspace, users, members and applied index. The apply thread, which executes committed Raft entries, shares
+    /// this state with the other threads.
+    published: Arc<Published>,
+    raft: Handle,
+    settings: Arc<Settings>,
+    /// The memory limit for responses, shared with the other net threads.
+    answers: Arc<Budget>,
+    /// Where long reads run.
+    pool: Pool,
+    thread: usize,
+    /// Tasks that wait until the applied index reaches the given one.
+    waiting: RefCell<Vec<(u64, Waker)>>,
+}
+
+impl Reader {
+    /// The reader of net thread number `thread`.
+    pub fn new(
+        published: Arc<Published>,
+        raft: Handle,
+        settings: Arc<Settings>,
+        answers: Arc<Budget>,
+        pool: Pool,
+        thread: usize,
+    ) -> Self {
+        Self { published, raft, settings, answers, pool, thread, waiting: RefCell::default() }
+    }
+
+    /// The keyspace of this member.
+    pub fn keyspace(&self) -> &Keyspace {
+        &self.published.keyspace
+    }
+
+    /// A response header with the current revision.
+    pub fn current_header(&self) -> Option<pb::ResponseHeader> {
+        header(self.keyspace().current_revision())
+    }
+
+    /// A response header with `revision`, the ids of the cluster and of this member, and the current Raft term.
+    pub fn full_header(&self, revision: i64) -> pb::ResponseHeader {
+        let (cluster_id, member_id) = (self.published.cluster_id, self.published.member_id);
+        pb::ResponseHeader { cluster_id, member_id, revision, raft_term: self.raft.term() }
+    }
+
+    /// Whether this member knows a leader.
+    pub fn has_leader(&self) -> bool {
+        self.raft.read_barrier_now().is_some() || self.raft.status().leader.is_some()
+    }
+
+    /// Waits until this member has applied every write that any member acknowledged before this call. A read that
+    /// follows this wait is linearizable. Fails if there is no leader or the request timeout passes.
+    pub async fn read_barrier(&self) -> Result<(), Error> {
+        // If the leader is the only voter, it can name the read index at once.
+        let index = self.raft.read_barrier_now();
+        if index.is_some_and(|index| self.published.applied_index() >= index) {
+            return Ok(());
+        }
+        // The future is boxed, so it does not enlarge the calls that return above.
+        Box::pin(self.wait_for_read_index()).await
+    }
+
+    async fn wait_for_read_index(&self) -> Result<(), Error> {
+        let confirmed = async {
+            let index = self.raft.read_barrier().await?;
+            self.wait_applied(index).await;
+            Ok(())
+        };
+        let begun = Instant::now();
+        let result = tokio::time::timeout(self.settings.request_timeout(), confirmed).await;
+        let result = result.unwrap_or(Err(Error::TimedOut));
+        let failures = &self.published.failures;
+        if begun.elapsed() > READ_INDEX_SLOW && failures.slow_read_index(begun.into_std()) {
+            tracing::warn!(took = ?begun.elapsed(), "waiting for ReadIndex response took too long");
+        }
+        if result.is_err() {
+            failures.read_index(begun.into_std());
+        }
+        result
+    }
+
+    /// Waits until the applied index reaches `index`.
+    pub async fn wait_applied(&self, index: u64) {
+        poll_fn(|context| {
+            if self.published.applied_index() >= index {
+                return Poll::Ready(());
+            }
+            self.waiting.borrow_mut().push((index, context.waker().clone()));
+            self.published.mailboxes[self.thread].set_wants_applied(true);
+            // Apply may have reached the index before it could see the flag. Then the waker stays in the list, and
+            // causes one needless wake.
+            match self.published.applied_index() >= index {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+    }
+
+    /// Wakes the tasks in [`Reader::wait_applied`] whose index has been applied. The event loop of the net thread calls
+    /// this method after a notification from the apply thread.
+    pub fn wake_applied(&self) {
+        let mut waiting = self.waiting.borrow_mut();
+        if waiting.is_empty() {
+            return;
+        }
+        let applied = self.published.applied_index();
+        waiting.extract_if(.., |(index, _)| *index <= applied).for_each(|(_, waker)| waker.wake());
+        if waiting.is_empty() {
+            self.published.mailboxes[self.thread].set_wants_applied(false);
+        }
+    }
+
+    /// Waits until this member has caught up after its start. As leader, it must have applied what was in its log when
+    /// it began to lead. As follower, it must have applied what the leader had committed. Without this wait, a
+    /// restarted member could return older data than it returned before the restart.
+    pub async fn wait_joined(&self) -> Result<(), Error> {
+        let index = self.raft.wait_ready().await?;
+        self.wait_applied(index).await;
+        Ok(())
+    }
+
+    /// Waits for a read barrier, confirms that this member was the leader throughout, and returns the Raft term. Fails
+    /// with [`Error::NotPrimaryLessor`] if the member does not lead or cannot confirm its leadership. That error is
+    /// etcd's answer to a lease request that only the leader can serve.
+    pub async fn confirm_leadership(&self) -> Result<u64, Error> {
+        if self.raft.read_barrier_now().is_some() {
+            self.read_barrier().await?;
+            return Ok(self.raft.term());
+        }
+        let before = self.raft.status();
+        if !before.is_leader {
+            return Err(Error::NotPrimaryLessor);
+        }
+        // A leader that cannot confirm its leadership does not count as one.
+        self.read_barrier().await.map_err(|error| match error {
+            Error::NoLeader | Error::LeaderChanged | Error::TimedOut => Error::NotPrimaryLessor,
+            error => error,
+        })?;
+        let after = self.raft.status();
+        // The term must be the same before and after the barrier.
+        if after.is_leader && after.term == before.term { Ok(after.term) } else { Err(Error::NotPrimaryLessor) }
+    }
+
+    /// Answers a `Range`. If the request is linearizable, the caller must have waited for [`Reader::read_barrier`].
+    pub async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        self.at_current_revision(async |now| {
+            // Clients that list keys go on to watch from the revision in the header + 1. If the header were newer than
+            // the data, they would miss the changes in between.
+            let current = now.revision();
+            let view = self.view_at(now, request.revision)?;
+            let response = match scan::range(&view, request, &mut Short::new(1)) {
+                Err(Error::ReadTooLong) => {
+                    let request = request.clone();
+                    self.read_on_pool(move |bounds| scan::range(&view, &request, bounds)).await?
+                }
+                response => response?,
+            };
+            Ok(pb::RangeResponse { header: header(current), ..response })
+        })
+        .await
+    }
+
+    /// Answers a read-only transaction. As for [`Reader::range`], the caller is responsible for the read barrier.
+    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        let request = Arc::new(request);
+        self.at_current_revision(async |now| {
+            if scan::may_be_short(&request) {
+                let pieces = request.compare.len() + request.success.len().max(request.failure.len());
+                match scan::txn(self.keyspace(), &now, &request, &mut Short::new(pieces)) {
+                    Err(Error::ReadTooLong) => {}
+                    response => return response,
+                }
+            }
+            let (keyspace, request) = (self.published.keyspace.clone(), request.clone());
+            self.read_on_pool(move |bounds| scan::txn(&keyspace, &now, &request, bounds)).await
+        })
+        .await
+    }
+
+    /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, this method
+    /// retries a few times with a new view, because a client that asks for the current state does not expect
+    /// `Compacted`.
+    pub async fn at_current_revision<T>(&self, read: impl AsyncFn(ReadTxn) -> Result<T, Error>) -> Result<T, Error> {
+        let mut tries_left = READ_TRIES_MAX;
+        loop {
+            tries_left -= 1;
+            let now = self.keyspace().read(0)?;
+            match read(now.clone()).await {
+                Err(Error::Compacted) if tries_left > 0 && now.revision() < self.keyspace().compact_revision() => {}
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Returns a view of `revision`. `now` is a view of the current revision, and is returned if `revision` is 0 or
+    /// less. Fails if `revision` is compacted or later than the revision of `now`.
+    pub fn view_at(&self, now: ReadTxn, revision: i64) -> Result<ReadTxn, Error> {
+        match revision {
+            ..=0 => Ok(now),
+            revision if revision > now.revision() => Err(Error::FutureRevision),
+            revision => Ok(self.keyspace().read(revision)?),
+        }
+    }
+
+    /// Runs a long read on the pool, with bounds on its answer.
+    async fn read_on_pool<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&mut Long<'_>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let share = self.answers.share();
+        // The rest of the message is small.
+        let bytes_max = self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES;
+        self.pool.run(move |caller| read(&mut Long { caller, share, bytes: 0, bytes_max })).await
+    }
+}
+
+/// A response header that has only the revision. The other fields are filled in before a unary reply is sent.
+pub fn header(revision: i64) -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
+}

@@ -1,0 +1,239 @@
+//! The `Watch` method of the Bookmarks service, Daymark's extension of etcd's API. A bookmark is a named, replicated
+//! position in the events of a key range. A call sends the events after that position, and advances the bookmark as the
+//! client acknowledges them. The front end (`Frontend`), which routes client requests to the services, passes each call
+//! to [`BookmarkWatches::serve`].
+//!
+//! Past events come from the bookmark's journal, a page (a run of consecutive events) at a time. The journal is a
+//! stored copy of the events of the bookmark's key range. Compactions do not touch the journal. Live events come from
+//! the watch [`Engine`], which also serves ordinary watches.
+//!
+//! ```text
+//!   journal pages, on the thread pool  ->  the last page, on this thread  ->  live events from the engine
+//!               ^                                                                       |
+//!               `------------------------- the client has fallen behind ----------------'
+//! ```
+//!
+//! The call registers with the engine and then reads the last page. It does not yield between these two steps, so no
+//! event is missed between the journal and the live events.
+
+use std::cell::RefCell;
+use std::future::pending;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use daymark_api::daymark::v1::{self as pb, watch_request::Request as Message};
+use daymark_api::etcdserverpb::WatchResponse;
+use daymark_core::error::Error;
+use daymark_core::request::{Backlog, Context, Reply, Request, RequestStream, Sink};
+use daymark_state::apply::state::bookmarks::live;
+use daymark_state::apply::state::bookmarks::rows::{self, Oversize, Page};
+use daymark_state::published::Published;
+use daymark_state::watch::bookmark::{BookmarkWatcher, share_backlog};
+use daymark_state::watch::catch_up::BlockingPool;
+use daymark_state::watch::{Engine, encode};
+use daymark_storage::mvcc::{KeyRange, Keyspace};
+use futures_util::StreamExt;
+use tokio::sync::{Semaphore, oneshot, watch};
+
+use super::queue::Execute;
+use crate::read::Reader;
+
+/// Size of a page that the net thread reads itself. It is also the size of all pages while memory is short.
+const SMALL_PAGE_BYTES: usize = 32 << 10;
+/// Size of a page that the pool reads.
+const PAGE_BYTES: usize = 256 << 10;
+/// Pages that the pool reads at a time for one net thread.
+const READS_MAX: usize = 2;
+/// The acknowledgements that a stream receives in this time become one command.
+const ADVANCE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Serves the bookmark watches of one net thread (a thread that serves client connections).
+pub struct BookmarkWatches {
+    reader: Rc<Reader>,
+    published: Arc<Published>,
+    engine: Rc<RefCell<Engine>>,
+    pool: Rc<dyn BlockingPool>,
+    reads: Semaphore,
+}
+
+/// How far a stream has come.
+#[derive(Clone)]
+struct Position {
+    /// The start request, with the id of the bookmark.
+    start: pb::WatchStart,
+    /// The first revision that has not been sent.
+    next_revision: i64,
+}
+
+impl BookmarkWatches {
+    /// Creates the service. Live events come from `engine`, and large pages of journals are read on `pool`.
+    pub fn new(
+        reader: Rc<Reader>,
+        published: Arc<Published>,
+        engine: Rc<RefCell<Engine>>,
+        pool: Rc<dyn BlockingPool>,
+    ) -> Self {
+        Self { reader, published, engine, pool, reads: Semaphore::new(READS_MAX) }
+    }
+
+    /// Serves one call. The first message in `requests` names the bookmark, and the later messages acknowledge events.
+    /// This method pushes events into `sink`, even after the client has closed its side of the stream. The bookmark is
+    /// looked up and advanced through `executor`, which checks the client's permissions.
+    pub async fn serve(
+        &self,
+        executor: &dyn Execute,
+        context: &Context,
+        mut requests: RequestStream<pb::WatchRequest>,
+        sink: &Sink,
+    ) -> Result<(), Error> {
+        let start = match requests.next().await.transpose()?.and_then(|request| request.request) {
+            Some(Message::Start(start)) if !start.name.is_empty() => start,
+            _ => return Err(Error::BookmarkWatchOrder),
+        };
+        let find = Request::BookmarkList(pb::ListRequest { name: start.name.clone() });
+        let Reply::BookmarkList(mut found) = executor.execute(context, find).await? else { unreachable!("its reply") };
+        let bookmark = found.bookmarks.pop().filter(|bookmark| start.id == 0 || start.id == bookmark.id);
+        let bookmark = bookmark.ok_or(Error::BookmarkNotFound)?;
+        let current = self.published.keyspace.current_revision();
+        let next_revision = match start.start_revision {
+            // The bookmark may have been advanced by a write batch that is not published yet.
+            0 => bookmark.revision.min(current) + 1,
+            revision if revision > current + 1 => return Err(Error::FutureRevision),
+            revision => revision.max(1),
+        };
+        let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, next_revision };
+        let (acknowledge, acknowledged) = watch::channel(0);
+        tokio::select! {
+            biased;
+            end = self.send_events(&bookmark, position, sink) => end,
+            error = receive(requests, &acknowledge) => Err(error),
+            error = advance(executor, context, &bookmark, acknowledged) => Err(error),
+        }
+    }
+
+    async fn send_events(&self, bookmark: &pb::Bookmark, mut position: Position, sink: &Sink) -> Result<(), Error> {
+        let (keyspace, range) = (&*self.published.keyspace, KeyRange::from_wire(&bookmark.key, &bookmark.range_end));
+        let backlog = share_backlog(&self.engine.borrow(), sink);
+        let mut ended = self.published.bookmark_ended.subscribe();
+        // A bookmark that cannot be resumed gets no first response.
+        position.read(keyspace, position.next_revision - 1, 0, Oversize::Omit)?;
+        sink.push(encode::message(&WatchResponse { created: true, ..self.progress(position.next_revision - 1) }));
+        let mut has_caught_up = false;
+        loop {
+            sink.wait_for_credit().await;
+            if sink.is_closed() {
+                return Ok(());
+            }
+            let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv);
+            let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES, Oversize::Omit)?;
+            self.send(page, &mut position, sink, &backlog);
+            if position.next_revision <= watcher.after {
+                drop(watcher);
+                self.send_journal_pages(&mut position, sink, &backlog).await?;
+                continue;
+            }
+            if !std::mem::replace(&mut has_caught_up, true) {
+                sink.push(encode::message(&self.progress(watcher.after)));
+            }
+            position.next_revision = loop {
+                tokio::select! {
+                    biased;
+                    _ = ended.changed() => drop(live(rows::record(keyspace, &bookmark.name)?.as_ref(), bookmark.id)?),
+                    behind = watcher.fall_behind() => match behind {
+                        Some(next_revision) => break next_revision,
+                        None => return Ok(()),
+                    },
+                }
+            };
+        }
+    }
+
+    /// Sends pages until one has reached the revision that was current when it was read, or the call has ended.
+    async fn send_journal_pages(
+        &self,
+        position: &mut Position,
+        sink: &Sink,
+        backlog: &Arc<Backlog>,
+    ) -> Result<(), Error> {
+        loop {
+            sink.wait_for_credit().await;
+            if sink.is_closed() {
+                return Ok(());
+            }
+            let _turn = self.reads.acquire().await.map_err(|_| Error::Stopped)?;
+            let (keyspace, from, (answer, answered)) =
+                (self.published.keyspace.clone(), position.clone(), oneshot::channel());
+            let (to, bytes_max) = (keyspace.current_revision(), backlog.room().clamp(SMALL_PAGE_BYTES, PAGE_BYTES));
+            // The call may have ended meanwhile.
+            self.pool.run(Box::new(move || drop(answer.send(from.read(&keyspace, to, bytes_max, Oversize::Include)))));
+            self.send(answered.await.map_err(|_| Error::Stopped)??, position, sink, backlog);
+            if position.next_revision > to {
+                return Ok(());
+            }
+        }
+    }
+
+    fn send(&self, page: Page, position: &mut Position, sink: &Sink, backlog: &Arc<Backlog>) {
+        position.next_revision = page.last_revision + 1;
+        if !page.events.is_empty() {
+            let mut response = encode::message(&self.progress(page.last_revision));
+            response.push(backlog.count(page.events));
+            sink.push(response);
+        }
+    }
+
+    /// A response that says that all events up to `revision` have been sent.
+    fn progress(&self, revision: i64) -> WatchResponse {
+        WatchResponse { header: Some(self.reader.full_header(revision)), ..Default::default() }
+    }
+}
+
+impl Position {
+    /// Reads the next page, up to the published revision `to`. It reads the bookmark and its events at one moment, so a
+    /// page never lacks events that were deleted meanwhile.
+    fn read(&self, keyspace: &Keyspace, to: i64, bytes_max: usize, oversize: Oversize) -> Result<Page, Error> {
+        let pin = keyspace.pin();
+        let tables = pin.tables()?;
+        let record = rows::record(&tables, &self.start.name)?;
+        let record = live(record.as_ref(), self.start.id)?;
+        // A watch without a start revision skips acknowledged events. A watch with one must not skip any.
+        if record.bookmark.revision >= self.next_revision && self.start.start_revision != 0 {
+            return Err(Error::BookmarkAhead);
+        }
+        let from = self.next_revision.max(record.bookmark.revision + 1);
+        Ok(Page::read(&tables, record.journal, from..=to, bytes_max, oversize)?)
+    }
+}
+
+/// Passes on the highest acknowledged revision. Returns only if a request is wrong.
+async fn receive(mut requests: RequestStream<pb::WatchRequest>, acknowledge: &watch::Sender<i64>) -> Error {
+    while let Some(request) = requests.next().await {
+        match request.map(|request| request.request) {
+            Ok(Some(Message::Acknowledge(revision))) => {
+                acknowledge.send_modify(|highest| *highest = revision.max(*highest))
+            }
+            Ok(_) => return Error::BookmarkWatchOrder,
+            Err(error) => return error,
+        }
+    }
+    pending().await
+}
+
+/// Advances the bookmark to the acknowledged revisions, until that fails.
+async fn advance(
+    executor: &dyn Execute,
+    context: &Context,
+    bookmark: &pb::Bookmark,
+    mut acknowledged: watch::Receiver<i64>,
+) -> Error {
+    while acknowledged.changed().await.is_ok() {
+        let revision = *acknowledged.borrow_and_update();
+        let request = pb::AdvanceRequest { name: bookmark.name.clone(), id: bookmark.id, revision };
+        if let Err(error) = executor.execute(context, Request::BookmarkAdvance(request)).await {
+            return error;
+        }
+        tokio::time::sleep(ADVANCE_PAUSE).await;
+    }
+    pending().await
+}

@@ -1,0 +1,124 @@
+//! etcd's KV service: `Range`, `Put`, `DeleteRange`, `Txn` and `Compact`. The front end (`Frontend`) is the layer that
+//! validates and authorizes every client request. It then calls [`Kv`].
+//!
+//! Reads are answered from this member's data, see [`crate::read`]. Writes are proposed to Raft and answered once they
+//! are applied. Every member must apply a committed write, whatever the cost. So the service makes two checks before it
+//! proposes a write. First, the ranges and compares in a writing transaction must be quick to read, because all other
+//! writes wait for them. Second, a large delete must fit into memory and on the disk. Applying a delete copies all
+//! deleted values into the stored history of old revisions, in one RocksDB write batch.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_core::budget::Budget;
+use daymark_core::command::{Identity, Kind};
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_core::request::{Reply, Request};
+use daymark_state::published::Published;
+use daymark_state::query::{self, LongReads};
+use daymark_storage::StorageError;
+
+use crate::access::Access;
+use crate::pool::CancelOnDrop;
+use crate::pool::Pool;
+use crate::pool::long_work::LongWork;
+use crate::propose::Proposer;
+use crate::propose::deletes::Deletes;
+use crate::read::{Reader, scan};
+
+/// Records that the ranges and historical reads of a writing transaction may visit, which takes a quarter of a second.
+/// The member counts these records before it proposes the transaction, because all other writes wait while apply runs
+/// the transaction.
+pub const TXN_READ_STEPS_MAX: usize = 1 << 20;
+
+/// The KV service. Each net thread (a thread that serves client connections) has its own instance.
+///
+/// The methods take the user whom the front end has authorized, in a parameter named `caller` or `identity`. That
+/// parameter is `None` while authentication is disabled.
+pub struct Kv {
+    pub reader: Rc<Reader>,
+    pub published: Arc<Published>,
+    pub answers: Arc<Budget>,
+    pub pool: Pool,
+    pub proposer: Rc<Proposer>,
+    /// Checks after a read that the permissions which allowed the read have not changed meanwhile.
+    pub access: Rc<Access>,
+    /// Reserves the memory and disk space that large deletes need.
+    pub deletes: Rc<Deletes>,
+    /// Runs the jobs that remove history from the disk, one at a time, for compactions with `physical` set.
+    pub compactions: LongWork,
+}
+
+impl Kv {
+    /// Answers a `Range`. If the request is linearizable, the front end has already waited for a read barrier
+    /// (ReadIndex). Fails with [`Error::OldAuthRevision`] if users or permissions have changed since `caller` was
+    /// authorized, because the data may then be newer than the permissions that allowed the read.
+    pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
+        let response = self.reader.range(request).await?;
+        self.access.confirm(caller.as_ref())?;
+        Ok(Reply::Range(response))
+    }
+
+    /// Answers a transaction that only reads. The read barrier and `caller` are handled as in [`Kv::range`].
+    pub async fn read_only_txn(&self, caller: Option<Identity>, request: pb::TxnRequest) -> Result<Reply, Error> {
+        let response = self.reader.txn(request).await?;
+        self.access.confirm(caller.as_ref())?;
+        Ok(Reply::Txn(response))
+    }
+
+    /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
+    /// applied the write. Panics for any other request.
+    pub async fn write(&self, identity: Option<Identity>, request: Request) -> Result<Reply, Error> {
+        if let Request::Txn(txn) = &request {
+            let reads = LongReads::of(txn);
+            if !reads.is_empty() {
+                Box::pin(self.check_reads(reads)).await?;
+            }
+        }
+        let keys = query::written_keys(&request);
+        let reserved = self.deletes.reserve_for(&request, keys).await?.map(|reservation| Box::new(reservation) as _);
+        // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
+        let submitted = match request {
+            Request::Put(put) => self.proposer.submit(Kind::Put, keys, identity, &put, reserved),
+            Request::DeleteRange(delete) => self.proposer.submit(Kind::DeleteRange, keys, identity, &delete, reserved),
+            Request::Txn(txn) => self.proposer.submit(Kind::Txn, keys, identity, &txn, reserved),
+            other => unreachable!("{other:?} writes no keys"),
+        };
+        self.proposer.answer(submitted?).await
+    }
+
+    /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,
+    /// while all other writes wait. So they are tried here first: on the net thread if they are short, as most are,
+    /// otherwise on the pool.
+    async fn check_reads(&self, reads: LongReads) -> Result<(), Error> {
+        let (_waits, caller) = CancelOnDrop::begin();
+        let steps_max = limits::RANGE_INLINE_STEPS_MAX;
+        // Short reads do not count against the memory for answers, because all of that may be in use.
+        if scan::rehearse(self.reader.keyspace(), &reads, steps_max, &Arc::default(), &caller).is_ok() {
+            return Ok(());
+        }
+        let (keyspace, answers) = (self.published.keyspace.clone(), self.answers.clone());
+        let steps_max = TXN_READ_STEPS_MAX;
+        self.pool.run(move |caller| scan::rehearse(&keyspace, &reads, steps_max, &answers, caller)).await
+    }
+
+    /// Replicates a compaction. If the request sets `physical`, this method also waits until the compacted history is
+    /// removed from the disk.
+    pub async fn compact(&self, identity: Option<Identity>, request: pb::CompactionRequest) -> Result<Reply, Error> {
+        let result = self.proposer.propose(Kind::Compact, identity, &request).await;
+        // As in etcd, this includes a revision that was compacted before: its history may still be on the disk.
+        if request.physical && matches!(result, Ok(_) | Err(Error::Compacted)) {
+            let keyspace = self.published.keyspace.clone();
+            // A flush may take long and continues after the caller has gone. On the pool it would delay long reads.
+            let drop_history = move || match keyspace.drop_history() {
+                // Any other storage error stops the member.
+                Err(StorageError::Full { .. }) => Err(Error::NoSpaceToCompact),
+                dropped => Ok(dropped?),
+            };
+            self.compactions.run(drop_history).await?;
+        }
+        result
+    }
+}

@@ -1,0 +1,191 @@
+//! The `Snapshot` method of the Maintenance service. It streams the whole state as a database file in etcd's format,
+//! followed by the file's SHA-256 checksum.
+//!
+//! A snapshot is made in two steps, each on a thread of its own. The first step reads the state to plan the database
+//! file, and may write temporary files. The second step generates the database file no faster than the client reads, so
+//! that file is never stored as a whole.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_core::request::Sink;
+use daymark_core::version::CLUSTER_VERSION;
+use daymark_state::published::{DiskSpace, Published};
+use daymark_state::snapshot_writer::{Export, Exported};
+use daymark_storage::disk::Disk;
+use prost::Message;
+use sha2::{Digest, Sha256};
+use smallvec::smallvec;
+use tokio::sync::{Semaphore, mpsc};
+
+use super::maintenance::Maintenance;
+use crate::pool::long_work::aside;
+
+/// `Snapshot` calls that are served at the same time, such as a scheduled backup and a manual one. Others wait.
+pub const SNAPSHOTS_MAX: usize = 2;
+/// A `Snapshot` call fails once the free disk space has been below the reserve for this time.
+pub const SNAPSHOT_LOW_SPACE_MAX: Duration = Duration::from_secs(60);
+/// How often the disk space is checked within `SNAPSHOT_LOW_SPACE_MAX`.
+pub const SNAPSHOT_SPACE_CHECKS: u32 = 60;
+/// The files for that sort may use this part of the free space above the reserve: a quarter. Values that do not fit are
+/// read twice, which is slower.
+pub const EXPORT_SPACE_PARTS: u64 = 4;
+
+/// The size of one message, as in etcd.
+const PIECE_BYTES: usize = 32 * 1024;
+
+/// The settings and limits for `Snapshot` calls, including how many run at a time. A member has one instance.
+pub struct Snapshots {
+    pub disk: Arc<dyn Disk>,
+    /// The directory for temporary files.
+    pub dir: PathBuf,
+    /// The free space that temporary files must leave on the volume of `dir`.
+    pub free_bytes_min: u64,
+    /// A running snapshot is aborted if disk space stays low for this long.
+    pub low_space_max: Duration,
+    turns: Semaphore,
+}
+
+impl Snapshots {
+    /// Creates the settings. Temporary files go into `dir`, and must leave `free_bytes_min` bytes free on that volume.
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, free_bytes_min: u64) -> Self {
+        let turns = Semaphore::new(SNAPSHOTS_MAX);
+        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, turns }
+    }
+}
+
+impl Maintenance {
+    /// Pushes a snapshot into `sink`. First waits if too many snapshots are running. Fails with
+    /// [`Error::NoSpaceForSnapshot`] if the disk is too full.
+    pub async fn snapshot(&self, sink: &Sink) -> Result<(), Error> {
+        // Held to the end of the stream, because a snapshot keeps history and may use disk space until then.
+        let _turn = self.snapshots.turns.acquire().await.map_err(|_| Error::Stopped)?;
+        let begun = Instant::now();
+        let (pieces, made) = mpsc::channel(1);
+        let maker = SnapshotMaker { published: self.published.clone(), place: self.snapshots.clone(), pieces };
+        let preparing = move || maker.prepare().map(|exported| (maker, exported));
+        let (maker, exported) = self.exports.run(preparing).await?;
+        let (total_bytes, revision) = (exported.byte_len(), exported.revision());
+        tracing::info!(
+            total_bytes,
+            revision,
+            took_ms = begun.elapsed().as_millis() as u64,
+            "sending database snapshot"
+        );
+        // This does not wait for other exports, which may have slow clients.
+        let making = aside(move || maker.make(&exported));
+        // If this ends, the other thread ends, too, because nobody takes its pieces.
+        let sending = async {
+            tokio::select! {
+                is_sent = send(made, total_bytes, sink) => Ok(is_sent),
+                () = self.disk_space_stays_low() => Err(Error::NoSpaceForSnapshot),
+            }
+        };
+        let (made, is_sent) = tokio::join!(making, sending);
+        if !is_sent? {
+            return Ok(());
+        }
+        made?;
+        let took = begun.elapsed();
+        self.published.durations.snapshot.lock().observe_duration(took);
+        tracing::info!(total_bytes, took_ms = took.as_millis() as u64, "sent database snapshot");
+        Ok(())
+    }
+
+    /// Completes once disk space has been low for [`Snapshots::low_space_max`]. The caller must then abort its snapshot
+    /// or other long read, because such a read keeps compactions from freeing space. A shorter period of low space is
+    /// tolerated, because RocksDB briefly needs extra space whenever it merges files.
+    pub async fn disk_space_stays_low(&self) {
+        let low_space_max = self.snapshots.low_space_max;
+        let mut ample = Instant::now();
+        while ample.elapsed() <= low_space_max {
+            tokio::time::sleep(low_space_max / SNAPSHOT_SPACE_CHECKS).await;
+            if self.published.disk_space() == DiskSpace::Ok {
+                ample = Instant::now();
+            }
+        }
+    }
+}
+
+/// Produces a snapshot on threads that may wait, as long as somebody takes its pieces.
+struct SnapshotMaker {
+    published: Arc<Published>,
+    place: Arc<Snapshots>,
+    pieces: mpsc::Sender<Bytes>,
+}
+
+impl SnapshotMaker {
+    fn prepare(&self) -> Result<Exported, Error> {
+        let place = &self.place;
+        let free_bytes = place.disk.free_bytes(&place.dir).unwrap_or(0);
+        let export = Export {
+            disk: &*place.disk,
+            dir: &place.dir,
+            memory_bytes: limits::EXPORT_SORT_BYTES,
+            disk_bytes_max: free_bytes.saturating_sub(place.free_bytes_min) / EXPORT_SPACE_PARTS,
+            keyspace: &self.published.keyspace,
+            members: &self.published.members.load_full(),
+            check_cancelled: &|| self.may_write(),
+        };
+        export.prepare()
+    }
+
+    /// Writes the file and its checksum.
+    fn make(&self, exported: &Exported) -> Result<(), Error> {
+        let (mut hasher, mut waiting) = (Sha256::new(), Vec::<u8>::new());
+        exported.write(&|| self.check_wanted(), &mut |pages| {
+            hasher.update(&pages);
+            waiting.extend_from_slice(&pages);
+            let rest = waiting.split_off(waiting.len() - waiting.len() % PIECE_BYTES);
+            self.pass_on(std::mem::replace(&mut waiting, rest).into())
+        })?;
+        self.pass_on(waiting.into())?;
+        self.pass_on(Bytes::copy_from_slice(&hasher.finalize()))
+    }
+
+    fn pass_on(&self, bytes: Bytes) -> Result<(), Error> {
+        self.pieces.blocking_send(bytes).map_err(|_| Error::Canceled)
+    }
+
+    /// Called while temporary files are written.
+    fn may_write(&self) -> Result<(), Error> {
+        self.check_wanted()?;
+        let place = &self.place;
+        let has_room = self.published.disk_space() == DiskSpace::Ok
+            && place.disk.free_bytes(&place.dir).is_ok_and(|free| free >= place.free_bytes_min);
+        if has_room { Ok(()) } else { Err(Error::NoSpaceForSnapshot) }
+    }
+
+    fn check_wanted(&self) -> Result<(), Error> {
+        if self.pieces.is_closed() { Err(Error::Canceled) } else { Ok(()) }
+    }
+}
+
+/// Sends the pieces. Returns false if the client has gone.
+async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink) -> bool {
+    let mut left = total_bytes;
+    while let Some(bytes) = made.recv().await {
+        for at in (0..bytes.len()).step_by(PIECE_BYTES) {
+            sink.wait_for_reader().await;
+            if sink.is_closed() {
+                return false;
+            }
+            let blob = bytes.slice(at..(at + PIECE_BYTES).min(bytes.len()));
+            // `total_bytes` does not include the checksum, which comes last.
+            left = left.saturating_sub(blob.len() as u64);
+            push(sink, blob, left);
+        }
+    }
+    true
+}
+
+/// As in etcd, there is no header.
+fn push(sink: &Sink, blob: Bytes, remaining_bytes: u64) {
+    let response = pb::SnapshotResponse { header: None, remaining_bytes, blob, version: CLUSTER_VERSION.into() };
+    sink.push(smallvec![Bytes::from(response.encode_to_vec())]);
+}

@@ -1,0 +1,368 @@
+//! RangeStream: its pieces together equal the response of a Range at one revision, and its memory is bounded by what
+//! the client has not read.
+
+use std::rc::Rc;
+use std::sync::mpsc;
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::budget::Budget;
+use daymark_core::error::{Code, Error};
+use daymark_core::limits;
+use daymark_core::request::{Context, NextMessage, Reply, Request, Sink, StreamRequest};
+use daymark_member::frontend::Frontend;
+use daymark_member::services::STREAM_FIRST_PAIRS;
+use daymark_storage::backend::Family;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use prost::Message;
+
+use crate::member::TestMember;
+
+const KEYS: usize = 400;
+
+async fn call(frontend: &Rc<Frontend>, request: Request) -> Reply {
+    frontend.call(&Context::default(), request).await.expect("an answer")
+}
+
+async fn fill(frontend: &Rc<Frontend>) {
+    let puts = (0..KEYS).map(|n| {
+        let value = vec![b'v'; 5000 + n].into();
+        let put = pb::PutRequest { key: format!("k{n:04}").into(), value, ..Default::default() };
+        call(frontend, Request::Put(put))
+    });
+    join_all(puts).await;
+}
+
+fn all() -> pb::RangeRequest {
+    pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+}
+
+fn serve(frontend: &Rc<Frontend>, request: pb::RangeRequest) -> Sink {
+    let sink = Sink::new(limits::STREAM_QUEUE_BYTES_MAX);
+    let (frontend, to) = (frontend.clone(), sink.clone());
+    let request = StreamRequest::RangeStream(request);
+    tokio::task::spawn_local(async move { frontend.serve_stream(Context::default(), request, to).await });
+    sink
+}
+
+/// The next message, or the end of the call.
+async fn next(sink: &Sink) -> Result<Option<Bytes>, Error> {
+    std::future::poll_fn(|context| match sink.take(context.waker()) {
+        NextMessage::Message(parts) => std::task::Poll::Ready(Ok(Some(parts.concat().into()))),
+        NextMessage::End(end) => std::task::Poll::Ready(end.map(|()| None)),
+        NextMessage::Pending => std::task::Poll::Pending,
+    })
+    .await
+}
+
+async fn pieces(frontend: &Rc<Frontend>, request: pb::RangeRequest) -> Result<Vec<pb::RangeResponse>, Error> {
+    let (sink, mut pieces) = (serve(frontend, request), Vec::new());
+    while let Some(bytes) = next(&sink).await? {
+        pieces.push(pb::RangeStreamResponse::decode(bytes).expect("a piece").range_response.expect("a part"));
+    }
+    Ok(pieces)
+}
+
+#[test]
+fn the_pieces_together_equal_a_range() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        fill(&frontend).await;
+        let mut requests = vec![
+            pb::RangeRequest { key: "k0007".into(), ..Default::default() },
+            pb::RangeRequest { key: "none".into(), ..Default::default() },
+            pb::RangeRequest { key: "l".into(), range_end: "k".into(), ..Default::default() },
+            pb::RangeRequest { count_only: true, ..all() },
+            pb::RangeRequest { keys_only: true, ..all() },
+            pb::RangeRequest { revision: 50, ..all() },
+            pb::RangeRequest { sort_order: 1, serializable: true, ..all() },
+            pb::RangeRequest { range_end: Bytes::from_static(&[0]), ..all() },
+        ];
+        requests.extend([-1, 1, 9, 10, 11, 399, 400, 401].map(|limit| pb::RangeRequest { limit, ..all() }));
+        requests.push(all());
+        for request in requests {
+            let Reply::Range(expected) = call(&frontend, Request::Range(request.clone())).await else {
+                panic!("a range")
+            };
+            let pieces = pieces(&frontend, request.clone()).await.expect("pieces");
+            let (last, others) = pieces.split_last().expect("at least one");
+            for piece in others {
+                assert!(piece.header.is_none() && piece.count == 0 && !piece.more && !piece.kvs.is_empty());
+                assert!(piece.encoded_len() <= limits::RANGE_PIECE_BYTES + (64 << 10), "{}", piece.encoded_len());
+            }
+            assert!(pieces[0].kvs.len() <= STREAM_FIRST_PAIRS);
+            assert!(last.header.as_ref().is_some_and(|header| header.member_id != 0));
+            let bytes: Vec<u8> = pieces.iter().flat_map(Message::encode_to_vec).collect();
+            assert_eq!(pb::RangeResponse::decode(&bytes[..]).expect("merged"), expected, "{request:?}");
+        }
+    });
+    member.stop();
+}
+
+#[test]
+fn sort_orders_and_revision_filters_are_refused() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        let order = "RangeStream does not support custom sort orders";
+        let filters = "RangeStream does not support revision filters";
+        let refusals = [
+            (pb::RangeRequest { sort_order: 2, ..all() }, Code::Unimplemented, order),
+            (pb::RangeRequest { sort_order: 1, sort_target: 3, ..all() }, Code::Unimplemented, order),
+            (pb::RangeRequest { min_mod_revision: 1, ..all() }, Code::Unimplemented, filters),
+            (pb::RangeRequest { max_create_revision: -1, ..all() }, Code::Unimplemented, filters),
+            (pb::RangeRequest { sort_order: 2, max_mod_revision: 1, ..all() }, Code::Unimplemented, order),
+            (pb::RangeRequest { sort_order: 9, ..all() }, Code::InvalidArgument, "etcdserver: invalid sort option"),
+            (pb::RangeRequest::default(), Code::InvalidArgument, "etcdserver: key is not provided"),
+            (
+                pb::RangeRequest { revision: 9, ..all() },
+                Code::OutOfRange,
+                "etcdserver: mvcc: required revision is a future revision",
+            ),
+        ];
+        for (request, code, text) in refusals {
+            let error = pieces(&frontend, request.clone()).await.expect_err("refused");
+            assert_eq!((error.code(), &error.text()[..]), (code, text), "{request:?}");
+        }
+        assert!(pieces(&frontend, pb::RangeRequest { sort_target: 3, ..all() }).await.is_ok());
+    });
+    member.stop();
+}
+
+/// The stream does not contain writes that come meanwhile, and fails if a compaction comes meanwhile.
+#[test]
+fn a_stream_reads_one_revision_until_that_is_compacted() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        fill(&frontend).await;
+        let current = frontend.shared.published.keyspace.current_revision();
+        for compacts in [false, true] {
+            let sink = serve(&frontend, all());
+            let first = next(&sink).await.expect("no error").expect("a piece");
+            let put = pb::PutRequest { key: "k9".into(), ..Default::default() };
+            call(&frontend, Request::Put(put)).await;
+            if compacts {
+                let revision = frontend.shared.published.keyspace.current_revision();
+                call(&frontend, Request::Compact(pb::CompactionRequest { revision, physical: false })).await;
+            }
+            let mut bytes = vec![first];
+            let end = loop {
+                match next(&sink).await {
+                    Ok(Some(piece)) => bytes.push(piece),
+                    Ok(None) => break None,
+                    Err(error) => break Some(error),
+                }
+            };
+            assert_eq!(end, compacts.then_some(Error::Compacted));
+            let last = pb::RangeStreamResponse::decode(bytes.pop().expect("some")).expect("a piece");
+            if !compacts {
+                let last = last.range_response.expect("a part");
+                assert_eq!((last.header.expect("a header").revision, last.count), (current, KEYS as i64));
+            }
+        }
+    });
+    member.stop();
+}
+
+#[test]
+fn a_stream_stops_reading_for_a_slow_client() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        fill(&frontend).await;
+        let sink = serve(&frontend, all());
+        while sink.credit() > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        // A stream without a bound would have queued more by now.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(sink.credit(), 0);
+        let mut queued = 0;
+        while let NextMessage::Message(parts) = sink.take(Waker::noop()) {
+            queued += parts.iter().map(Bytes::len).sum::<usize>();
+        }
+        let most = limits::STREAM_QUEUE_BYTES_MAX + limits::RANGE_PIECE_BYTES + (64 << 10);
+        assert!(queued > 0 && queued <= most, "{queued} of {} bytes", KEYS * 5200);
+        assert!(next(&sink).await.is_ok_and(|piece| piece.is_some()), "the stream continues once the client reads");
+    });
+    member.stop();
+}
+
+#[test]
+fn a_stalled_stream_returns_its_memory() {
+    let budget = Budget::new(1 << 30, 1 << 30);
+    let member = TestMember::with_answers(budget.clone());
+    member.wait(async |frontend| {
+        fill(&frontend).await;
+        // Its queue is so short that the client has half a second.
+        let sink = Sink::new(256);
+        let request = StreamRequest::RangeStream(all());
+        let mut serving = Box::pin(frontend.serve_stream(Context::default(), request, sink.clone()));
+        let mut most = 0;
+        std::future::poll_fn(|context| {
+            let served = serving.as_mut().poll(context);
+            most = most.max(budget.used());
+            served
+        })
+        .await;
+        assert!(most > limits::STREAM_QUEUE_BYTES_MAX, "{most}");
+        assert_eq!(budget.used(), 0);
+        assert!(matches!(sink.take(Waker::noop()), NextMessage::End(Err(Error::AnswerUnread))));
+    });
+    member.stop();
+}
+
+/// Only a few reads fit on the pool at a time.
+#[test]
+fn a_canceled_stream_stops_reading() {
+    const MANY: usize = 5000;
+    let member = TestMember::new();
+    let backend = member.backend.clone();
+    member.wait(async |frontend| {
+        let put = |n| pb::PutRequest { key: format!("k{n}").into(), ..Default::default() };
+        join_all((0..MANY).map(|n| call(&frontend, Request::Put(put(n))))).await;
+        let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        call(&frontend, Request::DeleteRange(delete)).await;
+
+        // The read passes more tombstones than the net thread may.
+        let (release, held) = mpsc::channel::<()>();
+        let occupied = tokio::task::spawn_blocking(move || held.recv());
+        let request = StreamRequest::RangeStream(pb::RangeRequest { serializable: true, ..all() });
+        let sink = Sink::new(limits::STREAM_QUEUE_BYTES_MAX);
+        let mut serving = Box::pin(frontend.serve_stream(Context::default(), request, sink));
+        assert!((&mut serving).now_or_never().is_none(), "it is read on the pool");
+
+        // The client disconnects when the read begins.
+        let (tell_begun, begun) = mpsc::channel();
+        let (go_on, may_go_on) = mpsc::channel();
+        backend.before_next_iteration(Family::Current, move || {
+            tell_begun.send(()).expect("somebody waits");
+            may_go_on.recv().expect("somebody lets it go on");
+        });
+        release.send(()).expect("it is held");
+        occupied.await.expect("no panic").expect("released");
+        begun.recv().expect("it begins");
+        drop(serving);
+        let before = backend.rows_visited();
+        go_on.send(()).expect("it waits");
+        tokio::task::spawn_blocking(|| ()).await.expect("the pool has one thread, which is free again");
+        let passed = backend.rows_visited() - before;
+        assert!(passed < MANY as u64 / 2, "{passed} records were read after the client had disconnected");
+    });
+    member.stop();
+}
+
+/// The range is longer than the pairs that a sorted read keeps in memory.
+#[test]
+fn a_limited_sorted_range_is_the_start_of_the_whole() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        const MANY: usize = 5000;
+        let puts = (0..MANY).map(|n| {
+            // Keys and values are not in the order of revisions, and many values are equal.
+            let key = format!("s{:04}", n * 2477 % MANY).into();
+            let put = pb::PutRequest { key, value: format!("{:02}", n * 31 % 97).into(), ..Default::default() };
+            call(&frontend, Request::Put(put))
+        });
+        join_all(puts).await;
+        for (sort_order, sort_target) in [(1, 3), (2, 3), (1, 4), (2, 4), (2, 2), (1, 1)] {
+            let sorted = pb::RangeRequest {
+                key: "s".into(),
+                range_end: "t".into(),
+                sort_order,
+                sort_target,
+                min_mod_revision: 9,
+                ..Default::default()
+            };
+            let Reply::Range(whole) = call(&frontend, Request::Range(sorted.clone())).await else { panic!("a range") };
+            assert_eq!((whole.kvs.len(), whole.count), (MANY - 7, MANY as i64));
+            for limit in [1, 7, 600, 4000, MANY as i64] {
+                let request = Request::Range(pb::RangeRequest { limit, ..sorted.clone() });
+                let Reply::Range(part) = call(&frontend, request).await else { panic!("a range") };
+                let some = whole.kvs.len().min(limit as usize);
+                assert_eq!(part.kvs, whole.kvs[..some], "{sort_order} {sort_target} {limit}");
+                assert_eq!((part.more, part.count), (some < whole.kvs.len(), MANY as i64));
+            }
+        }
+    });
+    member.stop();
+}
+
+/// All other requests wait while apply builds these replies.
+#[test]
+fn a_writing_transaction_with_a_large_reply_is_refused() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        let value = vec![b'v'; 1 << 20];
+        for n in 0..70 {
+            let put =
+                pb::PutRequest { key: format!("k{n:02}").into(), value: value.clone().into(), ..Default::default() };
+            call(&frontend, Request::Put(put)).await;
+        }
+        let before = frontend.shared.published.keyspace.current_revision();
+        let op = |request| pb::RequestOp { request: Some(request) };
+        let put = pb::PutRequest { key: "other".into(), ..Default::default() };
+        let put = op(pb::request_op::Request::RequestPut(put));
+        let range = |limit| op(pb::request_op::Request::RequestRange(pb::RangeRequest { limit, ..all() }));
+        let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+        let refused = [
+            Request::Txn(pb::TxnRequest { success: vec![put.clone(), range(0)], ..Default::default() }),
+            Request::Txn(pb::TxnRequest { success: vec![put.clone(), range(40), range(40)], ..Default::default() }),
+            Request::DeleteRange(delete.clone()),
+        ];
+        for request in refused {
+            let error = frontend.call(&Context::default(), request).await.expect_err("too large");
+            assert_eq!(error, Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX));
+            assert_eq!(frontend.shared.published.keyspace.current_revision(), before);
+        }
+        // Only the newest pair is in the reply, so the pairs that were read to find it do not count.
+        let newest = pb::RangeRequest { limit: 1, sort_order: 2, sort_target: 3, ..all() };
+        let newest = op(pb::request_op::Request::RequestRange(newest));
+        let txn = pb::TxnRequest { success: vec![put.clone(), newest], ..Default::default() };
+        let Reply::Txn(answer) = call(&frontend, Request::Txn(txn)).await else { panic!("a transaction") };
+        let Some(pb::response_op::Response::ResponseRange(newest)) = &answer.responses[1].response else {
+            panic!("a range")
+        };
+        assert_eq!((newest.kvs.len(), &newest.kvs[0].key[..], newest.count), (1, &b"k69"[..], 70));
+        call(&frontend, Request::Txn(pb::TxnRequest { success: vec![put, range(60)], ..Default::default() })).await;
+        let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
+        let Reply::DeleteRange(deleted) = call(&frontend, Request::DeleteRange(delete)).await else {
+            panic!("a delete")
+        };
+        assert_eq!(deleted.deleted, 70);
+    });
+    member.stop();
+}
+
+/// There is a bound for one reply and for all together. The error contains a remedy, and other requests continue.
+#[test]
+fn the_memory_of_replies_is_bounded() {
+    let budget = Budget::new(6 << 20, 5 << 20);
+    let member = TestMember::with_answers(budget.clone());
+    member.wait(async |frontend| {
+        fill(&frontend).await;
+        let ask = async |request: Request| frontend.call(&Context::default(), request).await;
+        let range = |limit| pb::RangeRequest { limit, ..all() };
+        // Two megabytes of pairs count as a bit more than four, because they are in memory twice when they are encoded.
+        assert!(ask(Request::Range(all())).await.is_ok());
+        assert_eq!(budget.used(), 0);
+        // The ranges of a transaction are one reply.
+        let op = |request| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request)) };
+        let txn = pb::TxnRequest { success: vec![op(range(0)), op(range(0))], ..Default::default() };
+        let error = ask(Request::Txn(txn)).await.expect_err("it needs too much");
+        assert_eq!((&error, error.code()), (&Error::AnswerTooLarge(5 << 20), Code::ResourceExhausted));
+        assert!(error.text().contains("ask for less, with a limit or with RangeStream"), "{}", error.text());
+        assert_eq!(budget.used(), 0, "the memory was returned");
+        let mut held = budget.share();
+        held.grow(4 << 20).expect("nothing else is taken");
+        let error = ask(Request::Range(all())).await.expect_err("the others take it");
+        assert_eq!(error, Error::AnswersTooLarge(6 << 20));
+        assert!(ask(Request::Range(range(20))).await.is_ok(), "a smaller reply fits");
+        let keys = pb::RangeRequest { keys_only: true, ..all() };
+        assert!(ask(Request::Range(keys)).await.is_ok());
+        drop(held);
+        assert!(ask(Request::Range(all())).await.is_ok());
+    });
+    member.stop();
+}

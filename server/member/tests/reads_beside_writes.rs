@@ -1,0 +1,118 @@
+//! Transactions that write, and also read ranges or earlier revisions. All other writes wait while apply runs these
+//! reads, so the front end measures them before it proposes the transaction.
+
+use std::sync::mpsc;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::compare::CompareResult;
+use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_core::budget::Budget;
+use daymark_core::error::Error;
+use daymark_core::request::{Context, Request};
+use daymark_member::config::requests::Settings;
+use futures_util::future::join_all;
+
+use crate::member::TestMember;
+
+fn put(key: String, bytes: usize) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), value: vec![b'v'; bytes].into(), ..Default::default() }
+}
+
+fn all() -> pb::RangeRequest {
+    pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+}
+
+/// A range that returns only the newest pair, but must read all of them.
+fn newest() -> pb::RangeRequest {
+    let (sort_order, sort_target) = (SortOrder::Descend as i32, SortTarget::Mod as i32);
+    pb::RangeRequest { limit: 1, sort_order, sort_target, ..all() }
+}
+
+/// A transaction with `times` reads and a put.
+fn txn(times: usize, read: pb::RangeRequest, written: pb::PutRequest) -> pb::TxnRequest {
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let mut success = vec![op(Op::RequestRange(read)); times];
+    success.push(op(Op::RequestPut(written)));
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+#[test]
+fn a_writing_transaction_with_long_reads_is_refused() {
+    // Many small pairs, and fewer large ones.
+    for (keys, bytes) in [(5_000, 10), (10, 1 << 20)] {
+        let member = TestMember::with_settings(Settings { max_txn_ops: 400, ..Settings::default() });
+        member.wait(async |frontend| {
+            let context = Context::default();
+            let puts = (0..keys).map(|n| frontend.call(&context, Request::Put(put(format!("k{n:04}"), bytes))));
+            assert!(join_all(puts).await.iter().all(Result::is_ok));
+            let call = async |txn| frontend.call(&context, Request::Txn(txn)).await.map(|_| ());
+            let before = frontend.shared.published.keyspace.current_revision();
+            let small = || put("other".into(), 1);
+            // Compares their versions with 0.
+            let compare = |result: CompareResult| {
+                let pb::RangeRequest { key, range_end, .. } = all();
+                pb::Compare { key, range_end, result: result as i32, ..Default::default() }
+            };
+            let nested = Op::RequestTxn(txn(300, newest(), small()));
+            let refused = [
+                txn(300, newest(), small()),
+                txn(300, pb::RangeRequest { keys_only: true, ..newest() }, small()),
+                txn(300, pb::RangeRequest { max_create_revision: 1, ..all() }, small()),
+                // Another write may create that revision in time.
+                txn(300, pb::RangeRequest { revision: before + 1, ..newest() }, small()),
+                pb::TxnRequest { compare: vec![compare(CompareResult::Greater); 300], ..txn(0, all(), small()) },
+                pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(nested) }], ..Default::default() },
+            ];
+            for txn in refused {
+                assert_eq!(call(txn).await, Err(Error::ReadTooLong), "{keys} keys");
+            }
+            assert_eq!(frontend.shared.published.keyspace.current_revision(), before, "nothing is written");
+            for times in [1, 10] {
+                assert_eq!(call(txn(times, newest(), small())).await, Ok(()), "{times} of {keys} keys");
+            }
+            // The first key shows that the range is not empty.
+            let if_none = vec![compare(CompareResult::Equal); 100];
+            assert_eq!(call(pb::TxnRequest { compare: if_none, ..txn(0, all(), small()) }).await, Ok(()));
+        });
+        member.stop();
+    }
+}
+
+/// The measurement finds nothing in the store, but the reads find the values that the transaction puts.
+#[test]
+fn the_puts_of_a_transaction_count_for_its_reads() {
+    let member = TestMember::with_settings(Settings { max_txn_ops: 1_000, ..Settings::default() });
+    let call = |times| member.call(Request::Txn(txn(times, newest(), put("k".into(), 1 << 20)))).map(|_| ());
+    assert_eq!(call(900), Err(Error::ReadTooLong));
+    assert_eq!(call(100), Ok(()));
+    member.stop();
+}
+
+/// Long reads may occupy the whole pool.
+#[test]
+fn a_transaction_with_small_reads_does_not_wait_for_long_ones() {
+    let member = TestMember::new();
+    member.wait(async |frontend| {
+        let (release, held) = mpsc::channel::<()>();
+        let occupied = tokio::task::spawn_blocking(move || held.recv());
+        for times in [1, 100] {
+            let txn = txn(times, newest(), put("k".into(), 1));
+            assert!(frontend.call(&Context::default(), Request::Txn(txn)).await.is_ok());
+        }
+        release.send(()).expect("it is held");
+        occupied.await.expect("no panic").expect("released");
+    });
+    member.stop();
+}
+
+/// Clients that wait for a lock send such transactions.
+#[test]
+fn a_transaction_with_small_reads_needs_no_reply_memory() {
+    let member = TestMember::with_answers(Budget::new(0, 0));
+    for times in [0, 10] {
+        let txn = txn(times, newest(), put("k".into(), 1));
+        assert_eq!(member.call(Request::Txn(txn)).map(|_| ()), Ok(()), "{times}");
+    }
+    member.stop();
+}

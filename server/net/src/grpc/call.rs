@@ -1,0 +1,383 @@
+//! The life cycle of one RPC. Two transports share this code: the gRPC server and the JSON gateway. A transport parses
+//! the request headers, opens a [`Call`], and runs the call with [`Call::unary`] or [`Call::stream`]. The call decodes
+//! the protobuf request and passes it to the [`Handler`], which implements the API. The call then encodes the
+//! responses, and the transport sends them. The call also enforces the deadline, updates the metrics, and logs slow
+//! requests.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use daymark_core::budget::Budget;
+use daymark_core::error::{Code, Error};
+use daymark_core::limits;
+use daymark_core::messages;
+use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
+use daymark_core::rpc::{Rpc, RpcKind};
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::LocalBoxStream;
+use futures_util::{FutureExt, StreamExt};
+use tokio::time::{sleep_until, timeout_at};
+
+use super::framing::PREFIX_BYTES;
+use super::status::Status;
+use super::{health, methods, txn_size};
+use crate::STREAMS_OF_THREAD_MAX;
+use crate::handler::Handler;
+use crate::partial_requests::Received;
+use crate::thread::NetThread;
+
+/// A longer timeout is ignored, because it could exceed what a timer can hold.
+const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// The size of the queue of a stream with small responses, such as lease renewals. One response may exceed it.
+const SMALL_ANSWERS_QUEUE_BYTES_MAX: usize = 4 * 1024;
+
+/// The request messages of a streaming call, as protobuf bytes without gRPC's length prefix. No item follows an error.
+pub(crate) type MessageStream = LocalBoxStream<'static, Result<Bytes, Error>>;
+
+/// A call in progress. Metrics count it as started when it is opened, and as handled when it ends. A call that is
+/// dropped before its end counts as cancelled by the client.
+pub(crate) struct Call<D: Handler> {
+    thread: Rc<NetThread<D>>,
+    rpc: Rpc,
+    context: Rc<Context>,
+    started: Instant,
+    deadline: Option<Instant>,
+    /// The metrics have already counted the end of the call.
+    is_counted: bool,
+    /// The call is a transaction that only reads.
+    is_read_only_txn: bool,
+    /// The call may wait indefinitely for other clients, as a request for a lock does.
+    waits_for_others: bool,
+}
+
+impl<D: Handler> Drop for Call<D> {
+    fn drop(&mut self) {
+        if self.is_counted {
+            return;
+        }
+        match self.rpc.kind() {
+            RpcKind::Unary => self.count_answer(&Err(Error::Canceled.into())),
+            _ => self.count_end(Code::Canceled as u8),
+        }
+    }
+}
+
+impl<D: Handler> Call<D> {
+    /// Creates a call of the method `rpc` and counts it as started. `context` describes the client. `timeout` is the
+    /// timeout that the client has set, if any. The call's deadline is `started` plus `timeout`. `thread` is the state
+    /// of the thread that serves the connection.
+    pub fn open(
+        thread: &Rc<NetThread<D>>,
+        rpc: Rpc,
+        context: Rc<Context>,
+        timeout: Option<Duration>,
+        started: Instant,
+    ) -> Self {
+        thread.counters.rpc(rpc).started.add(1);
+        let version = context.client_api_version.as_ref().and_then(|version| version.as_deref().ok());
+        thread.counters.client_request(rpc.kind(), version);
+        Self {
+            thread: thread.clone(),
+            rpc,
+            context,
+            started,
+            deadline: timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| started + timeout),
+            is_counted: false,
+            is_read_only_txn: false,
+            waits_for_others: false,
+        }
+    }
+
+    /// The member's limit on the memory of responses that are being built or wait to be sent.
+    pub fn reply_budget(&self) -> &Arc<Budget> {
+        &self.thread.options.answers
+    }
+
+    fn count_end(&mut self, code: u8) {
+        let counters = &self.thread.counters;
+        let handled = &counters.rpc(self.rpc).handled;
+        handled[usize::from(code).min(handled.len() - 1)].add(1);
+        if counters.times_calls() {
+            counters.call(self.rpc, self.started.elapsed());
+        }
+        self.is_counted = true;
+    }
+
+    fn count_sent(&self, bytes: usize) {
+        self.thread.counters.rpc(self.rpc).sent.add(1);
+        self.thread.counters.sent_bytes.add(bytes as u64);
+    }
+
+    /// Whether the deadline has passed. This reads the clock, because timers are too coarse.
+    fn is_late(&self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    /// Whether the call is a Range, or a transaction that only reads. For a transaction, this is false until
+    /// [`Self::unary`] has decoded the request.
+    pub fn only_reads(&self) -> bool {
+        self.rpc == Rpc::Range || self.is_read_only_txn
+    }
+
+    /// Ends a call that is refused before it is served.
+    fn refuse(mut self, error: Error) -> Status {
+        let status = Status::from(error);
+        self.count_end(status.code);
+        status
+    }
+
+    /// Serves a unary call: waits for the request `message` and passes it to the handler. Returns the encoded response
+    /// with gRPC's length prefix, or the error status.
+    #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
+    pub fn unary(
+        &mut self,
+        message: impl Future<Output = Result<Received, Error>>,
+    ) -> impl Future<Output = Result<Bytes, Status>> {
+        async move {
+            let deadline = self.deadline;
+            let result = {
+                let answer = pin!(self.answer(message));
+                match deadline {
+                    Some(deadline) => timeout_at(deadline.into(), answer).await,
+                    None => Ok(answer.await),
+                }
+            };
+            let result = result.unwrap_or_else(|_| Err(Error::DeadlineExceeded.into()));
+            self.count_answer(&result);
+            result
+        }
+    }
+
+    fn count_answer(&mut self, result: &Result<Bytes, Status>) {
+        let (took, failure) = (self.started.elapsed(), result.as_ref().err());
+        self.time_request(failure, took);
+        let answer_bytes = result.as_ref().map_or(0, |message| message.len() - PREFIX_BYTES);
+        self.warn_of_slow(took, answer_bytes, failure);
+        if result.is_ok() {
+            self.count_sent(answer_bytes);
+        }
+        self.count_end(failure.map_or(0, |status| status.code));
+    }
+
+    /// Counts the duration of a request, unless it was refused before it began. As in etcd, a write that was proposed
+    /// counts as successful, whatever its result.
+    fn time_request(&self, failure: Option<&Status>, took: Duration) {
+        let is_any = |failure: &Status, codes: &[Code]| codes.iter().any(|code| *code as u8 == failure.code);
+        let succeeded = match failure {
+            None => true,
+            Some(failure) if is_any(failure, NOT_BEGUN) => return,
+            Some(failure) => !self.only_reads() && !is_any(failure, NOT_PROPOSED),
+        };
+        self.thread.counters.request(self.rpc, self.is_read_only_txn, succeeded, took);
+    }
+
+    /// Logs a slow request, without its content, which may be secret.
+    fn warn_of_slow(&self, took: Duration, answer_bytes: usize, failure: Option<&Status>) {
+        let (options, rpc) = (&self.thread.options, self.rpc);
+        let error = failure.map_or("", |status| &*status.text);
+        if self.only_reads() && took > options.warning_apply {
+            self.thread.counters.slow_reads.add(1);
+            let (prefix, request) = ("read-only range ", rpc.method());
+            tracing::warn!(
+                ?took, "expected-duration" = ?options.warning_apply, prefix, request, answer_bytes, error,
+                "apply request took too long"
+            );
+        }
+        if took > options.warning_unary_request && !self.waits_for_others {
+            let method = format!("/{}/{}", rpc.service(), rpc.method());
+            tracing::warn!("time spent" = ?took, "response type" = method, "response size" = answer_bytes, error, "request stats");
+        }
+    }
+
+    async fn answer(&mut self, message: impl Future<Output = Result<Received, Error>>) -> Result<Bytes, Status> {
+        let Received { message, memory } = message.await?;
+        self.thread.counters.rpc(self.rpc).received.add(1);
+        self.thread.counters.received_bytes.add(message.len() as u64);
+        if self.is_late() {
+            return Err(Error::DeadlineExceeded.into());
+        }
+        // gRPC's health service is answered here, because the handler does not implement it.
+        if let Rpc::HealthCheck | Rpc::HealthList = self.rpc {
+            return match self.thread.handler.condition().is_learner {
+                true => Err(Error::NotForLearners.into()),
+                false => health::answer(self.rpc, message),
+            };
+        }
+        let request = self.request(message)?;
+        // A large request keeps its memory reservation until it is answered, unless it may wait for days, as a request
+        // for a lock does.
+        let _memory = memory.filter(|_| !self.waits_for_others);
+        let call = self.thread.handler.call(&self.context, request);
+        let reply =
+            if self.waits_for_others { until_stopped(&self.thread, Box::pin(call)).await? } else { call.await? };
+        if let (true, Reply::Txn(txn)) = (self.is_read_only_txn, &reply) {
+            self.thread.counters.read_only_txn(txn.responses.len());
+        }
+        let message = methods::encode(reply, self.reply_budget()).await?;
+        check_sendable(message.len() - PREFIX_BYTES, limits::RESPONSE_BYTES_MAX)?;
+        Ok(message)
+    }
+
+    fn request(&mut self, message: Bytes) -> Result<Request, Error> {
+        if self.rpc == Rpc::Txn {
+            txn_size::check_size(&message, self.thread.options.txn_ops_max)?;
+        }
+        let request = methods::decode(self.rpc, message)?;
+        self.waits_for_others = request.waits_for_others();
+        self.is_read_only_txn = matches!(&request, Request::Txn(txn) if !messages::contains_write(txn));
+        Ok(request)
+    }
+
+    /// Begins a streaming call with the client's `messages`. In a server-streaming call, the client sends exactly one
+    /// message. Returns an error status if the deadline has passed, the thread has too many streaming calls, or the
+    /// member does not serve the method.
+    pub fn stream(self, messages: MessageStream) -> Result<StreamingCall<D>, Status> {
+        if self.is_late() {
+            return Err(self.refuse(Error::DeadlineExceeded));
+        }
+        if self.thread.streams.get() >= STREAMS_OF_THREAD_MAX {
+            return Err(self.refuse(Error::TooManyStreams));
+        }
+        let (rpc, counters) = (self.rpc, self.thread.counters.clone());
+        let messages = messages.inspect(move |message| {
+            if let Ok(message) = message {
+                counters.rpc(rpc).received.add(1);
+                counters.received_bytes.add(message.len() as u64);
+            }
+        });
+        let sink = Sink::new(match rpc {
+            Rpc::Watch | Rpc::BookmarkWatch | Rpc::RangeStream | Rpc::Snapshot => limits::STREAM_QUEUE_BYTES_MAX,
+            _ => SMALL_ANSWERS_QUEUE_BYTES_MAX,
+        });
+        let context = Context::clone(&self.context);
+        let service = methods::serve_stream(&self.thread.handler, rpc, context, Box::pin(messages), sink.clone());
+        let Some(service) = service else { return Err(self.refuse(methods::not_served(rpc))) };
+        let (deadline, mut stopping, ended) = (self.deadline, self.thread.stopping.clone(), sink.clone());
+        let service = async move {
+            let deadline = async {
+                match deadline {
+                    Some(deadline) => sleep_until(deadline.into()).await,
+                    None => std::future::pending().await,
+                }
+            };
+            ended.finish(tokio::select! {
+                biased;
+                () = service => Ok(()),
+                _ = stopping.wait_for(|stop| *stop) => Err(Error::Stopped),
+                () = deadline => Err(Error::DeadlineExceeded),
+            });
+        };
+        self.thread.streams.set(self.thread.streams.get() + 1);
+        Ok(StreamingCall { call: self, sink, service: Some(service.boxed_local()) })
+    }
+}
+
+/// The codes of requests that are refused before they are begun. Other requests hardly ever end with them.
+const NOT_BEGUN: &[Code] = &[
+    Code::Unknown,
+    Code::InvalidArgument,
+    Code::ResourceExhausted,
+    Code::Unimplemented,
+    Code::Internal,
+    Code::Unauthenticated,
+];
+/// The codes of writes that could not be proposed, for example without a leader.
+const NOT_PROPOSED: &[Code] = &[Code::Canceled, Code::DeadlineExceeded];
+
+/// A streaming call in progress. The call owns a future, its service, which reads the requests and queues the
+/// responses. The transport runs the service with [`Self::poll_service`], fetches the responses with [`Self::take`] and
+/// sends them, and finally calls [`Self::end`]. Dropping the call cancels it.
+pub(crate) struct StreamingCall<D: Handler> {
+    call: Call<D>,
+    sink: Sink,
+    /// `None` once the service has ended.
+    service: Option<LocalBoxFuture<'static, ()>>,
+}
+
+impl<D: Handler> Drop for StreamingCall<D> {
+    fn drop(&mut self) {
+        let streams = &self.call.thread.streams;
+        streams.set(streams.get() - 1);
+        self.sink.close();
+    }
+}
+
+impl<D: Handler> StreamingCall<D> {
+    /// Lets the service run, so that it reads requests and queues responses. This also ends the call when its deadline
+    /// passes or the member stops.
+    pub fn poll_service(&mut self, cx: &mut task::Context<'_>) {
+        if self.service.as_mut().is_some_and(|service| service.poll_unpin(cx).is_ready()) {
+            self.service = None;
+        }
+    }
+
+    /// Whether the service has abandoned the call because the client does not read the responses. The transport must
+    /// then end the call without sending any more responses.
+    pub fn is_given_up(&self) -> bool {
+        self.sink.is_given_up()
+    }
+
+    /// Whether a response is queued.
+    pub fn has_message(&self) -> bool {
+        self.sink.has_message()
+    }
+
+    /// Takes the next queued response. After the last response, returns the result of the call. If neither is ready
+    /// yet, returns `NextMessage::Pending`; the task is woken when one of them is ready.
+    pub fn take(&mut self, cx: &mut task::Context<'_>) -> NextMessage {
+        let taken = self.sink.take(cx.waker());
+        if let NextMessage::Message(parts) = &taken {
+            self.call.count_sent(parts.iter().map(Bytes::len).sum());
+        }
+        taken
+    }
+
+    /// Counts the call as handled in the metrics, and returns its status. `end` is the result from [`Self::take`].
+    pub fn end(mut self, end: Result<(), Error>) -> Status {
+        let status = end.map_or_else(Status::from, |()| Status::OK);
+        self.call.count_end(status.code);
+        status
+    }
+}
+
+/// Awaits a call that may block indefinitely, such as a request for a lock. Fails early if the member stops.
+async fn until_stopped<D>(
+    thread: &NetThread<D>,
+    call: impl Future<Output = Result<Reply, Error>>,
+) -> Result<Reply, Error> {
+    let mut stopping = thread.stopping.clone();
+    tokio::select! {
+        biased;
+        answer = call => answer,
+        _ = stopping.wait_for(|stop| *stop) => Err(Error::Stopped),
+    }
+}
+
+/// Refuses a message that is too large for its receiver, which would close the whole connection.
+fn check_sendable(bytes: usize, bytes_max: usize) -> Result<(), Error> {
+    if bytes > bytes_max { Err(Error::ResponseTooLarge(bytes, bytes_max)) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_that_receivers_refuse_is_not_sent() {
+        let max = limits::RESPONSE_BYTES_MAX;
+        assert_eq!(check_sendable(max, max), Ok(()));
+        let status = Status::from(check_sendable(max + 1, max).expect_err("too large"));
+        assert_eq!(status.code, 8);
+        assert_eq!(status.text, "grpc: trying to send message larger than max (2147483648 vs. 2147483647)");
+    }
+
+    #[tokio::test]
+    async fn the_longest_timeout_can_be_waited_for() {
+        let deadline = Instant::now() + TIMEOUT_MAX;
+        assert!(timeout_at(deadline.into(), std::future::pending::<()>()).now_or_never().is_none());
+    }
+}

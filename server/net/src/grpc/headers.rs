@@ -1,0 +1,182 @@
+//! Parses the HTTP/2 request headers of a gRPC call. [`CallHead::read`] is the first step of every call. It returns the
+//! method, the caller's metadata and the timeout, or a [`Refusal`] with the error that grpc-go would send.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ::http::StatusCode;
+use ::http::header::HeaderValue;
+use bytes::Bytes;
+use daymark_core::error::{Code, Error};
+use daymark_core::request::Context;
+use daymark_core::rpc::{Rpc, is_service};
+
+use super::compression;
+use super::status::{REPEATED_TEXT_BYTES_MAX, Status, truncate_for_error};
+use crate::http2::Head;
+use crate::listen::caller::Caller;
+
+/// What the request headers say about a call.
+pub(super) struct CallHead {
+    /// The method that is called.
+    pub rpc: Rpc,
+    /// The caller's address, credentials and metadata.
+    pub context: Rc<Context>,
+    /// The value of the `grpc-timeout` header, if there is one.
+    pub timeout: Option<Duration>,
+    /// Whether the client's messages may be compressed with gzip. If so, the responses are compressed too, as in
+    /// grpc-go.
+    pub is_gzip: bool,
+}
+
+/// The error for a request whose headers are not those of a valid call.
+pub(super) struct Refusal {
+    /// The HTTP status: 200, unless the request is not gRPC.
+    http: StatusCode,
+    status: Status,
+}
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Self {
+        Self { http: StatusCode::OK, status }
+    }
+}
+
+impl Refusal {
+    /// Returns the HPACK-encoded headers that make up the whole response.
+    pub fn head(&self) -> Vec<u8> {
+        self.status.head_with(self.http)
+    }
+}
+
+impl CallHead {
+    /// Parses the headers of a request from `caller`. Fails if the request is not a gRPC POST, if the gRPC method or
+    /// the compression is unknown, or if the timeout is malformed.
+    pub fn read(head: &Head, caller: &Caller) -> Result<Self, Refusal> {
+        let (method, path) = (String::from_utf8_lossy(head.method()), String::from_utf8_lossy(head.path()));
+        Self::parse(&method, &path, head.fields(), caller)
+    }
+
+    fn parse<'a>(
+        method: &str,
+        path: &str,
+        fields: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+        caller: &Caller,
+    ) -> Result<Self, Refusal> {
+        let certificate_name = caller.certificate_name.clone();
+        let mut context = Context { peer: caller.peer, certificate_name, ..Context::default() };
+        let (mut timeout, mut is_gzip, mut content_type) = (None, false, &b""[..]);
+        let (mut token, mut authorization, mut encoding) = (None, None, None);
+        for (name, value) in fields {
+            match name {
+                b"content-type" => content_type = value,
+                b"grpc-timeout" => {
+                    let malformed = || Status::new(Code::Internal, "malformed grpc-timeout");
+                    timeout = Some(parse_timeout(value).ok_or_else(malformed)?);
+                }
+                b"grpc-encoding" if value == compression::GZIP.as_bytes() => is_gzip = true,
+                b"grpc-encoding" if value != b"identity" && !value.is_empty() => encoding = Some(value),
+                b"token" => token = token.or(Some(value)),
+                b"authorization" => authorization = authorization.or(Some(value)),
+                // A gateway calls for others, so its own certificate identifies nobody.
+                b"grpcgateway-accept" => context.certificate_name = None,
+                b"hasleader" => context.requires_leader |= value == b"true",
+                b"client-api-version" => {
+                    let version = std::str::from_utf8(value).map(str::to_owned);
+                    let version = version.map_err(|_| Bytes::copy_from_slice(value));
+                    context.client_api_version.get_or_insert(version);
+                }
+                _ => {}
+            }
+        }
+        if method != "POST" {
+            let method = truncate_for_error(method);
+            let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
+            return Err(Refusal { http: StatusCode::METHOD_NOT_ALLOWED, status: Status::new(Code::Internal, text) });
+        }
+        if !is_grpc(content_type) {
+            let shown = content_type.get(..REPEATED_TEXT_BYTES_MAX).unwrap_or(content_type);
+            let shown = HeaderValue::from_bytes(shown).unwrap_or(HeaderValue::from_static(""));
+            let status = Status::new(Code::InvalidArgument, format!("invalid gRPC request content-type {shown:?}"));
+            return Err(Refusal { http: StatusCode::UNSUPPORTED_MEDIA_TYPE, status });
+        }
+        // As in grpc-go, an unknown method is reported before an unknown encoding.
+        let rpc = Rpc::from_path(path).ok_or_else(|| unknown_method(path))?;
+        if let Some(encoding) = encoding {
+            let name = truncate_for_error(&String::from_utf8_lossy(encoding)).to_owned();
+            return Err(Status::from(Error::Compression(name)).into());
+        }
+        let token = token.or(authorization);
+        context.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
+        Ok(Self { rpc, context: Rc::new(context), timeout, is_gzip })
+    }
+}
+
+/// Whether a content type is `application/grpc`, with or without a subtype or parameters.
+fn is_grpc(content_type: &[u8]) -> bool {
+    match content_type.strip_prefix(b"application/grpc") {
+        Some(rest) => matches!(rest.first(), None | Some(b'+' | b';')),
+        None => false,
+    }
+}
+
+/// Parses the value of `grpc-timeout`: at most eight digits, followed by a unit.
+fn parse_timeout(value: &[u8]) -> Option<Duration> {
+    let (unit, digits) = value.split_last()?;
+    if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let count = digits.iter().fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'));
+    duration(count, *unit)
+}
+
+/// Converts a number and a unit of `grpc-timeout` to a duration. Returns `None` for an unknown unit.
+pub(crate) fn duration(count: u64, unit: u8) -> Option<Duration> {
+    match unit {
+        b'H' => Some(Duration::from_secs(count.saturating_mul(3600))),
+        b'M' => Some(Duration::from_secs(count.saturating_mul(60))),
+        b'S' => Some(Duration::from_secs(count)),
+        b'm' => Some(Duration::from_millis(count)),
+        b'u' => Some(Duration::from_micros(count)),
+        b'n' => Some(Duration::from_nanos(count)),
+        _ => None,
+    }
+}
+
+/// The error for an unknown path, in the words of grpc-go.
+fn unknown_method(path: &str) -> Status {
+    match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
+        None => Status::new(Code::Unimplemented, format!("malformed method name: {:?}", truncate_for_error(path))),
+        Some((service, _)) if !is_service(service) => {
+            Status::new(Code::Unimplemented, format!("unknown service {}", truncate_for_error(service)))
+        }
+        Some(_) => Error::UnknownMethod(truncate_for_error(path).to_owned()).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::listen::listener::Role;
+
+    #[test]
+    fn a_refusal_repeats_only_the_beginning_of_its_cause() {
+        let caller = Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None };
+        let long = &[0xff; 3700][..];
+        let text = String::from_utf8_lossy(long);
+        let (content_type, encoding) = (&b"content-type"[..], &b"grpc-encoding"[..]);
+        let (kind, put) = ((content_type, &b"application/grpc"[..]), "/etcdserverpb.KV/Put");
+        for (method, path, fields) in [
+            ("POST", format!("/{text}/m"), vec![kind]),
+            ("POST", text.to_string(), vec![kind]),
+            ("POST", format!("/etcdserverpb.KV/{text}"), vec![kind]),
+            (&*text, put.to_owned(), vec![kind]),
+            ("POST", put.to_owned(), vec![(content_type, long)]),
+            ("POST", put.to_owned(), vec![kind, (encoding, long)]),
+        ] {
+            let refusal = CallHead::parse(method, &path, fields.into_iter(), &caller).err().expect("refused");
+            let bytes = refusal.head().len();
+            assert!((200..2048).contains(&bytes), "{bytes} bytes: {}", refusal.status.text);
+        }
+    }
+}

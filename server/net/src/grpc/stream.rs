@@ -1,0 +1,134 @@
+//! Sends the responses of a streaming gRPC call over HTTP/2. The gRPC server spawns a task with [`serve`] for each such
+//! call. The task polls the future that implements the method, and that future queues response messages. The task adds
+//! gRPC's length prefix to each queued message and writes the message to the HTTP/2 stream as soon as flow control
+//! allows. At the end, the task sends the status in the trailers.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use daymark_core::error::Error;
+use daymark_core::request::NextMessage;
+
+use super::call::{Call, MessageStream, StreamingCall};
+use super::compression::DEFLATE_BYTES_MAX;
+use super::framing::{self, PREFIX_BYTES};
+use super::status::message_head;
+use crate::handler::Handler;
+use crate::http2::SendStream;
+
+/// Queued messages are collected until they reach this size, and are then sent together.
+pub(crate) const GATHER_BYTES: usize = 16 * 1024;
+/// Smaller parts of messages are copied into one chunk. Larger ones are sent without a copy.
+const COPIED_BYTES_MAX: usize = 4096;
+
+/// Serves a streaming call until it ends or the client cancels it. `messages` are the client's requests. The responses
+/// are written to `send`. With `is_gzip`, responses may be compressed.
+pub(super) async fn serve<D: Handler>(call: Call<D>, messages: MessageStream, is_gzip: bool, mut send: SendStream) {
+    let call = match call.stream(messages) {
+        Ok(call) => call,
+        Err(status) => return send.send_head(&status.head(), true),
+    };
+    send.send_head(message_head(is_gzip), false);
+    StreamSender { call, send, is_gzip, chunks: VecDeque::new(), chunk_bytes: 0, end: None }.run().await;
+}
+
+struct StreamSender<D: Handler> {
+    call: StreamingCall<D>,
+    send: SendStream,
+    is_gzip: bool,
+    /// Framed messages that were taken from the call and not sent yet.
+    chunks: VecDeque<Bytes>,
+    /// The sum of the lengths in `chunks`.
+    chunk_bytes: usize,
+    end: Option<Result<(), Error>>,
+}
+
+impl<D: Handler> StreamSender<D> {
+    async fn run(mut self) {
+        let end = poll_fn(|cx| {
+            self.call.poll_service(cx);
+            self.poll_send(cx)
+        });
+        // Nobody waits for the end of a cancelled call.
+        let Some(end) = end.await else { return };
+        let is_given_up = self.call.is_given_up();
+        let trailers = self.call.end(end).trailers();
+        if is_given_up { self.send.abort(trailers) } else { self.send.send_trailers(trailers) }
+    }
+
+    /// Returns how the call ended, once everything is sent or the client has stopped reading. Returns `None` if the
+    /// client has cancelled the call.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Error>>> {
+        loop {
+            if self.send.poll_cancelled(cx) {
+                return Poll::Ready(None);
+            }
+            if self.call.is_given_up() {
+                return Poll::Ready(Some(Err(Error::AnswerUnread)));
+            }
+            if self.chunks.is_empty() {
+                // Unread messages stay in the queue of the call, where they are counted.
+                let room = if self.call.has_message() { ready!(self.send.poll_room(cx)) } else { Some(1) };
+                let Some(room) = room else { return Poll::Ready(None) };
+                self.gather(cx, room);
+            }
+            if self.chunks.is_empty() {
+                return self.end.take().map_or(Poll::Pending, |end| Poll::Ready(Some(end)));
+            }
+            if ready!(self.send.poll_room(cx)).is_none() {
+                return Poll::Ready(None);
+            }
+            self.chunk_bytes = 0;
+            for chunk in self.chunks.drain(..) {
+                self.send.send_data(chunk, false);
+            }
+        }
+    }
+
+    /// Takes messages until they fill a frame or the window.
+    fn gather(&mut self, cx: &mut Context<'_>, room: usize) {
+        let mut small = BytesMut::new();
+        while self.end.is_none() && self.chunk_bytes < room.min(GATHER_BYTES) {
+            let parts = match self.call.take(cx) {
+                NextMessage::Message(parts) => parts,
+                NextMessage::End(end) => {
+                    self.end = Some(end);
+                    break;
+                }
+                NextMessage::Pending => break,
+            };
+            let length = parts.iter().map(Bytes::len).sum::<usize>();
+            // Only messages that are sent at once are compressed. All watchers share the memory of an event, but each
+            // watcher that does not read would keep a compressed copy of its own.
+            if self.is_gzip && self.chunk_bytes + length <= room.min(DEFLATE_BYTES_MAX) {
+                let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
+                framing::put_prefix(&mut framed, length);
+                parts.iter().for_each(|part| framed.extend_from_slice(part));
+                let framed = framing::compressed(&framed.freeze());
+                self.chunk_bytes += framed.len();
+                small.extend_from_slice(&framed);
+                continue;
+            }
+            let copied = parts.iter().map(Bytes::len).filter(|bytes| *bytes < COPIED_BYTES_MAX).sum::<usize>();
+            small.reserve(PREFIX_BYTES + copied);
+            framing::put_prefix(&mut small, length);
+            for part in parts {
+                if part.len() < COPIED_BYTES_MAX {
+                    small.extend_from_slice(&part);
+                } else {
+                    // An empty chunk would be sent as an empty frame.
+                    if !small.is_empty() {
+                        self.chunks.push_back(small.split().freeze());
+                    }
+                    self.chunks.push_back(part);
+                }
+            }
+            self.chunk_bytes += PREFIX_BYTES + length;
+        }
+        if !small.is_empty() {
+            self.chunks.push_back(small.freeze());
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The interface between the network layer and the rest of the member. The network layer decodes each request, whether
+//! it came over gRPC or the JSON gateway, and calls a method of [`Handler`]. The member's implementation of this trait
+//! is the type `Frontend`. It checks and authorizes the request, and then calls a service such as KV or Watch.
+
+use std::rc::Rc;
+
+use daymark_api::daymark::v1;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::error::Error;
+use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
+
+/// Serves decoded requests. Each net thread (a thread that serves client connections) has its own handler, so neither
+/// the handler nor its futures have to be `Send`. The [`Context`] of a call holds the client's address, credentials and
+/// metadata.
+pub trait Handler: 'static {
+    /// Serves a unary call. The future is dropped when the client cancels the call or its deadline passes.
+    fn call<'a>(
+        self: &'a Rc<Self>,
+        context: &'a Context,
+        request: Request,
+    ) -> impl Future<Output = Result<Reply, Error>> + use<'a, Self>;
+
+    /// Serves a stream of etcd's `Watch` method until the future completes or is dropped. `requests` yields the
+    /// client's messages. The handler sends its responses and the final status of the call through `sink`.
+    fn watch(
+        self: &Rc<Self>,
+        context: Context,
+        requests: RequestStream<pb::WatchRequest>,
+        sink: Sink,
+    ) -> impl Future<Output = ()>;
+
+    /// Serves a watch stream that starts at a bookmark. A bookmark is a named position in the event history of a key
+    /// range, so that a client can resume there. The arguments are as for [`Handler::watch`].
+    fn watch_bookmark(
+        self: &Rc<Self>,
+        context: Context,
+        requests: RequestStream<v1::WatchRequest>,
+        sink: Sink,
+    ) -> impl Future<Output = ()>;
+
+    /// Serves a stream of lease renewals. The arguments are as for [`Handler::watch`].
+    fn lease_keep_alive(
+        self: &Rc<Self>,
+        context: Context,
+        requests: RequestStream<pb::LeaseKeepAliveRequest>,
+        sink: Sink,
+    ) -> impl Future<Output = ()>;
+
+    /// Serves a call with one request and a stream of responses, such as `Snapshot`. `sink` is used as in
+    /// [`Handler::watch`].
+    fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) -> impl Future<Output = ()>;
+
+    /// Performs a read as the user root, so that a health check can tell whether reads work. The read is linearizable
+    /// unless `serializable` is set.
+    fn probe(self: &Rc<Self>, serializable: bool) -> impl Future<Output = Result<(), Error>>;
+
+    /// Returns the current state of the member.
+    fn condition(&self) -> Condition;
+}
+
+/// The state of a member, for health checks and `/debug/vars`.
+#[derive(Clone, Debug, Default)]
+pub struct Condition {
+    /// The active alarms of all members.
+    pub alarms: Vec<pb::AlarmMember>,
+    /// Whether this member knows a leader, which may be itself.
+    pub has_leader: bool,
+    pub is_learner: bool,
+    pub auth_enabled: bool,
+    pub raft: RaftCondition,
+}
+
+/// This member's view of Raft, as `/debug/vars` shows it.
+#[derive(Copy, Clone, Debug, Default)]
+pub struct RaftCondition {
+    pub member_id: u64,
+    pub term: u64,
+    /// The index of the last log entry that this member knows to be committed.
+    pub committed_index: u64,
+    /// The index of the last log entry that this member has applied.
+    pub applied_index: u64,
+    /// The leader's member id, or 0 without a leader.
+    pub leader: u64,
+    pub is_leader: bool,
+}

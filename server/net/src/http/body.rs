@@ -1,0 +1,123 @@
+//! The request and response bodies of all HTTP traffic other than gRPC: health checks, metrics, the JSON gateway and
+//! the web console. The code that answers these requests reads a [`RequestBody`] and returns a [`ResponseBody`], so the
+//! same code serves both HTTP/1 and HTTP/2.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use daymark_core::budget::Share;
+use daymark_core::error::Error;
+use daymark_core::limits;
+use futures_util::StreamExt;
+use futures_util::stream::LocalBoxStream;
+use http_body_util::BodyStream;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+/// A request body, as a stream of the pieces in which it arrives. An error means that the client has disconnected.
+pub(crate) type RequestBody = LocalBoxStream<'static, Result<Bytes, Error>>;
+
+/// Converts the body of an HTTP/1 request from hyper's type to a [`RequestBody`]. Trailers are discarded.
+pub(crate) fn pieces(body: Incoming) -> RequestBody {
+    let pieces = BodyStream::new(body).filter_map(async |frame| match frame {
+        Ok(frame) => frame.into_data().ok().map(Ok),
+        Err(_) => Some(Err(Error::Canceled)),
+    });
+    pieces.boxed_local()
+}
+
+/// The largest piece of a response body. Over HTTP/1, the lines of a stream are not cut into pieces.
+const PIECE_BYTES_MAX: usize = 64 << 10;
+
+/// The body of a response.
+pub(crate) enum ResponseBody {
+    /// A short body, such as an error message. Its memory is not counted against any limit.
+    Whole(Bytes),
+    /// The JSON response to a unary call, which may be large. The member has one memory budget for all responses.
+    /// `share` counts `text` against that budget until the body is dropped. If the client stops reading, the response
+    /// is aborted.
+    Answer { text: Bytes, share: Share },
+    /// The response to a streaming call, with one message on each line. `lines` produces the next line only when the
+    /// client reads. `line` is the unsent rest of the current line.
+    Lines { line: Bytes, lines: LocalBoxStream<'static, Bytes> },
+}
+
+impl ResponseBody {
+    /// Takes the next piece to send. Returns `None` at the end of the body.
+    pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let (text, bytes_max) = match self {
+            Self::Whole(text) => (text, PIECE_BYTES_MAX),
+            Self::Answer { text, .. } => (text, limits::ANSWER_PROGRESS_BYTES),
+            Self::Lines { line, lines } => {
+                if line.is_empty() {
+                    *line = ready!(lines.poll_next_unpin(cx)).unwrap_or_default();
+                }
+                (line, PIECE_BYTES_MAX)
+            }
+        };
+        Poll::Ready(next_piece(text, bytes_max))
+    }
+
+    /// The number of bytes that are left to send; `None` for a stream.
+    pub fn length(&self) -> Option<u64> {
+        match self {
+            Self::Whole(bytes) | Self::Answer { text: bytes, .. } => Some(bytes.len() as u64),
+            Self::Lines { .. } => None,
+        }
+    }
+}
+
+/// The body as `hyper` sends it over HTTP/1. Each frame of a stream becomes one HTTP chunk.
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let data = match &mut *self {
+            // As in etcd, a message is one chunk, however long it is. Clients such as etcd3gw parse each chunk as JSON.
+            Self::Lines { line, lines } if line.is_empty() => ready!(lines.poll_next_unpin(cx)),
+            Self::Lines { line, .. } => Some(std::mem::take(line)),
+            body => ready!(body.poll_piece(cx)),
+        };
+        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.length() == Some(0)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.length().map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+/// Removes up to `bytes_max` bytes from the front of `text` and returns them, or `None` if `text` is empty. The bytes
+/// are copied, so that a piece that waits to be sent does not keep the whole text in memory.
+pub(crate) fn next_piece(text: &mut Bytes, bytes_max: usize) -> Option<Bytes> {
+    let length = text.len().min(bytes_max);
+    (length > 0).then(|| Bytes::copy_from_slice(&text.split_to(length)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use futures_util::stream;
+
+    use super::*;
+
+    #[test]
+    fn long_bodies_are_written_in_pieces() {
+        let text: Bytes = (0..250_000_u32).flat_map(u32::to_le_bytes).collect();
+        let lines = stream::iter([text.slice(..900_000), text.slice(900_000..)]).boxed_local();
+        for mut body in [ResponseBody::Whole(text.clone()), ResponseBody::Lines { line: Bytes::new(), lines }] {
+            let (mut cx, mut written) = (Context::from_waker(Waker::noop()), Vec::new());
+            while let Poll::Ready(Some(piece)) = body.poll_piece(&mut cx) {
+                assert!(piece.len() <= PIECE_BYTES_MAX, "{} bytes", piece.len());
+                written.extend_from_slice(&piece);
+            }
+            assert!(written == text, "it is the same text");
+        }
+    }
+}

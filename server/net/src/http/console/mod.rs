@@ -1,0 +1,212 @@
+//! The HTTP server of the web console, a page on which operators inspect the cluster and its keys. Every request to a
+//! `--listen-console-urls` port arrives at `respond`. That function serves the files of the page, the methods of the
+//! JSON gateway that the page needs (`/v3/...`), and the console's own endpoints (`/api/...`). The member supplies the
+//! data for the `/api/` endpoints through a [`ConsoleSource`].
+//!
+//! ```text
+//! GET  /, /NAME.js, ...     the page; it holds no data
+//! POST /api/session         whether users have to log in, and whether writes are allowed
+//! POST /v3/auth/authenticate
+//! POST /api/cluster, /api/samples, /api/space, /v3/...     for a user who has logged in
+//! ```
+//!
+//! Reading order: this file, `guard` (protection from other web sites), `files`, `page/app.js`.
+
+mod files;
+mod guard;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::http::request::Parts;
+use ::http::{Method, Request, Response, StatusCode};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::error::{Code, Error};
+use daymark_core::request::{self, Context};
+use daymark_core::rpc::Rpc;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{Stream, StreamExt, stream};
+use serde_json::{Value, json};
+
+use super::body::{RequestBody, ResponseBody};
+use super::gateway::{self, GatewayRequest, Metadata};
+use super::http1::Http1Exchange;
+use super::routes::{JSON, answer, host, not_found, text};
+use crate::grpc::status::Status;
+use crate::handler::Handler;
+use crate::listen::caller::Caller;
+use crate::thread::NetThread;
+
+/// The methods that the page calls. The console serves no others, so a method that is added to the API is refused by
+/// default. `WRITES` are served only with `--console-allow-writes`.
+const READS: &[Rpc] =
+    &[Rpc::Authenticate, Rpc::Range, Rpc::Watch, Rpc::LeaseTimeToLive, Rpc::BookmarkList, Rpc::UserGet, Rpc::RoleGet];
+const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
+/// Time between two progress responses of a watch.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Supplies the page with JSON data that etcd's API does not provide. The member implements this trait. The console
+/// authorizes the user before it calls a method of this trait.
+pub trait ConsoleSource: Send + Sync {
+    /// Whether the member has begun to serve clients. Until then, the member's copy of the users and their permissions
+    /// may be out of date.
+    fn is_ready(&self) -> bool;
+
+    /// Returns the members of the cluster with the state of each, and the active alarms. Serves `/api/cluster`.
+    fn cluster(&self) -> LocalBoxFuture<'_, Value>;
+
+    /// Returns this member's measurements of the last hour, which the page plots. Serves `/api/samples`.
+    fn samples(&self) -> Value;
+
+    /// Measures how much space is used by the keys that begin with `prefix`. The scan starts at the key `from`. One
+    /// call reads only some of the keys, so the page calls repeatedly and adds up the results. Serves `/api/space`.
+    fn space(&self, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
+}
+
+/// The settings of the web console, and the source of its data.
+#[derive(Clone)]
+pub struct ConsoleOptions {
+    /// Whether users may change data through the console (`--console-allow-writes`).
+    pub allows_writes: bool,
+    /// The host names that requests without TLS may use, in addition to IP addresses and `localhost`.
+    pub hosts: Vec<String>,
+    pub source: Arc<dyn ConsoleSource>,
+}
+
+impl fmt::Debug for ConsoleOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsoleOptions").field("allows_writes", &self.allows_writes).finish_non_exhaustive()
+    }
+}
+
+/// Answers one request to a port of the console. `http1` is the state of the HTTP/1 connection, or `None` for HTTP/2.
+/// This function records in `http1` whether the call may run indefinitely, as a watch does.
+pub(super) async fn respond<D: Handler>(
+    thread: &Rc<NetThread<D>>,
+    caller: &Caller,
+    http1: Option<&Http1Exchange>,
+    request: Request<RequestBody>,
+) -> Response<ResponseBody> {
+    let Some(console) = &thread.options.console else { return not_found() };
+    let mut response = if !caller.is_secure && !guard::is_own_host(host(&request), &console.hosts) {
+        let why = "The console does not answer under this host name. Use an address, or add it to --host-whitelist.\n";
+        text(StatusCode::MISDIRECTED_REQUEST, why)
+    } else if request.method() == Method::GET || request.method() == Method::HEAD {
+        files::find(request.uri().path()).map_or_else(not_found, |(kind, file)| answer(StatusCode::OK, kind, file))
+    } else if !guard::is_from_own_page(&request) {
+        text(StatusCode::FORBIDDEN, "The console takes only POST requests with JSON from its own page.\n")
+    } else {
+        let (head, body) = request.into_parts();
+        if let Some(http1) = http1 {
+            http1.waits.set(gateway::waits(head.uri.path()));
+        }
+        // As in the gateway, a certificate identifies no user.
+        let context = Context { peer: caller.peer, ..Context::default() };
+        call(thread, console, context, &head, body).await.unwrap_or_else(|status| gateway::failure(&status))
+    };
+    guard::restrict(response.headers_mut());
+    response
+}
+
+async fn call<D: Handler>(
+    thread: &Rc<NetThread<D>>,
+    console: &ConsoleOptions,
+    context: Context,
+    head: &Parts,
+    body: RequestBody,
+) -> Result<Response<ResponseBody>, Status> {
+    let (path, source) = (head.uri.path(), &console.source);
+    let document = |value: Value| Ok(answer(StatusCode::OK, JSON, value.to_string()));
+    if path == "/api/session" {
+        return document(json!({ "login": thread.handler.condition().auth_enabled, "writes": console.allows_writes }));
+    }
+    let rpc = gateway::find(path);
+    let user = Metadata::read(&head.headers, context.clone())?.context;
+    if rpc != Some(Rpc::Authenticate) {
+        // A Status call checks the login: every user may make it, even without a leader. Without this check, some
+        // methods would reveal the revision to callers who have not logged in.
+        let user = Context { requires_leader: false, ..user.clone() };
+        thread.handler.call(&user, request::Request::Status(pb::StatusRequest::default())).await?;
+    }
+    match (path, rpc) {
+        ("/api/cluster", _) => document(source.cluster().await),
+        ("/api/samples", _) => document(source.samples()),
+        _ if !source.is_ready() => {
+            Err(Status::new(Code::Unavailable, "this member does not serve clients yet: it waits for a leader"))
+        }
+        ("/api/space", _) => {
+            let (prefix, from) = read_position(body, thread.options.transport.message_bytes_max).await?;
+            thread.handler.call(&user, request::Request::Range(count_of(&prefix))).await?;
+            document(source.space(prefix, from).await?)
+        }
+        (_, Some(rpc)) if READS.contains(&rpc) || console.allows_writes && WRITES.contains(&rpc) => {
+            let is_duplex = rpc == Rpc::Watch;
+            let body = if is_duplex { body.chain(progress_requests()).boxed_local() } else { body };
+            let request = GatewayRequest { method: &head.method, path, headers: &head.headers, context, is_duplex };
+            Ok(gateway::serve(thread, request, body).await)
+        }
+        (_, Some(rpc)) if WRITES.contains(&rpc) => {
+            Err(Status::new(Code::PermissionDenied, "the console is read-only without --console-allow-writes"))
+        }
+        (_, Some(_)) => Err(Status::new(Code::PermissionDenied, "the console does not serve this method")),
+        (_, None) => Err(Status::new(Code::NotFound, "Not Found")),
+    }
+}
+
+/// An endless stream of watch progress requests. Their responses tell the page when a watch has caught up with the
+/// history. A browser cannot send them itself, because it finishes sending a request before it reads the response.
+fn progress_requests() -> impl Stream<Item = Result<Bytes, Error>> {
+    stream::repeat(()).then(async |()| {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        Ok(Bytes::from_static(b"{\"progress_request\":{}}\n"))
+    })
+}
+
+/// Reads `{"prefix": BASE64, "from": BASE64}`. Both may be missing.
+async fn read_position(mut body: RequestBody, bytes_max: usize) -> Result<(Bytes, Bytes), Status> {
+    let malformed = || Status::new(Code::InvalidArgument, "expected a JSON object with prefix and from in base64");
+    let mut text = Vec::new();
+    while let Some(piece) = body.next().await {
+        text.extend_from_slice(&piece?);
+        if text.len() > bytes_max {
+            return Err(Status::new(Code::InvalidArgument, "the request is too large"));
+        }
+    }
+    let fields: BTreeMap<String, String> = serde_json::from_slice(&text).map_err(|_| malformed())?;
+    let field = |name| BASE64_STANDARD.decode(fields.get(name).map_or("", String::as_str)).map_err(|_| malformed());
+    Ok((field("prefix")?.into(), field("from")?.into()))
+}
+
+/// Returns a cheap request that succeeds only if the user may read all keys with this prefix.
+fn count_of(prefix: &Bytes) -> pb::RangeRequest {
+    let range_end = match prefix.iter().rposition(|byte| *byte < 0xff) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => vec![0],
+    };
+    let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
+    pb::RangeRequest { key, range_end: range_end.into(), count_only: true, serializable: true, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rights_for_space_cover_the_whole_prefix() {
+        for (prefix, key, range_end) in [
+            (&b""[..], &b"\0"[..], &b"\0"[..]),
+            (b"jobs/", b"jobs/", b"jobs0"),
+            (b"a\xff\xff", b"a\xff\xff", b"b"),
+            (b"\xff", b"\xff", b"\0"),
+        ] {
+            let request = count_of(&Bytes::from_static(prefix));
+            assert_eq!((&request.key[..], &request.range_end[..]), (key, range_end));
+        }
+    }
+}

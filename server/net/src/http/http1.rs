@@ -1,0 +1,260 @@
+//! Serves a client connection that speaks HTTP/1: health checks, metrics, the JSON gateway and the web console. The
+//! library `hyper` implements the protocol, and the module `routes` answers each request. This file adds the upgrade to
+//! a WebSocket and the orderly close of the connection. It also disconnects clients that stay idle or stop reading.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use ::http::Request;
+use bytes::Bytes;
+use daymark_core::limits;
+use futures_util::FutureExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http1::{Builder, Connection};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::body::{self, ResponseBody};
+use super::gateway::websocket::{self, Upgrade};
+use super::routes;
+use crate::handler::Handler;
+use crate::listen::FIRST_REQUEST_TIMEOUT;
+use crate::listen::caller::Caller;
+use crate::listen::socket::{Socket, drain};
+use crate::thread::NetThread;
+
+/// How long a connection may wait until the head of its next request is complete. Clients and proxies keep idle
+/// connections for up to an hour. If the server closed one earlier, it could lose a request that is on its way.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+/// The maximum size of the request line and headers together.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// How long a client may take to read the end of its last response.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state that an HTTP/1 connection shares with the module `routes`. Each connection has one `Http1Exchange` and
+/// passes it to `routes` with every request. The code that answers the request sets the fields, and the connection
+/// reads them.
+#[derive(Default)]
+pub(crate) struct Http1Exchange {
+    /// Set if the connection becomes a WebSocket after the current response.
+    pub upgrade: Cell<Option<Upgrade>>,
+    /// Whether the current call may run indefinitely, like a watch or a call that waits for a lock. Such a call is
+    /// cancelled when the client closes its sending side of the socket.
+    pub waits: Cell<bool>,
+}
+
+/// Serves one connection until it closes or the member stops. `caller` describes the client. `received` holds the bytes
+/// that were already read from `socket` to detect the protocol.
+pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, received: Bytes, caller: Rc<Caller>) {
+    let socket = Http1Socket::new(socket, received);
+    let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());
+    let service = {
+        let (thread, socket, exchange, has_request) =
+            (thread.clone(), socket.clone(), exchange.clone(), has_request.clone());
+        hyper::service::service_fn(move |request: Request<Incoming>| {
+            let request = request.map(body::pieces);
+            has_request.set(true);
+            let (thread, caller, socket, exchange) = (thread.clone(), caller.clone(), socket.clone(), exchange.clone());
+            let response = async move {
+                let response = routes::respond(&thread, &caller, Some(&exchange), request).await;
+                // By now, the previous response has been sent.
+                socket.set_must_be_read(matches!(response.body(), ResponseBody::Answer { .. }));
+                Ok::<_, Infallible>(response)
+            };
+            response.boxed_local()
+        })
+    };
+    let mut connection = Builder::new()
+        .timer(TokioTimer::new())
+        // This timeout begins at the end of the previous request, so it also limits the time between requests.
+        .header_read_timeout(IDLE_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // Otherwise the library copies each line of a stream into a buffer that never shrinks. A line may have
+        // megabytes.
+        .writev(true)
+        // A client may close its side after its request, as `nc -N` does, and wait for the response.
+        .half_close(true)
+        .serve_connection(TokioIo::new(socket.clone()), service);
+    // Returns `None` if the client has closed its side. The library does not close the socket, which may become a
+    // WebSocket.
+    let drive = |connection: &mut Connection<_, _>, cx: &mut Context<'_>| {
+        let ended = connection.poll_without_shutdown(cx);
+        // Some responses may take days. As in etcd, such a request ends when its client closes its side.
+        if ended.is_pending() && exchange.waits.get() && socket.poll_closed(cx) {
+            return Poll::Ready(None);
+        }
+        ended.map(Some)
+    };
+    let sends_nothing = async {
+        tokio::time::sleep(FIRST_REQUEST_TIMEOUT).await;
+        if has_request.get() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let mut stopping = thread.stopping.clone();
+    let ended = tokio::select! {
+        ended = poll_fn(|cx| drive(&mut connection, cx)) => Some(ended),
+        () = sends_nothing => return,
+        _ = stopping.wait_for(|stop| *stop) => None,
+    };
+    let ended = match ended {
+        Some(ended) => ended,
+        None => {
+            Pin::new(&mut connection).graceful_shutdown();
+            poll_fn(|cx| drive(&mut connection, cx)).await
+        }
+    };
+    match ended {
+        None => return,
+        Some(Err(error)) => {
+            tracing::debug!(%error, "HTTP/1 connection ended");
+            // The library has answered a malformed request. After any other error, nobody reads a response.
+            if !error.is_parse() {
+                return;
+            }
+        }
+        Some(Ok(())) => {}
+    }
+    if let Some(upgrade) = exchange.upgrade.take() {
+        return websocket::run(&thread, upgrade, socket, connection.into_parts().read_buf).await;
+    }
+    let sent = timeout(LAST_RESPONSE_TIMEOUT, &mut connection).await;
+    if matches!(sent, Ok(Ok(()))) {
+        // The rest of a refused request may still arrive. Draining fails if the client closes the connection first.
+        let _ = drain(&mut socket.clone()).await;
+    }
+}
+
+/// The socket that `hyper` reads and writes. Meanwhile, this file checks whether the client has closed its side or
+/// stopped reading.
+#[derive(Clone)]
+struct Http1Socket(Rc<RefCell<SocketState>>);
+
+struct SocketState {
+    socket: Socket,
+    /// Bytes that were read from the socket before `hyper` asked for them.
+    received: Bytes,
+    must_be_read: bool,
+    /// The timer that runs while a response must be read and the client reads nothing.
+    unread: Option<Pin<Box<Sleep>>>,
+    unread_timeout: Duration,
+}
+
+impl Http1Socket {
+    fn new(socket: Socket, received: Bytes) -> Self {
+        let unread_timeout = limits::ANSWER_CHECK_INTERVAL;
+        Self(Rc::new(RefCell::new(SocketState { socket, received, must_be_read: false, unread: None, unread_timeout })))
+    }
+
+    /// Sets whether the next response takes memory that others need. If so, the connection ends when the client reads
+    /// nothing for a while.
+    fn set_must_be_read(&self, must_be_read: bool) {
+        self.0.borrow_mut().must_be_read = must_be_read;
+    }
+
+    /// Whether the client has closed its side. To find out, this reads at most 1 KiB ahead.
+    fn poll_closed(&self, cx: &mut Context<'_>) -> bool {
+        let mut state = self.0.borrow_mut();
+        if !state.received.is_empty() {
+            return false;
+        }
+        let mut bytes = [0; 1024];
+        let mut read = ReadBuf::new(&mut bytes);
+        match Pin::new(&mut state.socket).poll_read(cx, &mut read) {
+            Poll::Ready(Ok(())) if !read.filled().is_empty() => {
+                state.received = Bytes::copy_from_slice(read.filled());
+                // The library may wait for these bytes.
+                cx.waker().wake_by_ref();
+                false
+            }
+            Poll::Ready(_) => true,
+            Poll::Pending => false,
+        }
+    }
+
+    /// Calls `write`. Fails if the client has read nothing for too long.
+    fn poll_write_by<T>(
+        &self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut Socket>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let state = &mut *self.0.borrow_mut();
+        let written = write(Pin::new(&mut state.socket), cx);
+        if written.is_ready() || !state.must_be_read {
+            state.unread = None;
+            return written;
+        }
+        let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(state.unread_timeout)));
+        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl AsyncRead for Http1Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.borrow_mut();
+        if state.received.is_empty() {
+            return Pin::new(&mut state.socket).poll_read(cx, buffer);
+        }
+        let length = state.received.len().min(buffer.remaining());
+        buffer.put_slice(&state.received.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Http1Socket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_by(cx, |socket, cx| socket.poll_write(cx, bytes))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_by(cx, |socket, cx| socket.poll_write_vectored(cx, parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.borrow().socket.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_write_by(cx, |socket, cx| socket.poll_flush(cx))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_write_by(cx, |socket, cx| socket.poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn a_client_must_read_answers_that_take_memory() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+        runtime.block_on(async {
+            for must_be_read in [true, false] {
+                let (_other, socket) = UnixStream::pair().expect("sockets");
+                let mut socket = Http1Socket::new(Box::new(socket), Bytes::new());
+                socket.0.borrow_mut().unread_timeout = Duration::from_millis(20);
+                socket.set_must_be_read(must_be_read);
+                let large = vec![0; 8 << 20];
+                let written = timeout(Duration::from_millis(200), socket.write_all(&large)).await;
+                let failure = written.ok().map(|written| written.expect_err("too large").kind());
+                assert_eq!(failure, must_be_read.then_some(io::ErrorKind::TimedOut));
+            }
+        });
+    }
+}

@@ -1,0 +1,138 @@
+//! Serves HTTP/2 requests other than gRPC: health checks, metrics, the JSON gateway and the web console. The HTTP/2
+//! connection calls [`begin`] for each stream that carries such a request. This file converts the stream to a `Request`
+//! of the `http` crate and passes that to the module `routes`. When `routes` has answered, this file sends the response
+//! as fast as flow control allows.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::{Duration, SystemTime};
+
+use ::http::header::{self, HeaderName, HeaderValue};
+use ::http::{Method, Request, Response, Uri};
+use bytes::Bytes;
+use daymark_core::limits;
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+
+use super::body::ResponseBody;
+use super::routes;
+use crate::handler::Handler;
+use crate::http2::{Body, Head, Reason, RecvStream, SendStream, put_field};
+use crate::listen::caller::Caller;
+use crate::thread::NetThread;
+
+/// Spawns a task that serves the request with the headers `head` and this `body`. Resets the stream instead if the
+/// headers are malformed.
+pub(crate) fn begin<D: Handler>(thread: &Rc<NetThread<D>>, caller: &Rc<Caller>, head: &Head, body: Body<'_>) {
+    let (body, mut send) = body.open(true);
+    match request(head) {
+        Some(request) => {
+            let (thread, caller) = (thread.clone(), caller.clone());
+            tokio::task::spawn_local(serve(thread, caller, request.map(|()| body), send));
+        }
+        None => send.reset(Reason::PROTOCOL_ERROR),
+    }
+}
+
+/// Converts the head of a request. Returns `None` if a part of it is malformed.
+fn request(head: &Head) -> Option<Request<()>> {
+    let mut uri = Uri::builder().path_and_query(head.path());
+    if !head.authority().is_empty() {
+        uri = uri.authority(head.authority()).scheme(head.scheme());
+    }
+    let mut request = Request::builder().version(::http::Version::HTTP_2).method(head.method()).uri(uri.build().ok()?);
+    let headers = request.headers_mut()?;
+    for (name, value) in head.fields() {
+        headers.append(HeaderName::from_bytes(name).ok()?, HeaderValue::from_bytes(value).ok()?);
+    }
+    request.body(()).ok()
+}
+
+async fn serve<D: Handler>(
+    thread: Rc<NetThread<D>>,
+    caller: Rc<Caller>,
+    request: Request<RecvStream>,
+    mut send: SendStream,
+) {
+    let wants_body = request.method() != Method::HEAD;
+    let expected = request.headers().get(header::EXPECT);
+    let is_expected = expected.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    // The client waits for `100 Continue` before it sends the body.
+    let waits = Rc::new(Cell::new(is_expected));
+    let reader_waits = waits.clone();
+    let request = request.map(|mut body| {
+        let pieces = stream::poll_fn(move |cx| {
+            if reader_waits.take() {
+                body.send_continue();
+            }
+            body.poll_data(cx)
+        });
+        pieces.boxed_local()
+    });
+    let mut response = pin!(routes::respond(&thread, &caller, None, request));
+    let response = poll_fn(|cx| match response.as_mut().poll(cx) {
+        Poll::Ready(response) => Poll::Ready(Some(response)),
+        Poll::Pending if send.poll_cancelled(cx) => Poll::Ready(None),
+        Poll::Pending => Poll::Pending,
+    });
+    let Some(response) = response.await else { return };
+    waits.set(false);
+    let read_timeout = match response.body() {
+        // The response holds memory that other calls need, so the client must keep reading.
+        ResponseBody::Answer { .. } => limits::ANSWER_CHECK_INTERVAL,
+        _ => Duration::MAX,
+    };
+    if send_response(&mut send, response, wants_body, read_timeout).await.is_some() {
+        send.drain().await;
+    }
+}
+
+/// Sends a response. Returns `None` if the client has cancelled the request, or has read nothing within the timeout.
+async fn send_response(
+    stream: &mut SendStream,
+    response: Response<ResponseBody>,
+    wants_body: bool,
+    read_timeout: Duration,
+) -> Option<()> {
+    let (mut head, mut body) = response.into_parts();
+    // HTTP/2 does not allow these headers.
+    for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
+        head.headers.remove(name);
+    }
+    if let Ok(date) = HeaderValue::from_str(&httpdate::fmt_http_date(SystemTime::now())) {
+        head.headers.insert(header::DATE, date);
+    }
+    let length = body.length();
+    if let Some(length) = length {
+        head.headers.insert(header::CONTENT_LENGTH, length.into());
+    }
+    // The response to HEAD has the length of the body, but no body. Over HTTP/1, `hyper` does the same.
+    let is_empty = !wants_body || length == Some(0);
+    let mut fields = Vec::new();
+    put_field(&mut fields, ":status", head.status.as_str().as_bytes());
+    head.headers.iter().for_each(|(name, value)| put_field(&mut fields, name.as_str(), value.as_bytes()));
+    stream.send_head(&fields, is_empty);
+    if is_empty {
+        return Some(());
+    }
+    loop {
+        let piece = poll_fn(|cx| match body.poll_piece(cx) {
+            Poll::Pending if stream.poll_cancelled(cx) => Poll::Ready(None),
+            other => other.map(Some),
+        });
+        let Some(piece) = piece.await? else { break };
+        // Sends no faster than the client reads.
+        timeout(read_timeout, poll_fn(|cx| stream.poll_room(cx))).await.ok()??;
+        stream.send_data(piece, false);
+    }
+    stream.send_data(Bytes::new(), true);
+    // The body counts as memory until all of it is sent.
+    if timeout(read_timeout, poll_fn(|cx| stream.poll_room(cx))).await.is_err() {
+        stream.reset(Reason::INTERNAL_ERROR);
+        return None;
+    }
+    Some(())
+}

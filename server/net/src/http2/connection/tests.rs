@@ -1,0 +1,385 @@
+//! Tests connections on the thread of the test, which can check them after each turn.
+
+use std::io::Write;
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Wake, Waker};
+
+use bytes::BytesMut;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::error::Code;
+use daymark_core::metrics::Metrics;
+use daymark_core::rpc::Rpc;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+use tokio::task::{LocalSet, spawn_local};
+
+use super::*;
+use crate::NetOptions;
+use crate::connection::ClientStreams;
+use crate::grpc::framing::{self, MessageReader};
+use crate::http2::frame::{self, FRAME_HEADER_BYTES, FrameHeader};
+use crate::http2::receive::PREFACE;
+use crate::http2::stream::Pipe;
+use crate::http2::{RecvStream, SendStream, put_field};
+use crate::listen::caller::Caller;
+use crate::listen::eviction::EvictionQueue;
+use crate::listen::listener::Role;
+use crate::partial_requests::PartialRequest;
+use crate::tests::{FakeHandler, Seen, Server};
+use crate::thread::NetThread;
+use crate::{PARTIAL_REQUESTS_BYTES_MAX, STREAMS_OF_THREAD_MAX, UNREAD_BYTES_MAX};
+
+/// A net thread.
+struct Net {
+    thread: Rc<NetThread<FakeHandler>>,
+    seen: Arc<Seen>,
+    _stop: watch::Sender<bool>,
+}
+
+impl Net {
+    fn with(options: NetOptions) -> Self {
+        let (stop, stopping) = watch::channel(false);
+        let (metrics, seen) = (Metrics::new(1, false, Arc::new(|_, _| {})), Arc::<Seen>::default());
+        let handler = Rc::new(FakeHandler { seen: seen.clone() });
+        let mut thread = NetThread::new(handler, Arc::new(options), metrics, 0, stopping, EvictionQueue::new(1));
+        let http2 = Rc::get_mut(&mut thread.http2).expect("nobody has it yet");
+        http2.answer_check_interval = Duration::from_millis(20);
+        Self { thread: Rc::new(thread), seen, _stop: stop }
+    }
+
+    /// Serves a connection that has received `said`. Returns the client's end, and the most bytes that ever waited to
+    /// be written.
+    fn serve(&self, said: &[u8]) -> (UnixStream, Rc<Cell<usize>>) {
+        let (mut client, server) = StdUnixStream::pair().expect("sockets");
+        client.write_all(&[&frame(frame::SETTINGS, 0, 0, &[])[..], said].concat()).expect("it fits in");
+        let [client, server] = [client, server].map(|socket| {
+            socket.set_nonblocking(true).expect("a socket");
+            UnixStream::from_std(socket).expect("a socket")
+        });
+        let waited = Rc::<Cell<usize>>::default();
+        spawn_local(drive(self.thread.clone(), server, waited.clone()));
+        (client, waited)
+    }
+}
+
+/// Like [`serve`], but checks the connection after each turn.
+async fn drive(thread: Rc<NetThread<FakeHandler>>, socket: UnixStream, waited: Rc<Cell<usize>>) {
+    type Streams = ClientStreams<FakeHandler>;
+    let caller = Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None };
+    let (context, caller) = (thread.http2.clone(), Rc::new(caller));
+    let streams = ClientStreams { thread, caller };
+    let mut connection = Connection::new(streams, context.clone(), Box::new(socket), PREFACE.to_vec(), None);
+    let handle = connection.handle.clone();
+    let turns = poll_fn(|cx| {
+        let end = connection.poll(cx);
+        waited.set(waited.get().max(connection.unwritten()));
+        end
+    });
+    tokio::select! {
+        biased;
+        _ = supervise::<Streams>(&handle, &context) => {}
+        _ = turns => {}
+    }
+    connection.cancel_all();
+}
+
+fn run<F: Future<Output = ()>>(test: impl FnOnce(Net) -> F) {
+    run_with(Server::options(Server::transport()), test);
+}
+
+fn run_with<F: Future<Output = ()>>(options: NetOptions, test: impl FnOnce(Net) -> F) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+    LocalSet::new().block_on(&runtime, async {
+        tokio::time::timeout(Duration::from_secs(60), test(Net::with(options))).await.expect("in time");
+    });
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    frame::put(&mut out, kind, flags, stream, payload);
+    out
+}
+
+/// A whole call.
+fn call(stream: u32, path: &str, message: &impl prost::Message) -> Vec<u8> {
+    let mut block = Vec::new();
+    for (name, value) in
+        [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", "application/grpc")]
+    {
+        put_field(&mut block, name, value.as_bytes());
+    }
+    let head = frame(frame::HEADERS, frame::END_HEADERS, stream, &block);
+    [head, frame(frame::DATA, frame::END_STREAM, stream, &framing::encode(message))].concat()
+}
+
+fn put(stream: u32, key: &str) -> Vec<u8> {
+    let put = pb::PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
+    call(stream, "/etcdserverpb.KV/Put", &put)
+}
+
+/// The next frame of that kind.
+async fn next(client: &mut (impl AsyncReadExt + Unpin), kind: u8) -> (FrameHeader, Vec<u8>) {
+    loop {
+        let mut head = [0; FRAME_HEADER_BYTES];
+        client.read_exact(&mut head).await.expect("the connection stands");
+        let head = FrameHeader::read(&head).expect("a head");
+        let mut payload = vec![0; head.length];
+        client.read_exact(&mut payload).await.expect("the connection stands");
+        if head.kind == kind {
+            return (head, payload);
+        }
+    }
+}
+
+#[test]
+fn a_client_that_does_not_read_is_not_answered_ahead() {
+    const REQUESTS: u32 = 20_000;
+    run(async |net| {
+        // The long path is sent once, and each further request refers to it.
+        let path = [&b"/"[..], &[0xff; 3700], b"/m"].concat();
+        let first = [&b"\x83\x86\x44\x7f\xf8\x1b"[..], &path, b"\x5f\x10application/grpc"].concat();
+        let flags = frame::END_HEADERS | frame::END_STREAM;
+        let (client, waited) = net.serve(&frame(frame::HEADERS, flags, 1, &first));
+        let (client, mut writer) = client.into_split();
+        let more = (1..REQUESTS).flat_map(|number| frame(frame::HEADERS, flags, 2 * number + 1, b"\x83\x86\xbf\xbe"));
+        let more: Vec<u8> = more.collect();
+        // The task returns the writer, so that it is not dropped before the end of the test.
+        let _writing = spawn_local(async move { writer.write_all(&more).await.map(|()| writer) });
+        // Waits until the socket takes no more.
+        while waited.get() == 0 {
+            tokio::task::yield_now().await;
+        }
+        let mut client = tokio::io::BufReader::new(client);
+        for number in 0..REQUESTS {
+            let (head, payload) = next(&mut client, frame::HEADERS).await;
+            assert_eq!(head.stream, 2 * number + 1);
+            assert!(payload.len() < 2048);
+        }
+        assert!(waited.get() < 4 * WRITE_BUFFER_BYTES, "{} bytes waited", waited.get());
+    });
+}
+
+#[test]
+fn a_connection_with_much_to_do_lets_others_have_their_turns() {
+    const CALLS: u32 = 400;
+    // The calls use the CPU either at once or when they are woken.
+    for key in ["busy", "busy later"] {
+        run(async |net| {
+            let calls: Vec<u8> = (0..CALLS).flat_map(|number| put(2 * number + 1, key)).collect();
+            let (mut busy, _) = net.serve(&calls);
+            let (mut other, _) = net.serve(&put(1, "later"));
+            next(&mut other, frame::DATA).await;
+            let ended = net.seen.ended.load(Ordering::SeqCst);
+            assert!(ended < CALLS as usize / 2, "{key}: the other had to wait for {ended} calls");
+            for _ in 0..CALLS {
+                next(&mut busy, frame::DATA).await;
+            }
+        });
+    }
+}
+
+/// After a reset, some clients would send the request again.
+#[test]
+fn unread_answers_end_with_a_status_when_memory_is_short() {
+    let options = NetOptions { answers: Budget::new(150_000, 150_000), ..Server::options(Server::transport()) };
+    run_with(options, async |net| {
+        let no_window = [&frame::SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &[0; 4]].concat();
+        let range = pb::RangeRequest { key: Bytes::from_static(b"k"), limit: 100_000, ..Default::default() };
+        let ask = [frame(frame::SETTINGS, 0, 0, &no_window), call(1, "/etcdserverpb.KV/Range", &range)].concat();
+        let (mut client, _) = net.serve(&ask);
+        next(&mut client, frame::HEADERS).await;
+        let answers = &net.thread.options.answers;
+        assert!(answers.used() > 100_000);
+        let (head, _) = next(&mut client, frame::HEADERS).await;
+        assert!(head.stream == 1 && head.has(frame::END_STREAM));
+        assert_eq!(answers.used(), 0);
+    });
+}
+
+struct Counted(AtomicUsize);
+
+impl Wake for Counted {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+/// A few bytes change the windows of all streams. Waking all of them would be expensive, and most have nothing to send.
+#[test]
+fn only_streams_that_wait_for_room_are_woken() {
+    let window = |bytes: u32| {
+        let setting = [&frame::SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &bytes.to_be_bytes()].concat();
+        frame(frame::SETTINGS, 0, 0, &setting)
+    };
+    let handle = ConnectionHandle::new(Streams::new(1));
+    let mut receiver = Receiver::new(0);
+    let mut says = |bytes: &[u8]| {
+        let mut read = BytesMut::from(bytes);
+        while receiver.next(&mut handle.streams.borrow_mut(), &mut read, 0).expect("good").is_some() {}
+    };
+    says(&[PREFACE, &window(0), &put(1, "k")].concat());
+    let pipe = Pipe::new(&handle, 1);
+    *handle.streams.borrow_mut().owner_mut(1).expect("a stream") = ServedBy::Task(pipe.clone());
+    let woken = Arc::new(Counted(AtomicUsize::new(0)));
+    let waker = Waker::from(woken.clone());
+    let mut cx = Context::from_waker(&waker);
+    let mut answer = SendStream::new(pipe);
+    assert!(!answer.poll_cancelled(&mut cx));
+    says(&window(1000));
+    assert_eq!(woken.0.load(Ordering::SeqCst), 0, "it waits only for the end of the stream");
+    says(&window(0));
+    assert!(answer.poll_room(&mut cx).is_pending());
+    says(&window(1000));
+    assert_eq!(woken.0.load(Ordering::SeqCst), 1);
+}
+
+#[test]
+fn calls_without_their_bodies_make_room_for_others() {
+    run(async |net| {
+        let said = put(1, "k");
+        let head_bytes = FRAME_HEADER_BYTES + FrameHeader::read(&said).expect("a head").length;
+        let (mut client, _) = net.serve(&said[..head_bytes]);
+        while net.thread.partial_requests.bytes() == 0 {
+            tokio::task::yield_now().await;
+        }
+        let mut other = PartialRequest::new(net.thread.partial_requests.clone());
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(other.poll_wait(PARTIAL_REQUESTS_BYTES_MAX, &mut cx).is_pending());
+        let (head, _) = next(&mut client, frame::HEADERS).await;
+        assert!(head.stream == 1 && head.has(frame::END_STREAM), "a status alone");
+    });
+}
+
+#[test]
+fn the_streams_of_a_thread_are_bounded() {
+    run(async |net| {
+        let watch = call(1, "/etcdserverpb.Watch/Watch", &pb::WatchRequest::default());
+        for (others, is_refused) in [(STREAMS_OF_THREAD_MAX, true), (STREAMS_OF_THREAD_MAX - 1, false)] {
+            net.thread.streams.set(others);
+            let (mut client, _) = net.serve(&watch);
+            let (head, _) = next(&mut client, frame::HEADERS).await;
+            assert_eq!(head.has(frame::END_STREAM), is_refused, "{others} others");
+            if !is_refused {
+                next(&mut client, frame::HEADERS).await;
+            }
+            assert_eq!(net.thread.streams.get(), others, "it has ended");
+        }
+    });
+}
+
+#[test]
+fn unread_requests_are_bounded() {
+    // A stream receives no more than its window.
+    const STREAMS: [u32; 6] = [1, 5, 7, 9, 11, 13];
+    const FRAMES: usize = 4;
+    run(async |net| {
+        let no_window = [&frame::SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &[0; 4]].concat();
+        let renewal = pb::LeaseKeepAliveRequest { id: 7 };
+        let renewals = |stream| call(stream, "/etcdserverpb.Lease/LeaseKeepAlive", &renewal);
+        let watch = call(3, "/etcdserverpb.Watch/Watch", &pb::WatchRequest::default());
+        let head_bytes = |call: &[u8]| FRAME_HEADER_BYTES + FrameHeader::read(call).expect("a head").length;
+        let (watch, watch_request) = watch.split_at(head_bytes(&watch));
+        let head = |stream| {
+            let renewals = renewals(stream);
+            renewals[..head_bytes(&renewals)].to_vec()
+        };
+        let others: Vec<u8> = STREAMS[1..].iter().copied().flat_map(head).collect();
+        let settings = frame(frame::SETTINGS, 0, 0, &no_window);
+        let (mut client, _) = net.serve(&[settings, head(STREAMS[0]), watch.to_vec(), others].concat());
+        // Each stream sends many more requests than the server answers before the client reads the first answer.
+        let requests = framing::encode(&renewal).repeat(2000);
+        for stream in STREAMS {
+            let more = frame(frame::DATA, 0, stream, &requests);
+            client.write_all(&more.repeat(FRAMES)).await.expect("there is a window for it");
+        }
+        let (unread, sent) = (&net.thread.http2.unread_bytes, FRAMES * requests.len());
+        while unread.get() != STREAMS.len() * sent {
+            tokio::task::yield_now().await;
+        }
+        // Other connections already hold as much as is allowed.
+        unread.set(UNREAD_BYTES_MAX + sent);
+        client.write_all(watch_request).await.expect("there is a window for it");
+        let (head, reason) = next(&mut client, frame::RST_STREAM).await;
+        assert!(STREAMS.contains(&head.stream), "not the watch");
+        assert_eq!(reason, Reason::ENHANCE_YOUR_CALM.0.to_be_bytes());
+        assert!(unread.get() <= UNREAD_BYTES_MAX + watch_request.len());
+    });
+}
+
+#[test]
+fn a_partial_message_does_not_keep_the_memory_of_others() {
+    run(async |net| {
+        let pipe = Pipe::new(&ConnectionHandle::new(Streams::new(1)), 1);
+        let mut reader =
+            MessageReader::new(RecvStream::new(pipe.clone()), 100, None, net.thread.partial_requests.clone());
+        // The first message comes at once, the second in two parts.
+        for (said, wanted) in [(&b"\0\0\0\0\x02ab\0"[..], &b"ab"[..]), (b"\0\0\0\x02cd\0", b"cd")] {
+            pipe.push(said, false);
+            let message = poll_fn(|cx| reader.poll_message(cx)).await.expect("no end").expect("a message");
+            assert!(poll_fn(|cx| Poll::Ready(reader.poll_message(cx).is_pending())).await, "the next one has begun");
+            assert_eq!((&message[..], message.is_unique()), (wanted, true));
+        }
+    });
+}
+
+#[test]
+fn calls_are_counted_by_how_they_end() {
+    run(async |net| {
+        let puts: Vec<u8> =
+            ["k", "missing lease", "k"].iter().zip([1, 3, 5]).flat_map(|(key, at)| put(at, key)).collect();
+        let (mut client, waited) = net.serve(&puts);
+        let mut answers = Vec::new();
+        while answers.len() < 2 {
+            let (head, message) = next(&mut client, frame::DATA).await;
+            answers.push((head.stream, message));
+        }
+        let header = Some(pb::ResponseHeader::default());
+        let message = framing::encode(&pb::PutResponse { header, prev_kv: None }).to_vec();
+        assert_eq!(answers, [(1, message.clone()), (5, message.clone())]);
+        assert!(waited.get() < 1 << 10);
+        let counted = net.thread.counters.rpc(Rpc::Put);
+        let handled = |code: Code| counted.handled[code as usize].value();
+        assert_eq!((counted.started.value(), counted.received.value(), counted.sent.value()), (3, 3, 2));
+        assert_eq!((counted.handled[0].value(), handled(Code::NotFound)), (2, 1));
+
+        // A cancelled call is counted as such.
+        let cancel = frame(frame::RST_STREAM, 0, 1, &8_u32.to_be_bytes());
+        let (mut client, _) = net.serve(&[put(1, "never"), cancel, put(3, "k")].concat());
+        assert_eq!(next(&mut client, frame::DATA).await.0.stream, 3);
+        assert_eq!((handled(Code::Canceled), counted.handled[0].value()), (1, 3));
+    });
+}
+
+#[test]
+fn every_put_is_told_its_own_revision() {
+    const PUTS: u32 = 200;
+    run(async |net| {
+        // The handler returns the length of the value as the revision.
+        let put = |stream: u32| {
+            let value = vec![7; stream as usize].into();
+            call(stream, "/etcdserverpb.KV/Put", &pb::PutRequest { key: "k".into(), value, ..Default::default() })
+        };
+        let (mut client, _) = net.serve(&(0..PUTS).flat_map(|number| put(2 * number + 1)).collect::<Vec<u8>>());
+        for _ in 0..PUTS {
+            let (head, message) = next(&mut client, frame::DATA).await;
+            let header = Some(pb::ResponseHeader { revision: i64::from(head.stream), ..Default::default() });
+            assert_eq!(message, framing::encode(&pb::PutResponse { header, prev_kv: None }));
+        }
+        let counted = net.thread.counters.rpc(Rpc::Put);
+        assert_eq!((counted.sent.value(), counted.handled[0].value()), (u64::from(PUTS), u64::from(PUTS)));
+    });
+}
+
+#[test]
+fn the_answer_to_a_put_waits_for_its_window() {
+    run(async |net| {
+        let window =
+            |bytes: u32| [&frame::SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &bytes.to_be_bytes()].concat();
+        let (mut client, _) = net.serve(&[frame(frame::SETTINGS, 0, 0, &window(0)), put(1, "k")].concat());
+        next(&mut client, frame::HEADERS).await;
+        client.write_all(&frame(frame::SETTINGS, 0, 0, &window(100))).await.expect("it is read");
+        assert_eq!(next(&mut client, frame::DATA).await.0.stream, 1);
+        assert_eq!(net.seen.calls.load(Ordering::SeqCst), 1);
+    });
+}

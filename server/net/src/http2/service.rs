@@ -1,0 +1,108 @@
+//! The interface between the HTTP/2 server and the code that answers requests (gRPC and the HTTP endpoints). For each
+//! request, the connection calls [`Service::begin`] with the headers and the [`Body`]. The service either returns a
+//! future of the complete [`Answer`], as for a unary gRPC call, or starts a separate task that streams the response.
+
+use std::future::Future;
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use daymark_core::error::Error;
+
+use super::head::Head;
+use super::stream::{ConnectionHandle, Pipe, RecvStream, SendStream, ServedBy};
+
+/// Serves the streams of one connection.
+pub(crate) trait Service {
+    /// Begins to serve a request. `head` holds the request's headers, and `received_at` is the time of their arrival.
+    ///
+    /// Returns the future of the response. The connection polls the future, and drops it if the client cancels the
+    /// request. Returns `None` if the service has refused the request ([`Body::refuse`]) or answers it from a task
+    /// ([`Body::open`]).
+    fn begin(
+        &self,
+        head: &Head,
+        body: Body<'_>,
+        received_at: Instant,
+    ) -> Option<impl Future<Output = Answer> + 'static>;
+
+    /// Returns the encoded headers of a response that reports `error` and has no body. An [`Answer`] that cannot be
+    /// sent at once must wait in memory. If the server's memory budget for responses has no room for the `Answer`, the
+    /// connection sends these headers instead.
+    fn error_head(error: Error) -> Vec<u8>;
+
+    /// Returns encoded trailers that report `error`. If a client does not read a response, the connection may end that
+    /// response with these trailers.
+    fn error_trailers(error: Error) -> Vec<u8>;
+}
+
+/// The complete response to a unary call. Headers and trailers are already HPACK-encoded, by `put_field`.
+pub(crate) enum Answer {
+    /// A response that consists only of headers, such as a gRPC error.
+    Head(Vec<u8>),
+    /// A response with headers (`head`), a body (`data`) and trailers.
+    Message {
+        head: &'static [u8],
+        data: Bytes,
+        trailers: &'static [u8],
+        /// Whether the call has changed no stored data. When memory is short, an error may replace this response. That
+        /// error invites the client to retry only if this flag is set.
+        only_reads: bool,
+    },
+}
+
+/// The body of a new request, as far as it has been received. The service consumes it with [`Self::take`],
+/// [`Self::refuse`], [`Self::receive`] or [`Self::open`].
+pub(crate) struct Body<'a> {
+    pub(super) connection: &'a Rc<ConnectionHandle>,
+    /// The id of the request's stream.
+    pub(super) stream: u32,
+    pub(super) received: Bytes,
+    /// Whether `received` is the whole body.
+    pub(super) is_complete: bool,
+}
+
+impl Body<'_> {
+    /// The whole body, if all of it has been received.
+    pub fn whole(&self) -> Option<&[u8]> {
+        self.is_complete.then_some(&*self.received)
+    }
+
+    /// Takes the body and returns its bytes to the flow-control windows, so that the client may send more. Call this
+    /// only if [`Self::whole`] is `Some`.
+    pub fn take(self) -> Bytes {
+        self.connection.streams.borrow_mut().release(self.stream, self.received.len());
+        self.received
+    }
+
+    /// Refuses the request with a response that consists only of the HPACK-encoded headers `fields`.
+    pub fn refuse(self, fields: &[u8]) {
+        self.connection.streams.borrow_mut().send_head(self.stream, fields, true);
+    }
+
+    /// Returns a reader of the body, for a unary call whose body may still be arriving.
+    pub fn receive(self) -> RecvStream {
+        RecvStream::new(self.pipe())
+    }
+
+    /// Returns a reader of the body and a writer of the response, for a task that serves the request. If the response
+    /// ends before the request, the server normally resets the stream. With `receives_after_response`, the stream stays
+    /// open and the client may keep sending. This option is for clients that read no response before they have sent
+    /// their whole request.
+    pub fn open(self, receives_after_response: bool) -> (RecvStream, SendStream) {
+        let pipe = self.pipe();
+        if receives_after_response {
+            self.connection.streams.borrow_mut().receive_to_end(self.stream);
+        }
+        (RecvStream::new(pipe.clone()), SendStream::new(pipe))
+    }
+
+    fn pipe(&self) -> Rc<Pipe> {
+        let pipe = Pipe::new(self.connection, self.stream);
+        pipe.push(&self.received, self.is_complete);
+        if let Some(served_by) = self.connection.streams.borrow_mut().owner_mut(self.stream) {
+            *served_by = ServedBy::Task(pipe.clone());
+        }
+        pipe
+    }
+}

@@ -1,0 +1,197 @@
+//! The network layer of a member: it serves gRPC, the JSON gateway and the other HTTP endpoints to clients. It decodes
+//! each [`Request`](daymark_core::request::Request), passes it to a [`Handler`], and encodes the
+//! [`Reply`](daymark_core::request::Reply) that comes back. The network layer reaches Raft, storage and services such as KV
+//! and Watch only through the handler.
+//!
+//! The network layer runs on the "net threads", one for each core. The member starts them with [`NetThreads::start`].
+//! Each thread has its own single-threaded Tokio runtime, and a connection stays on one thread until it closes. So
+//! nothing here may block. Thread 0 also accepts the connections.
+//!
+//! Read the modules in the order in which a `Put` request passes through them: `listen` (accepts and encrypts),
+//! `connection` (detects the protocol), `http2`, `grpc`, [`handler`].
+
+#![deny(clippy::unwrap_used)]
+#![allow(clippy::disallowed_methods, reason = "connections have time-outs, and certificates are files")]
+
+mod connection;
+pub mod dns_client;
+mod grpc;
+pub mod handler;
+mod http;
+mod http2;
+pub mod listen;
+pub mod options;
+mod partial_requests;
+pub mod peer_tls;
+mod thread;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use daymark_core::limits;
+use daymark_core::metrics::Metrics;
+use tokio::runtime::LocalOptions;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+pub use self::http::console::{ConsoleOptions, ConsoleSource};
+pub use grpc::call_bytes;
+pub use grpc::txn_size::check_size as check_txn_size;
+use handler::Handler;
+use listen::accept::{self, Accepted, Distributor, NetThreadMessage};
+use listen::eviction::EvictionQueue;
+use listen::listener::BoundListener;
+pub use thread::NetOptions;
+use thread::NetThread;
+
+/// Streaming calls of one net thread, some 5 kB each; more are refused. It is enough for one connection with
+/// `STREAMS_PER_CONNECTION_MAX` streams.
+pub const STREAMS_OF_THREAD_MAX: usize = 131_072;
+/// Bytes that one net thread has received on streams but has not processed. They pile up when clients keep sending and
+/// do not read the responses. Above this bound, connections close the streams that hold most of these bytes. The bound
+/// is enough for four million lease renewals.
+pub const UNREAD_BYTES_MAX: usize = 64 << 20;
+/// Memory for small requests of one net thread that have not arrived completely. Above this bound, the requests that
+/// have waited longest for their clients are evicted. The bound is enough for 10,000 clients that are each halfway
+/// through a request of 4 KiB.
+pub const PARTIAL_REQUESTS_BYTES_MAX: usize = 64 << 20;
+/// Memory for large decompressed messages of one net thread, enough for 40 of 1.5 MB. Further ones wait.
+pub const INFLATED_BYTES_MAX: usize = 64 << 20;
+/// Responses whose pairs need more memory are encoded on the pool: 2 MiB of large values, or 16,384 small pairs.
+/// Encoding them on the net thread would delay other requests by more than a millisecond.
+pub const ANSWER_MEMORY_INLINE: usize = 4 << 20;
+/// How long a stopping net thread waits for running work on the pool.
+pub const POOL_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum number of accepted connections in the queue of one net thread. While a listener waits for space in a
+/// queue, it accepts no further connections.
+const ACCEPTED_QUEUE_MAX: usize = 1024;
+
+/// The handle of the running net threads. The member uses it to give them listeners and to stop them.
+pub struct NetThreads {
+    jobs: Vec<mpsc::Sender<NetThreadMessage>>,
+    stop: watch::Sender<bool>,
+    threads: Vec<JoinHandle<()>>,
+    distributor: Distributor,
+}
+
+impl NetThreads {
+    /// Starts the threads. Each thread calls `build` once, within the thread's runtime. `build` takes the number of the
+    /// thread and returns the handler for that thread. No connection is accepted before [`NetThreads::listen`] or
+    /// [`NetThreads::listen_early`] is called.
+    pub fn start<D: Handler>(
+        options: NetOptions,
+        metrics: Arc<Metrics>,
+        build: impl Fn(usize) -> Rc<D> + Send + Sync + 'static,
+    ) -> std::io::Result<Self> {
+        let (stop, stopping) = watch::channel(false);
+        let (options, build) = (Arc::new(options), Arc::new(build));
+        let channels: Vec<_> = (0..options.threads).map(|_| mpsc::channel(ACCEPTED_QUEUE_MAX)).collect();
+        let (jobs, inboxes): (Vec<_>, Vec<_>) = channels.into_iter().unzip();
+        // This queue needs no limit of its own: the distributor evicts from it when too many connections are open.
+        let pending = EvictionQueue::new(usize::MAX);
+        let distributor = Distributor::new(jobs.clone(), metrics.clone(), pending.clone());
+        let mut threads = Vec::new();
+        for (number, inbox) in inboxes.into_iter().enumerate() {
+            let (options, metrics, build) = (options.clone(), metrics.clone(), build.clone());
+            let (distributor, pending, stopping) = (distributor.clone(), pending.clone(), stopping.clone());
+            let (opened, is_open) = std::sync::mpsc::channel();
+            let body = move || {
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .on_thread_start(daymark_core::machine::use_all_cores)
+                    .enable_all()
+                    .max_blocking_threads(limits::POOL_THREADS)
+                    .build_local(LocalOptions::default());
+                let runtime = match runtime {
+                    Ok(runtime) => runtime,
+                    Err(error) => return drop(opened.send(error)),
+                };
+                drop(opened);
+                runtime.block_on(async move {
+                    let thread = NetThread::new(build(number), options, metrics, number, stopping, pending);
+                    run(Rc::new(thread), inbox, distributor).await;
+                });
+                // Blocking tasks that are still running after the timeout are abandoned.
+                runtime.shutdown_timeout(POOL_STOP_TIMEOUT);
+            };
+            threads.push(std::thread::Builder::new().name(format!("net-{number}")).spawn(body)?);
+            if let Ok(error) = is_open.recv() {
+                return Err(error);
+            }
+        }
+        Ok(Self { jobs, stop, threads, distributor })
+    }
+
+    /// Begins to accept and serve connections on these listeners.
+    pub fn listen(&self, listeners: Vec<BoundListener>) {
+        self.listen_early(listeners).send_replace(true);
+    }
+
+    /// Begins to accept connections while the member is still starting. The connections stay unanswered until the
+    /// caller sends `true` through the returned channel. Only the command `daymark status` is answered earlier.
+    pub fn listen_early(&self, listeners: Vec<BoundListener>) -> watch::Sender<bool> {
+        let (serve, serving) = watch::channel(false);
+        for listener in listeners {
+            // Sending fails only if the thread has panicked, which `stop` reports.
+            let _ = self.jobs[0].blocking_send(NetThreadMessage::Listen(listener, serving.clone()));
+        }
+        serve
+    }
+
+    /// Returns a function that hands an accepted connection over to one of the net threads. The listener for other
+    /// members calls that function for HTTP connections that arrive on the peer port.
+    pub fn connection_handover(&self) -> impl Fn(Accepted) + Send + Sync + use<> {
+        let distributor = self.distributor.clone();
+        move |accepted| distributor.try_assign(accepted)
+    }
+
+    /// Stops accepting connections, lets running calls continue for at most the time [`NetOptions::grace`], and waits
+    /// for the threads to end. Returns `false` if one of the threads has panicked.
+    pub fn stop(self) -> bool {
+        self.stop.send_replace(true);
+        self.threads.into_iter().map(JoinHandle::join).fold(true, |fine, result| fine & result.is_ok())
+    }
+}
+
+/// Serves connections until the member stops.
+async fn run<D: Handler>(
+    thread: Rc<NetThread<D>>,
+    mut inbox: mpsc::Receiver<NetThreadMessage>,
+    distributor: Distributor,
+) {
+    let (mut stopping, mut connections) = (thread.stopping.clone(), JoinSet::new());
+    loop {
+        let job = tokio::select! {
+            job = inbox.recv() => job,
+            Some(_) = connections.join_next() => continue,
+            _ = stopping.wait_for(|stop| *stop) => None,
+        };
+        match job {
+            Some(NetThreadMessage::Connection(accepted)) => {
+                connections.spawn_local(serve(thread.clone(), accepted));
+            }
+            Some(NetThreadMessage::Listen(bound, serving)) => {
+                tokio::task::spawn_local(accept::run(bound, serving, distributor.clone(), thread.stopping.clone()));
+            }
+            None => break,
+        }
+    }
+    let drained = async { while connections.join_next().await.is_some() {} };
+    if tokio::time::timeout(thread.options.grace, drained).await.is_err() {
+        tracing::warn!(connections = connections.len() as u64, "closing connections whose calls have not ended");
+        // This also ends the blocking tasks of these calls, because nobody waits for their results any more.
+        connections.shutdown().await;
+    }
+}
+
+async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted) {
+    connection::serve(thread.clone(), accepted).await;
+    // The distributor incremented this count when it chose the thread.
+    thread.counters.connections.fetch_sub(1, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,163 @@
+//! Accepts client connections and distributes them over the net threads, the threads that serve clients. Net thread 0
+//! runs the accept loop, `run`, once for each listener. Each new connection goes to the thread that has the fewest open
+//! connections.
+//!
+//! A connection is *pending* until its client begins a request. When the number of open connections is at its limit,
+//! the oldest pending connection is closed ("evicted") to make room for a new one. If no connection is pending, the new
+//! connection is rejected.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use daymark_core::limits;
+use daymark_core::machine;
+use daymark_core::metrics::Metrics;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use super::early;
+use super::eviction::EvictionQueue;
+use super::listener::{AcceptedSocket, BoundListener, Role, Security};
+
+/// How long a connection may be idle before the system sends TCP keepalive probes, as in etcd, and the interval between
+/// the probes, as in Go.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// How long an evicted connection may take to be closed before the next one is evicted.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// A job that a net thread receives through its queue.
+pub(crate) enum NetThreadMessage {
+    /// Serve this connection.
+    Connection(Accepted),
+    /// Accept connections on this listener. The value in the channel becomes `true` when the member (this server) is
+    /// ready to serve clients.
+    Listen(BoundListener, watch::Receiver<bool>),
+}
+
+/// An accepted connection on its way to its net thread.
+pub struct Accepted {
+    pub socket: AcceptedSocket,
+    /// The address of the client. Unix sockets have none.
+    pub peer: Option<SocketAddr>,
+    /// The role of the listener that accepted the connection. The role determines which requests are served.
+    pub role: Role,
+    /// Whether that listener expects TLS.
+    pub security: Security,
+}
+
+/// Accepts connections on `bound` and passes them to `distributor`, until `stopping` becomes `true`. As long as
+/// `serving` is `false`, the member is still starting, and connections wait unanswered (see [`early`]).
+pub(crate) async fn run(
+    bound: BoundListener,
+    serving: watch::Receiver<bool>,
+    distributor: Distributor,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let (role, security) = (bound.role(), bound.security);
+    let Some(listener) = bound.listen() else { return };
+    // Connections that wait for the start may take at most a quarter of the limit of open connections.
+    let held = Arc::new(Semaphore::new(early::HELD_MAX.min(distributor.limit() as usize / 4).max(1)));
+    let accept = async {
+        loop {
+            let (socket, peer) = listener.next(KEEPALIVE_TIME, KEEPALIVE_INTERVAL).await;
+            let accepted = Accepted { socket, peer, role, security };
+            if *serving.borrow() {
+                distributor.assign(accepted).await;
+                continue;
+            }
+            let (permit, serving, distributor) =
+                (held.clone().acquire_owned().await, serving.clone(), distributor.clone());
+            tokio::task::spawn_local(async move {
+                if let Some(accepted) = early::hold(accepted, serving).await {
+                    distributor.assign(accepted).await;
+                }
+                drop(permit);
+            });
+        }
+    };
+    tokio::select! {
+        () = accept => {}
+        _ = stopping.wait_for(|stop| *stop) => {}
+    }
+}
+
+/// Assigns accepted connections to the net threads, and enforces the limit of open connections.
+#[derive(Clone)]
+pub(crate) struct Distributor {
+    jobs: Vec<mpsc::Sender<NetThreadMessage>>,
+    metrics: Arc<Metrics>,
+    /// Pending connections, which are evicted when there are too many.
+    pending: Arc<EvictionQueue>,
+    /// The memory of the machine, on which the limit of connections depends.
+    machine_bytes: u64,
+}
+
+impl Distributor {
+    /// `jobs` holds the queue of each net thread. `metrics` counts the open connections of each net thread. `pending`
+    /// holds the connections that may be evicted.
+    pub fn new(jobs: Vec<mpsc::Sender<NetThreadMessage>>, metrics: Arc<Metrics>, pending: Arc<EvictionQueue>) -> Self {
+        Self { jobs, metrics, pending, machine_bytes: machine::memory_bytes() }
+    }
+
+    /// Gives a connection to the thread with the fewest, and waits while its queue is full.
+    async fn assign(&self, accepted: Accepted) {
+        if !self.evict_pending().await {
+            let remote = accepted.peer.map(|peer| peer.to_string()).unwrap_or_default();
+            return tracing::warn!(remote, limit = self.limit(), "rejected connection: too many are open");
+        }
+        let thread = self.count_connection();
+        // Sending fails only when the member stops.
+        let _ = self.jobs[thread].send(NetThreadMessage::Connection(accepted)).await;
+    }
+
+    /// Gives a connection to the net thread with the fewest connections, without waiting and without checking the limit
+    /// of open connections. Closes the connection if the queue of that thread is full. This method is for HTTP
+    /// connections that arrive at the peer port, the port for other members of the cluster. The listener of that port
+    /// must not wait for a net thread.
+    pub fn try_assign(&self, accepted: Accepted) {
+        let thread = self.count_connection();
+        if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted)).is_err() {
+            self.metrics.net(thread).connections.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Evicts pending connections until there is room for a new one. Returns `false` if there is no room and nothing is
+    /// left to evict.
+    async fn evict_pending(&self) -> bool {
+        let limit = self.limit();
+        while self.counts().sum::<u64>() >= limit {
+            if !self.pending.evict_oldest() {
+                return false;
+            }
+            tracing::warn!(limit, "closed a pending connection: too many are open");
+            // The net thread soon closes the evicted connection. If another one was accepted meanwhile, the loop evicts
+            // one more.
+            let closed = async {
+                while self.counts().sum::<u64>() >= limit {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            };
+            let _ = tokio::time::timeout(EVICTION_TIMEOUT, closed).await;
+        }
+        true
+    }
+
+    fn limit(&self) -> u64 {
+        let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        limits::connections_max(files_max, self.machine_bytes)
+    }
+
+    fn counts(&self) -> impl Iterator<Item = u64> {
+        (0..self.jobs.len()).map(|thread| self.metrics.net(thread).connections.load(Ordering::Relaxed))
+    }
+
+    /// Counts one more connection for the thread with the fewest, and returns that thread.
+    fn count_connection(&self) -> usize {
+        let fewest = self.counts().enumerate().min_by_key(|(_, count)| *count).map_or(0, |(thread, _)| thread);
+        self.metrics.net(fewest).connections.fetch_add(1, Ordering::Relaxed);
+        fewest
+    }
+}

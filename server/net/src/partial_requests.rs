@@ -1,0 +1,235 @@
+//! Limits the memory of partial requests: requests whose bodies are still arriving. The body readers of gRPC and of the
+//! JSON gateway create a [`PartialRequest`] for each body. They poll the `PartialRequest` while they wait for data. The
+//! limits apply to each net thread (a thread that serves client connections) separately.
+//!
+//! A request is "large" if it exceeds the initial HTTP/2 flow-control window, and "small" otherwise. Each kind has its
+//! own memory limit. The body of a small request is read without delay. If the small requests together exceed their
+//! limit, those that have waited longest for their clients are refused. A large request must first reserve its memory.
+//! Until then its body is not read, so flow control stops the client. There is no timeout: a request whose client stops
+//! sending is refused only when other requests need its memory.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use daymark_core::error::Error;
+use daymark_core::limits;
+use futures_util::future::LocalBoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::PARTIAL_REQUESTS_BYTES_MAX;
+use super::listen::eviction::{EvictionQueue, Waiter};
+
+/// The memory that is counted for a partial request in addition to its body.
+pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
+/// The maximum number of large requests of one net thread that wait for memory. Further ones are refused. Each may
+/// already have sent one flow-control window of data.
+const WAITING_MAX: usize = 1024;
+/// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
+/// this length. Even a slow client achieves that: if it sends 40 such requests at once, a frame of 16 KiB for each in
+/// turn, it needs only 0.3 Mbit/s.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
+const PROGRESS_BYTES: usize = 8 * 1024;
+
+/// The memory limits that all partial requests of one net thread share.
+pub(crate) struct PartialRequests {
+    /// Small requests that wait for their clients. Their weight is their size in bytes.
+    waiting: Arc<EvictionQueue>,
+    /// The free memory for large requests, in bytes.
+    memory: Arc<Semaphore>,
+    waiting_for_memory: Cell<usize>,
+    progress_interval: Duration,
+}
+
+impl Default for PartialRequests {
+    fn default() -> Self {
+        Self {
+            waiting: EvictionQueue::new(PARTIAL_REQUESTS_BYTES_MAX),
+            memory: Arc::new(Semaphore::new(limits::LARGE_REQUESTS_BYTES_MAX)),
+            waiting_for_memory: Cell::new(0),
+            progress_interval: PROGRESS_INTERVAL,
+        }
+    }
+}
+
+#[cfg(test)]
+impl PartialRequests {
+    /// The total size of the small requests that wait for more data from their clients.
+    pub fn bytes(&self) -> usize {
+        self.waiting.weight()
+    }
+}
+
+/// The request message of a unary or server-streaming call, after it has arrived completely.
+#[derive(Debug)]
+pub(crate) struct Received {
+    /// The message, encoded as protobuf.
+    pub message: Bytes,
+    /// The memory reserved for a large request; `None` for a small one. The caller keeps the reservation until the
+    /// request is answered, because a write request needs as much memory again on its way to the Raft log.
+    pub memory: Option<MemoryPermit>,
+}
+
+impl From<Bytes> for Received {
+    fn from(message: Bytes) -> Self {
+        Self { message, memory: None }
+    }
+}
+
+/// A reservation of memory for one large request. Dropping the permit releases the memory.
+#[derive(Debug)]
+pub(crate) struct MemoryPermit(#[expect(dead_code, reason = "held until it is dropped")] OwnedSemaphorePermit);
+
+/// Accounts for the memory of one request while its body is being received.
+pub(crate) struct PartialRequest {
+    all: Rc<PartialRequests>,
+    waiter: Waiter,
+    asks: Option<MemoryRequest>,
+    memory: Option<MemoryPermit>,
+    /// The timer of the next progress check, and the size of the request at the last one.
+    progress: Option<(Pin<Box<Sleep>>, usize)>,
+}
+
+/// A large request that waits for memory.
+struct MemoryRequest {
+    all: Rc<PartialRequests>,
+    permit: LocalBoxFuture<'static, Option<MemoryPermit>>,
+}
+
+impl Drop for MemoryRequest {
+    fn drop(&mut self) {
+        self.all.waiting_for_memory.set(self.all.waiting_for_memory.get() - 1);
+    }
+}
+
+impl PartialRequest {
+    /// Starts to account for a request. `all` holds the limits of the request's net thread.
+    pub fn new(all: Rc<PartialRequests>) -> Self {
+        let waiter = Waiter::new(&all.waiting);
+        Self { all, waiter, asks: None, memory: None, progress: None }
+    }
+
+    /// Whether [`Self::poll_memory`] has reserved memory for this request.
+    pub fn has_memory(&self) -> bool {
+        self.memory.is_some()
+    }
+
+    /// Reserves `bytes` of memory for a large request, and is pending until that much is free. Fails only if
+    /// `WAITING_MAX` other requests are already waiting.
+    pub fn poll_memory(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        if self.asks.is_none() {
+            if self.all.waiting_for_memory.get() >= WAITING_MAX {
+                return Poll::Ready(Err(Error::TooManyRequests));
+            }
+            self.waiter.leave();
+            self.all.waiting_for_memory.set(self.all.waiting_for_memory.get() + 1);
+            // A request that is larger than all of the memory waits until no other request has any.
+            let permit = self.all.memory.clone().acquire_many_owned(bytes.min(limits::LARGE_REQUESTS_BYTES_MAX) as u32);
+            let permit = Box::pin(async { permit.await.ok().map(MemoryPermit) });
+            self.asks = Some(MemoryRequest { all: self.all.clone(), permit });
+        }
+        if let Some(asks) = &mut self.asks {
+            self.memory = ready!(asks.permit.as_mut().poll(cx));
+        }
+        self.asks = None;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Checks whether the request has to be refused because other requests need its memory. The body reader calls this
+    /// whenever it waits for more data. `bytes` is the memory that the request occupies so far. Returns the error for
+    /// the client if the request is refused, and is pending otherwise.
+    pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
+        if self.asks.is_some() {
+            return Poll::Pending;
+        }
+        if self.memory.is_some() {
+            return self.poll_stalled(bytes, cx);
+        }
+        self.waiter.poll_evicted(bytes, cx).map(|()| Error::BodyStalled)
+    }
+
+    /// Returns an error if the client sends hardly anything while others wait for memory.
+    fn poll_stalled(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
+        let interval = self.all.progress_interval;
+        let (check, before) = self.progress.get_or_insert_with(|| (Box::pin(sleep(interval)), bytes));
+        while check.as_mut().poll(cx).is_ready() {
+            if self.all.waiting_for_memory.get() > 0 && bytes < *before + PROGRESS_BYTES {
+                return Poll::Ready(Error::BodyStalled);
+            }
+            *before = bytes;
+            check.as_mut().reset(Instant::now() + interval);
+        }
+        Poll::Pending
+    }
+
+    /// Records that the request has arrived completely. After that, the limits on partial requests cannot refuse it.
+    /// For a large request, returns the reservation. The caller keeps the reservation with the received message.
+    pub fn end(&mut self) -> Option<MemoryPermit> {
+        self.waiter.leave();
+        (self.asks, self.progress) = (None, None);
+        self.memory.take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn run(test: impl Future<Output = ()>) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        runtime.expect("a runtime").block_on(test);
+    }
+
+    #[test]
+    fn large_requests_wait_for_memory_in_their_order() {
+        run(async {
+            let all = Rc::<PartialRequests>::default();
+            let mut requests = [(); 4].map(|()| PartialRequest::new(all.clone()));
+            let half = limits::LARGE_REQUESTS_BYTES_MAX / 2;
+            let has_memory = |request: &mut PartialRequest, bytes| {
+                let memory = poll_fn(|cx| request.poll_memory(bytes, cx)).now_or_never();
+                assert!(memory.is_none_or(|memory| memory.is_ok()));
+                request.has_memory()
+            };
+            let [first, second, third, fourth] = &mut requests;
+            assert!(has_memory(first, half) && has_memory(second, half));
+            assert!(!has_memory(third, 10 * half) && !has_memory(fourth, 1));
+            let memory = first.end();
+            assert!(!has_memory(third, 10 * half), "the memory goes with the message");
+            drop(memory);
+            assert!(!has_memory(third, 10 * half) && !has_memory(fourth, 1), "nobody overtakes");
+            second.end();
+            assert!(has_memory(third, 10 * half) && !has_memory(fourth, 1));
+            third.end();
+            assert!(has_memory(fourth, 1));
+            assert_eq!(all.waiting_for_memory.get(), 0);
+        });
+    }
+
+    #[test]
+    fn only_stalled_requests_make_room_for_others() {
+        run(async {
+            let interval = Duration::from_millis(200);
+            let all = Rc::new(PartialRequests { progress_interval: interval, ..PartialRequests::default() });
+            let [mut slow, mut other] = [(); 2].map(|()| PartialRequest::new(all.clone()));
+            poll_fn(|cx| slow.poll_memory(limits::LARGE_REQUESTS_BYTES_MAX, cx)).await.expect("memory");
+            let mut wait =
+                async |bytes| tokio::time::timeout(interval * 9 / 8, poll_fn(|cx| slow.poll_wait(bytes, cx))).await;
+            assert!(wait(1).await.is_err() && wait(1).await.is_err(), "nobody needs its memory");
+            assert!(poll_fn(|cx| other.poll_memory(1, cx)).now_or_never().is_none());
+            for checks in 1..4 {
+                assert!(wait(1 + checks * 2 * PROGRESS_BYTES).await.is_err(), "it makes progress");
+            }
+            assert_eq!(wait(1 + 6 * PROGRESS_BYTES).await.ok(), Some(Error::BodyStalled));
+        });
+    }
+}

@@ -1,0 +1,451 @@
+//! The replicated state machine: what each command does to the keys, leases, alarms, members, users and bookmarks. A
+//! command is a write request in the raft log. It comes from a client or from a member. The apply thread passes each
+//! committed command to [`ReplicatedState::apply`], which returns the reply and adds the changes to the open write
+//! batch of the backend (the database). A bookmark is a named position from which a watch can resume.
+//!
+//! The same commands in the same order must give the same state and the same replies on every member, no matter how the
+//! commands are grouped into write batches. So this module uses no clock, no random numbers and no configuration.
+//!
+//! Reading order: this file, `txn`, then the tables [`lease`], [`alarms`], [`members`], [`auth`] and [`bookmarks`].
+
+pub mod alarms;
+pub mod auth;
+pub mod bookmarks;
+pub mod lease;
+mod lease_permissions;
+pub mod members;
+pub mod rows;
+mod txn;
+mod writes;
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use daymark_core::command::{BookmarkCommand, Command, Identity, LeaseCheckpoint, LeaseExpire, MemberPeerUrls};
+use daymark_core::error::Error;
+use daymark_core::request::Reply;
+use daymark_storage::mvcc::{Event, Keyspace, ReadError, TxnOptions, WriteTxn, Writer};
+use daymark_storage::{LogId, Result, StorageError};
+
+use daymark_api::daymark::v1;
+use daymark_api::etcdserverpb as pb;
+
+use crate::auth::authorize;
+use crate::auth::table::AuthTable;
+use crate::published::journals::JournalRanges;
+use crate::published::leases::{LeaseChange, LeaseRecord};
+use crate::published::mailbox::CommandResult;
+use crate::published::members::MemberList;
+use crate::query;
+
+use alarms::Alarms;
+use auth::{Auth, TokenChange};
+use bookmarks::Bookmarks;
+use lease::{LeaseMove, LeaseTable};
+use lease_permissions::LeasePermissions;
+use members::Members;
+
+/// Why a command failed.
+#[derive(Debug)]
+enum Failure {
+    /// The client gets this error. It is the same on every member.
+    Client(Error),
+    /// Storage failed, or an invariant is broken. This stops the member.
+    Member(StorageError),
+}
+
+/// The result of a command, or of a part of it.
+type Outcome<T> = std::result::Result<T, Failure>;
+
+/// What the commands of one write batch have changed. The apply thread commits the batch and passes these effects on to
+/// watchers, metrics and other threads.
+#[derive(Default)]
+pub struct Effects {
+    /// Changes of keys, in order. Empty unless [`ReplicatedState::set_wants_events`] asked for them.
+    pub events: Vec<Event>,
+    /// Bytes of keys and values that were put.
+    pub put_bytes: u64,
+    /// The number of keys that were deleted because their lease ended.
+    pub keys_revoked: u64,
+    /// Changes of the lease table, in order.
+    pub leases: Vec<LeaseChange>,
+    /// The new alarms, if they have changed.
+    pub alarms: Option<Arc<Vec<pb::AlarmMember>>>,
+    /// The new member list, if it has changed.
+    pub members: Option<Arc<MemberList>>,
+    /// The new users and roles, if they have changed.
+    pub auth: Option<Arc<AuthTable>>,
+    /// Changes of etcd's "simple" auth tokens, in order.
+    pub tokens: Vec<TokenChange>,
+    /// Whether a bookmark was deleted, or became unusable ("lost") because it lagged too far.
+    pub has_bookmark_ended: bool,
+    /// The key ranges of the journals, if these ranges may have changed. A journal stores a copy of the events of one
+    /// range for bookmarks.
+    pub journals: Option<Arc<JournalRanges>>,
+}
+
+/// The state machine. It owns the replicated tables (leases, alarms, members, auth, bookmarks). Its methods change
+/// these tables and the keyspace through a [`Writer`] that the caller passes in.
+///
+/// Invariants: the tables in memory equal those in the backend plus the open write batch; the newest version of a key
+/// names its lease, and the lease table attaches the key to that lease only.
+pub struct ReplicatedState {
+    leases: LeaseTable,
+    alarms: Alarms,
+    members: Members,
+    auth: Auth,
+    bookmarks: Bookmarks,
+    /// The log entry of the current command.
+    entry: LogId,
+    effects: Effects,
+    wants_events: bool,
+    /// Keys that the current command attaches to other leases. They are written after the command has succeeded.
+    moves: Vec<LeaseMove>,
+    lease_permissions: LeasePermissions,
+}
+
+impl ReplicatedState {
+    /// Loads the tables that are stored in the backend of `keyspace`.
+    pub fn open(keyspace: &Keyspace) -> Result<Self> {
+        Ok(Self {
+            leases: LeaseTable::open(keyspace)?,
+            alarms: Alarms::open(keyspace)?,
+            members: Members::open(keyspace)?,
+            auth: Auth::open(keyspace)?,
+            bookmarks: Bookmarks::open(keyspace)?,
+            entry: LogId::default(),
+            effects: Effects::default(),
+            wants_events: true,
+            moves: Vec::new(),
+            lease_permissions: LeasePermissions::default(),
+        })
+    }
+
+    /// Sets whether [`Effects::events`] is filled. Only watchers need the events.
+    pub fn set_wants_events(&mut self, want: bool) {
+        self.wants_events = want;
+    }
+
+    /// Tells the state machine which log entry the following commands belong to.
+    pub fn begin_entry(&mut self, entry: LogId) {
+        self.entry = entry;
+    }
+
+    /// Returns the effects that were collected since the last call.
+    pub fn take_effects(&mut self) -> Effects {
+        self.effects.auth = self.auth.take_changed();
+        self.effects.has_bookmark_ended = self.bookmarks.take_ended();
+        if self.bookmarks.take_new_journal() || self.effects.has_bookmark_ended {
+            self.effects.journals = Some(self.journal_ranges());
+        }
+        mem::take(&mut self.effects)
+    }
+
+    /// Returns the current users and roles.
+    pub fn auth(&self) -> &AuthTable {
+        self.auth.table()
+    }
+
+    /// Returns the active alarms.
+    pub fn alarms(&self) -> &Alarms {
+        &self.alarms
+    }
+
+    /// Returns the members of the cluster.
+    pub fn members(&self) -> &Members {
+        &self.members
+    }
+
+    /// Returns the key ranges of the journals, which store copies of events for bookmarks.
+    pub fn journal_ranges(&self) -> Arc<JournalRanges> {
+        Arc::new(self.bookmarks.journal_ranges())
+    }
+
+    /// Applies a membership entry of the log. `bytes` is the membership as raft has encoded it.
+    pub fn set_membership(&mut self, writer: &mut Writer, bytes: Bytes) -> Result<()> {
+        self.members.set_membership(writer, bytes)?;
+        self.effects.members = Some(self.members.list());
+        Ok(())
+    }
+
+    /// Applies one command on behalf of the user `identity`, which is `None` if the request carried no identity.
+    ///
+    /// The outer error is a failure of storage, which stops the member. The inner result goes to the client: either the
+    /// reply or the reason for a refusal. The header of the reply contains only the revision. A refused command changes
+    /// nothing.
+    pub fn apply(
+        &mut self,
+        writer: &mut Writer,
+        identity: Option<&Identity>,
+        command: Command,
+    ) -> Result<CommandResult> {
+        match self.try_apply(writer, identity, command) {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(Failure::Client(error)) => Ok(Err(error)),
+            Err(Failure::Member(error)) => Err(error),
+        }
+    }
+
+    fn try_apply(&mut self, writer: &mut Writer, identity: Option<&Identity>, command: Command) -> Outcome<Reply> {
+        // As in etcd, an alarm is reported before a missing permission.
+        self.check_alarms(&command)?;
+        self.check_permission(writer, identity, &command)?;
+        match command {
+            Command::Put(put) => {
+                let (prev_kv, revision) =
+                    self.write(writer, |txn, leases, moves| writes::put_alone(txn, put, leases, moves))?;
+                Ok(Reply::Put(pb::PutResponse { header: header(revision), prev_kv }))
+            }
+            Command::DeleteRange(delete) => {
+                let (mut response, revision) = self.write(writer, |txn, _, moves| {
+                    writes::delete(txn, &delete, moves, &mut writes::ReplyMeter::default())
+                })?;
+                response.header = header(revision);
+                Ok(Reply::DeleteRange(response))
+            }
+            Command::Txn(request) => {
+                let compact_revision = writer.latest_compact_revision();
+                let (mut response, revision) = self
+                    .write(writer, |txn, leases, moves| txn::execute(txn, request, leases, compact_revision, moves))?;
+                response.header = header(revision);
+                Ok(Reply::Txn(response))
+            }
+            Command::Compact(compact) => {
+                writer.compact(compact.revision)?;
+                Ok(Reply::Compact(pb::CompactionResponse { header: header(writer.latest_revision()) }))
+            }
+            Command::LeaseGrant(grant) => self.lease_grant(writer, &grant),
+            Command::LeaseRevoke(revoke) => self.lease_revoke(writer, revoke.id),
+            Command::LeaseExpire(expire) => self.lease_expire(writer, &expire),
+            Command::LeaseCheckpoint(checkpoint) => self.lease_checkpoint(writer, &checkpoint),
+            Command::Alarm(alarm) => {
+                let (alarms, has_changed) = self.alarms.apply(writer, &alarm);
+                if has_changed {
+                    self.effects.alarms = Some(self.alarms.list());
+                }
+                Ok(Reply::Alarm(pb::AlarmResponse { header: header(writer.latest_revision()), alarms }))
+            }
+            Command::MemberAttributes(attributes) => {
+                self.members.set_attributes(writer, attributes);
+                let members = self.members_changed();
+                Ok(Reply::MemberList(pb::MemberListResponse { header: header(0), members }))
+            }
+            Command::MemberUpdate(update) => self.member_update(writer, update),
+            Command::Auth(command) => {
+                Ok(self.auth.apply(writer, command, self.entry.index, &mut self.effects.tokens)?)
+            }
+            Command::Bookmark(command) => self.bookmark(writer, identity, command),
+        }
+    }
+
+    /// CORRUPT refuses all writes, NOSPACE those that add data. Commands that repair the cluster are always accepted.
+    fn check_alarms(&self, command: &Command) -> std::result::Result<(), Error> {
+        let adds_data = match command {
+            Command::Put(_) | Command::LeaseGrant(_) => true,
+            Command::Txn(txn) => query::contains_put(txn),
+            Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseRevoke(_) | Command::LeaseExpire(_) => false,
+            // A consumer repeats `Create` at each start, and must get past it to acknowledge events and free space.
+            Command::Bookmark(BookmarkCommand::Create(create)) => !self.bookmarks.is_live(&create.name),
+            Command::Bookmark(_) => false,
+            Command::LeaseCheckpoint(_) | Command::Alarm(_) | Command::Auth(_) => return Ok(()),
+            Command::MemberAttributes(_) | Command::MemberUpdate(_) => return Ok(()),
+        };
+        if self.alarms.corrupt() {
+            return Err(Error::Corrupt);
+        }
+        if adds_data && self.alarms.no_space() { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Checks the caller again, because permissions may have changed since the command was proposed.
+    fn check_permission(&mut self, writer: &Writer, who: Option<&Identity>, command: &Command) -> Outcome<()> {
+        let table = self.auth.table();
+        if !table.is_enabled() {
+            self.lease_permissions.clear();
+            return Ok(());
+        }
+        authorize::command(table, who, command)?;
+        let permit = |bookmark| authorize::bookmark(table, who, bookmark);
+        match command {
+            Command::Bookmark(command) => self.bookmarks.get(command.name()).map_or(Ok(()), permit)?,
+            Command::LeaseRevoke(revoke) => self.bookmarks.of_lease(revoke.id).try_for_each(permit)?,
+            _ => {}
+        }
+        self.lease_permissions.check(writer, &self.leases, table, who, command)
+    }
+
+    /// Runs `write` in a transaction, and returns its result and the new revision. If `write` fails, it changes
+    /// nothing.
+    fn write<T>(
+        &mut self,
+        writer: &mut Writer,
+        write: impl FnOnce(&mut WriteTxn<'_>, &LeaseTable, &mut Vec<LeaseMove>) -> Outcome<T>,
+    ) -> Outcome<(T, i64)> {
+        let has_journals = self.bookmarks.wants_events();
+        let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events && !has_journals });
+        let result = write(&mut txn, &self.leases, &mut self.moves).inspect_err(|_| self.moves.clear())?;
+        let changes = txn.finish();
+        if !self.moves.is_empty() {
+            self.leases.move_keys(writer, &mut self.moves);
+        }
+        if has_journals {
+            self.bookmarks.append(writer, &changes.events);
+        }
+        if self.wants_events {
+            self.effects.events.extend(changes.events);
+        }
+        self.effects.put_bytes += changes.put_bytes;
+        Ok((result, changes.revision))
+    }
+
+    fn lease_grant(&mut self, writer: &mut Writer, request: &pb::LeaseGrantRequest) -> Outcome<Reply> {
+        let lease = self.leases.grant(writer, request.id, request.ttl)?;
+        self.effects.leases.push(LeaseChange::Granted(lease));
+        let header = header(writer.latest_revision());
+        let (id, ttl, error) = (lease.id, lease.ttl_secs, String::new());
+        Ok(Reply::LeaseGrant(pb::LeaseGrantResponse { header, id, ttl, error }))
+    }
+
+    fn lease_revoke(&mut self, writer: &mut Writer, id: i64) -> Outcome<Reply> {
+        if !self.leases.contains(id) {
+            return Err(Error::LeaseNotFound.into());
+        }
+        self.revoke(writer, id, usize::MAX)?;
+        Ok(lease_reply(writer))
+    }
+
+    /// Ends expired leases. A lease ends only if its grant number matches, because the leader may propose the same
+    /// expiry twice, or after a client has revoked the lease and granted another one with the same id.
+    fn lease_expire(&mut self, writer: &mut Writer, expire: &LeaseExpire) -> Outcome<Reply> {
+        let is_current = self.is_current_term(expire.term);
+        let keys_max = if expire.keys_max == 0 { usize::MAX } else { expire.keys_max as usize };
+        for (position, id) in expire.ids.iter().enumerate().filter(|_| is_current) {
+            let exists = match expire.grants.get(position) {
+                Some(grant) => self.leases.granted_as(writer, *id, *grant)?.is_some(),
+                None => self.leases.contains(*id),
+            };
+            if exists {
+                self.revoke(writer, *id, keys_max)?;
+            }
+        }
+        Ok(lease_reply(writer))
+    }
+
+    /// Stores the remaining time of leases, except those that have ended or lost keys meanwhile.
+    fn lease_checkpoint(&mut self, writer: &mut Writer, checkpoint: &LeaseCheckpoint) -> Outcome<Reply> {
+        let LeaseCheckpoint { ids, grants, remaining_secs, term } = checkpoint;
+        let is_current = self.is_current_term(*term);
+        for ((id, grant), remaining_secs) in ids.iter().zip(grants).zip(remaining_secs).filter(|_| is_current) {
+            if let Some(lease) = self.leases.granted_as(writer, *id, *grant)?.filter(|lease| !lease.is_expired()) {
+                let lease = LeaseRecord { remaining_secs: *remaining_secs, ..lease };
+                self.leases.checkpoint(writer, lease);
+                self.effects.leases.push(LeaseChange::Checkpointed(lease));
+            }
+        }
+        Ok(lease_reply(writer))
+    }
+
+    /// Whether a command that the leader of `term` has derived from its own clock may take effect. It may only in an
+    /// entry of the same term, because a later leader may have renewed the leases. A `term` of 0 matches every entry.
+    fn is_current_term(&self, term: u64) -> bool {
+        term == 0 || term == self.entry.term
+    }
+
+    /// Ends an existing lease: deletes its bookmarks, and deletes its keys in one revision. If the lease has more than
+    /// `keys_max` keys, only that many are deleted. The lease then cannot be renewed, and a later command deletes the
+    /// rest.
+    fn revoke(&mut self, writer: &mut Writer, id: i64, keys_max: usize) -> Outcome<()> {
+        let keys = self.leases.revoke(writer, id, keys_max)?;
+        let change = match self.leases.contains(id) {
+            true => LeaseChange::Checkpointed(self.leases.record(writer, id)?),
+            false => LeaseChange::Revoked(id),
+        };
+        let bookmarks: Vec<String> = self.bookmarks.of_lease(id).map(|bookmark| bookmark.name.clone()).collect();
+        for name in bookmarks {
+            self.bookmarks.delete(writer, &name);
+        }
+        self.effects.leases.push(change);
+        if !keys.is_empty() {
+            self.effects.keys_revoked += keys.len() as u64;
+            self.write(writer, |txn, _, moves| writes::delete_attached(txn, &keys, id, moves))?;
+        }
+        Ok(())
+    }
+
+    fn bookmark(&mut self, writer: &mut Writer, who: Option<&Identity>, command: BookmarkCommand) -> Outcome<Reply> {
+        let header = header(writer.latest_revision());
+        Ok(match command {
+            BookmarkCommand::Create(create) => {
+                if create.lease != 0 && !self.leases.contains(create.lease) {
+                    return Err(Error::LeaseNotFound.into());
+                }
+                let bookmark = Some(self.bookmarks.create(writer, create, who.map_or(&[], |who| &who.user))?);
+                Reply::BookmarkCreate(v1::CreateResponse { header, bookmark })
+            }
+            BookmarkCommand::Advance(advance) => {
+                let bookmark = Some(self.bookmarks.advance(writer, &advance)?);
+                Reply::BookmarkAdvance(v1::AdvanceResponse { header, bookmark })
+            }
+            BookmarkCommand::Delete(delete) => match self.bookmarks.delete(writer, &delete.name) {
+                true => Reply::BookmarkDelete(v1::DeleteResponse { header }),
+                false => return Err(Error::BookmarkNotFound.into()),
+            },
+            BookmarkCommand::Tick(tick) => {
+                self.bookmarks.tick(writer, tick.unix_secs)?;
+                // No client gets this reply.
+                Reply::BookmarkDelete(v1::DeleteResponse { header })
+            }
+        })
+    }
+
+    fn member_update(&mut self, writer: &mut Writer, update: MemberPeerUrls) -> Outcome<Reply> {
+        self.members.set_peer_urls(writer, update)?;
+        let members = self.members_changed();
+        Ok(Reply::MemberUpdate(pb::MemberUpdateResponse { header: header(0), members }))
+    }
+
+    /// Adds the new member list to the effects, and returns its members.
+    fn members_changed(&mut self) -> Vec<pb::Member> {
+        let list = self.members.list();
+        self.effects.members = Some(list.clone());
+        list.members.clone()
+    }
+}
+
+/// A response header in which only the revision is set. The thread that sends the reply fills in the rest.
+fn header(revision: i64) -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
+}
+
+/// The reply to a revocation, also used for expiry and checkpoints, which have no client.
+fn lease_reply(writer: &Writer) -> Reply {
+    Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(writer.latest_revision()) })
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            // `Error` has no other variant for a failure of the backend.
+            Error::Internal(what) => Self::Member(StorageError::Invariant { what }),
+            error => Self::Client(error),
+        }
+    }
+}
+
+impl From<StorageError> for Failure {
+    fn from(error: StorageError) -> Self {
+        Self::Member(error)
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Compacted => Self::Client(Error::Compacted),
+            ReadError::Future => Self::Client(Error::FutureRevision),
+            // Apply sets no bound on its reads.
+            error @ ReadError::TooLong => Self::Member(StorageError::Invariant { what: error.to_string() }),
+            ReadError::Storage(error) => Self::Member(error),
+        }
+    }
+}

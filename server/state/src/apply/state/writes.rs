@@ -1,0 +1,147 @@
+//! Applies Put and DeleteRange requests to a write transaction of the keyspace. The state machine calls these functions
+//! for single requests, for the operations of a Txn, and to delete the keys of a revoked lease.
+//!
+//! The functions do not change the lease table. If the lease of a key changes, they record the change in their
+//! parameter `moves`. The state machine updates the table from `moves` once the whole request has succeeded.
+
+use bytes::Bytes;
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_storage::StorageError;
+use daymark_storage::mvcc::{KeyRange, KeyValue, WriteTxn};
+
+use daymark_api::etcdserverpb as pb;
+use daymark_api::mvccpb;
+
+use super::Outcome;
+use super::lease::{LeaseMove, LeaseTable};
+use crate::query::{self, Meter};
+
+/// Checks and runs a put that is not part of a Txn. Returns the previous key-value pair if the client asked for it.
+pub(super) fn put_alone(
+    txn: &mut WriteTxn<'_>,
+    put: pb::PutRequest,
+    leases: &LeaseTable,
+    moves: &mut Vec<LeaseMove>,
+) -> Outcome<Option<mvccpb::KeyValue>> {
+    let wants_previous = put.prev_kv;
+    check_put(leases, txn, &put)?;
+    Ok(self::put(txn, put, moves)?.filter(|_| wants_previous).map(query::pair))
+}
+
+/// Checks that the lease of a put exists. With `ignore_value` or `ignore_lease`, the key must exist, too.
+pub(super) fn check_put(leases: &LeaseTable, txn: &mut WriteTxn<'_>, put: &pb::PutRequest) -> Outcome<()> {
+    if put.lease != 0 && !leases.contains(put.lease) {
+        return Err(Error::LeaseNotFound.into());
+    }
+    if (put.ignore_value || put.ignore_lease) && txn.get(&put.key)?.is_none() {
+        return Err(Error::KeyNotFound.into());
+    }
+    Ok(())
+}
+
+/// Runs a put that has passed [`check_put`]. Returns the previous key-value pair, or `None` if the key is new.
+pub(super) fn put(
+    txn: &mut WriteTxn<'_>,
+    put: pb::PutRequest,
+    moves: &mut Vec<LeaseMove>,
+) -> Outcome<Option<KeyValue>> {
+    let (mut value, mut lease) = (put.value, put.lease);
+    if put.ignore_value || put.ignore_lease {
+        // The key is missing only if the same transaction has deleted it after the check. etcd crashes then.
+        let kept = txn.get(&put.key)?.ok_or(Error::KeyNotFound)?;
+        if put.ignore_value {
+            value = kept.value;
+        }
+        if put.ignore_lease {
+            lease = kept.lease;
+        }
+    }
+    let previous = txn.put(put.key.clone(), value, lease)?;
+    let from = previous.as_ref().map_or(0, |previous| previous.lease);
+    if from != lease {
+        moves.push(LeaseMove { key: put.key, from, to: lease });
+    }
+    Ok(previous)
+}
+
+/// Deletes a key or a range, and returns the response without its header. If the client asked for the previous
+/// key-value pairs, the call fails when their size exceeds the limit of `meter`.
+pub(super) fn delete(
+    txn: &mut WriteTxn<'_>,
+    delete: &pb::DeleteRangeRequest,
+    moves: &mut Vec<LeaseMove>,
+    meter: &mut ReplyMeter,
+) -> Outcome<pb::DeleteRangeResponse> {
+    let mut response = pb::DeleteRangeResponse::default();
+    let mut charged = Ok(());
+    let mut add_deleted = |deleted: KeyValue| {
+        response.deleted += 1;
+        if delete.prev_kv && charged.is_ok() {
+            charged = meter.charge(query::encoded_len(&deleted));
+            response.prev_kvs.push(query::pair(deleted.clone()));
+        }
+        detach(deleted, moves);
+    };
+    match delete.range_end.is_empty() {
+        true => txn.delete(&delete.key)?.into_iter().for_each(add_deleted),
+        false => {
+            let range = KeyRange::from_wire(&delete.key, &delete.range_end);
+            txn.delete_each(&range, delete.prev_kv, &mut add_deleted)?;
+        }
+    }
+    charged?;
+    Ok(response)
+}
+
+/// Deletes `keys`, which the lease table lists for the lease `id`. If a key is missing or has another lease, an
+/// invariant is broken. The call then returns an error that stops the member.
+pub(super) fn delete_attached(
+    txn: &mut WriteTxn<'_>,
+    keys: &[Bytes],
+    id: i64,
+    moves: &mut Vec<LeaseMove>,
+) -> Outcome<()> {
+    for key in keys {
+        match txn.delete(key)? {
+            Some(deleted) if deleted.lease == id => detach(deleted, moves),
+            other => {
+                // The value is left out, because it may be secret and this message is logged.
+                let lease = other.map(|record| record.lease);
+                let what = format!("key {key:?} is attached to lease {id:x}, but its record says {lease:x?}");
+                return Err(StorageError::Invariant { what }.into());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn detach(deleted: KeyValue, moves: &mut Vec<LeaseMove>) {
+    if deleted.lease != 0 {
+        moves.push(LeaseMove { key: deleted.key, from: deleted.lease, to: 0 });
+    }
+}
+
+/// Limits the total size of the key-value pairs in the reply to one request. The limit is a constant and not a setting,
+/// because all members must accept the same requests.
+pub(super) struct ReplyMeter {
+    bytes_left: usize,
+}
+
+impl Default for ReplyMeter {
+    fn default() -> Self {
+        Self { bytes_left: limits::TXN_ANSWER_BYTES_MAX }
+    }
+}
+
+impl Meter for ReplyMeter {
+    fn charge(&mut self, bytes: usize) -> std::result::Result<(), Error> {
+        let left = self.bytes_left.checked_sub(bytes);
+        self.bytes_left = left.ok_or(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX))?;
+        Ok(())
+    }
+
+    fn give_back(&mut self, bytes: usize) {
+        self.bytes_left += bytes;
+    }
+}

@@ -1,0 +1,207 @@
+//! [`Mailbox`], the queues from the apply thread to one net thread. The apply thread executes committed Raft entries; a
+//! net thread serves client connections. Each net thread has one mailbox. The mailbox receives the events for that
+//! thread's watchers, and the replies to the commands (replicated write requests) that the thread has proposed.
+//!
+//! The queues are lock-free, so the apply thread never waits. After each write to the database (a write batch), the
+//! apply thread adds all replies and events and then wakes the net thread once.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+
+use crossbeam_queue::SegQueue;
+use daymark_core::budget::Share;
+use daymark_core::error::Error;
+use daymark_core::request::Reply;
+use daymark_raft::{ProposeError, Waiter};
+use daymark_storage::mvcc::Event;
+use tokio::sync::Notify;
+
+/// An applied batch: the events of one write batch. That write batch has created the revisions
+/// `first_revision..=last_revision`. The events are in order. Each event includes the previous key-value pair if there
+/// was one.
+#[derive(Debug)]
+pub struct AppliedBatch {
+    pub first_revision: i64,
+    pub last_revision: i64,
+    pub events: Vec<Event>,
+    /// Approximate memory that the events keep in use.
+    pub bytes: usize,
+}
+
+/// The result of applying one command (a replicated write request). The header of the reply has only the revision; the
+/// net thread fills in the other header fields.
+pub type CommandResult = Result<Reply, Error>;
+
+/// The result of one command, together with the memory that is reserved for it.
+pub struct Answer {
+    pub result: CommandResult,
+    /// The memory that a large reply has reserved from the member's budget for replies. Dropping the share releases
+    /// that memory.
+    pub share: Option<Share>,
+}
+
+impl From<CommandResult> for Answer {
+    fn from(result: CommandResult) -> Self {
+        Self { result, share: None }
+    }
+}
+
+/// The replies to one command batch, that is, to the commands that a net thread has proposed as one log entry.
+pub struct BatchReplies {
+    /// The sequence number that the net thread gave the batch.
+    pub batch: u64,
+    /// One reply for each command in order, or the error of the whole batch.
+    pub results: Result<Vec<Answer>, Error>,
+}
+
+/// The return address of a command batch. Raft keeps the address while the batch is replicated. Raft then passes the
+/// address to the apply thread with the committed entry, or reports a failure to the address.
+pub struct ReplyTo {
+    pub mailbox: Arc<Mailbox>,
+    /// The sequence number that the net thread gave the batch.
+    pub batch: u64,
+}
+
+impl Waiter for ReplyTo {
+    fn fail(self: Box<Self>, why: ProposeError) {
+        let results = Err(Error::from(why));
+        self.mailbox.push_replies(BatchReplies { batch: self.batch, results });
+        self.mailbox.wake();
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.batch < self.mailbox.first_awaited.load(Ordering::Relaxed)
+    }
+}
+
+/// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the errors of command
+/// batches that have failed.
+pub struct Mailbox {
+    replies: SegQueue<BatchReplies>,
+    applied: SegQueue<Arc<AppliedBatch>>,
+    /// Sum of the sizes in `applied`. At most `applied_bytes_max` plus one batch.
+    applied_bytes: AtomicUsize,
+    applied_bytes_max: usize,
+    /// The last revision whose events are missing in `applied` although the thread wanted them. 0 if none are.
+    left_out: AtomicI64,
+    /// Whether the thread has watchers.
+    wants_events: AtomicBool,
+    /// Whether reads of the thread wait for an applied index.
+    wants_applied: AtomicBool,
+    /// The first command batch that still has waiting callers.
+    first_awaited: AtomicU64,
+    wake: Notify,
+}
+
+impl Mailbox {
+    /// Creates an empty mailbox that queues about `applied_bytes_max` bytes of events at most.
+    pub fn new(applied_bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            replies: SegQueue::new(),
+            applied: SegQueue::new(),
+            applied_bytes: AtomicUsize::new(0),
+            applied_bytes_max,
+            left_out: AtomicI64::new(0),
+            wants_events: AtomicBool::new(false),
+            wants_applied: AtomicBool::new(false),
+            first_awaited: AtomicU64::new(0),
+            wake: Notify::new(),
+        })
+    }
+
+    /// Called by the apply thread and by Raft: adds the replies to one command batch. The caller wakes the net thread
+    /// afterwards.
+    pub fn push_replies(&self, replies: BatchReplies) {
+        self.replies.push(replies);
+    }
+
+    /// Called by the apply thread, once readers can see the new revisions: queues the events if the net thread has
+    /// watchers. Returns whether to wake the net thread. If the queue is full, the events are left out, and the net
+    /// thread reads them from the history on disk.
+    pub fn push_applied(&self, batch: &Arc<AppliedBatch>) -> bool {
+        // If apply does not see the flag of `set_wants_events` yet, the thread sees the published revision afterwards.
+        if !self.wants_events.load(Ordering::SeqCst) {
+            return false;
+        }
+        if self.applied_bytes.load(Ordering::Relaxed) >= self.applied_bytes_max {
+            return self.leave_out(batch.last_revision);
+        }
+        self.applied_bytes.fetch_add(batch.bytes, Ordering::Relaxed);
+        self.applied.push(batch.clone());
+        true
+    }
+
+    /// Called by the apply thread, once readers can see the new revisions: records that the events up to
+    /// `last_revision` were not queued, so the net thread must read them from the history on disk. Returns true if the
+    /// net thread has watchers and must be woken.
+    pub fn leave_out(&self, last_revision: i64) -> bool {
+        if !self.wants_events.load(Ordering::SeqCst) {
+            return false;
+        }
+        self.left_out.store(last_revision, Ordering::Release);
+        true
+    }
+
+    /// Called by the apply thread: whether the net thread has watchers.
+    pub fn wants_events(&self) -> bool {
+        self.wants_events.load(Ordering::SeqCst)
+    }
+
+    /// Called by the apply thread: whether reads on the net thread are waiting for the applied index to advance. If so,
+    /// the net thread must be woken after each write batch.
+    pub fn wants_applied(&self) -> bool {
+        self.wants_applied.load(Ordering::SeqCst)
+    }
+
+    /// Wakes the net thread.
+    pub fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Called by the net thread: sets whether that thread has watchers. After setting the flag, the thread must load
+    /// the current revision, because the events up to that revision may not have been queued.
+    pub fn set_wants_events(&self, want: bool) {
+        self.wants_events.store(want, Ordering::SeqCst);
+    }
+
+    /// Called by the net thread: sets whether reads wait for an applied index. After setting the flag, the thread must
+    /// load the applied index again, because an earlier change of the index does not wake the thread.
+    pub fn set_wants_applied(&self, want: bool) {
+        self.wants_applied.store(want, Ordering::SeqCst);
+    }
+
+    /// Called by the net thread: records that no client is waiting for any command batch with a number below `batch`.
+    /// Raft then drops those batches if they are still waiting to be appended to the log or sent to the leader.
+    pub fn give_up_before(&self, batch: u64) {
+        self.first_awaited.store(batch, Ordering::Relaxed);
+    }
+
+    /// Called by the net thread: takes the replies to one command batch.
+    pub fn pop_replies(&self) -> Option<BatchReplies> {
+        self.replies.pop()
+    }
+
+    /// Called by the net thread: takes an applied batch.
+    pub fn pop_applied(&self) -> Option<Arc<AppliedBatch>> {
+        let batch = self.applied.pop()?;
+        self.applied_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
+        Some(batch)
+    }
+
+    /// Called by the net thread: whether there are applied batches.
+    pub fn has_applied(&self) -> bool {
+        !self.applied.is_empty()
+    }
+
+    /// Called by the net thread, after it has taken all applied batches. Returns the last revision whose events were
+    /// left out of the queue, or 0 if none were. The thread must read the history on disk up to that revision.
+    pub fn left_out(&self) -> i64 {
+        self.left_out.load(Ordering::Acquire)
+    }
+
+    /// Called by the net thread: waits until [`Self::wake`] is called. Returns at once if `wake` was called since the
+    /// last wait.
+    pub async fn wait(&self) {
+        self.wake.notified().await;
+    }
+}

@@ -1,0 +1,547 @@
+//! The logic of etcd's `Range` requests and transaction compares (limits, filters, sorting), on top of the plain reads
+//! that the storage crate offers. Two callers use this logic through the trait [`View`]. The read path serves clients
+//! from a fixed revision. The apply thread, which executes committed Raft entries, reads inside a write transaction.
+//! Callers add the response header.
+//!
+//! The file also has helpers that list what a transaction reads and writes, and that convert and measure key-value
+//! pairs.
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use daymark_core::error::Error;
+use daymark_core::limits;
+pub use daymark_core::messages::{all_ops, contains_put, contains_write, memory, memory_of};
+use daymark_core::request::Request;
+use daymark_storage::mvcc::{
+    Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, WriteTxn,
+};
+use prost::Message;
+use prost::encoding::encoded_len_varint;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_api::mvccpb;
+
+/// A state of the keyspace that a query can read: a [`ReadTxn`], or a write transaction through [`InTxn`].
+pub trait View {
+    /// The value and metadata of `key`.
+    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError>;
+    /// The keys in `range`, with their values.
+    fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError>;
+    /// The number of keys in `range`.
+    fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {
+        let options = RangeOptions { count_only: true, ..RangeOptions::default() };
+        Ok(self.range(range, &options)?.count)
+    }
+}
+
+/// Counts the memory that a response takes while [`range_in_pieces`] builds the response. A meter can abort the read.
+pub trait Meter {
+    /// Records that a key-value pair of this encoded size is added to the response. An error aborts the read.
+    fn charge(&mut self, bytes: usize) -> Result<(), Error>;
+    /// Undoes [`Meter::charge`] for a pair that is dropped from the response again.
+    fn give_back(&mut self, bytes: usize);
+    /// Returns how many bytes the next read of the keyspace may return. A range is read in several pieces, and this
+    /// method is called before each piece. An error aborts the read.
+    fn next_piece(&mut self) -> Result<usize, Error> {
+        Ok(limits::RANGE_PIECE_BYTES)
+    }
+}
+
+impl View for ReadTxn {
+    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError> {
+        ReadTxn::get(self, key)
+    }
+
+    fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError> {
+        ReadTxn::range(self, range, options)
+    }
+
+    fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {
+        ReadTxn::count(self, range)
+    }
+}
+
+/// A [`View`] for the reads inside a write transaction.
+pub struct InTxn<'a, 'w> {
+    pub txn: &'a mut WriteTxn<'w>,
+    /// The revision to read at. 0 means the newest state, including the changes that `txn` has made so far.
+    pub revision: i64,
+}
+
+impl View for InTxn<'_, '_> {
+    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError> {
+        if self.revision == 0 {
+            return Ok(self.txn.get(key)?);
+        }
+        let range = KeyRange::point(Bytes::copy_from_slice(key));
+        Ok(self.txn.range(&range, &RangeOptions::default(), self.revision)?.kvs.pop())
+    }
+
+    fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError> {
+        self.txn.range(range, options, self.revision)
+    }
+}
+
+/// A `Range` request split into two stages: the options for reading the keyspace, and the sorting and trimming that
+/// [`Plan::finish`] does afterwards.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The options for the read in the keyspace.
+    pub options: RangeOptions,
+    /// The order, if it is not by key.
+    sort: Option<Order>,
+    /// How many pairs to keep after sorting; 0 for all.
+    sorted_limit: usize,
+    /// Whether values are only needed for sorting.
+    blank_values: bool,
+    /// Whether leases are left out. As in etcd since 3.7, answers with keys only have none.
+    blank_leases: bool,
+}
+
+impl Plan {
+    /// Plans `request`, whose sort order and sort target must have been validated.
+    pub fn new(request: &pb::RangeRequest) -> Self {
+        let limit = usize::try_from(request.limit).unwrap_or(0);
+        let by_value = request.sort_target == SortTarget::Value as i32;
+        let mut plan = Self {
+            options: RangeOptions {
+                limit,
+                keys_only: request.keys_only && !by_value,
+                count_only: request.count_only,
+                min_mod: request.min_mod_revision,
+                max_mod: request.max_mod_revision,
+                min_create: request.min_create_revision,
+                max_create: request.max_create_revision,
+                ..RangeOptions::default()
+            },
+            sort: None,
+            sorted_limit: 0,
+            blank_values: request.keys_only && by_value,
+            blank_leases: request.keys_only && !by_value,
+        };
+        let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
+        match (target, SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None)) {
+            (SortTarget::Key, order) => plan.options.descending = order == SortOrder::Descend,
+            (target, SortOrder::None) => {
+                // Without a filter, etcd takes the first limit + 1 pairs in key order, and sorts only these.
+                plan.sort = Some(Order { target, descending: false });
+                plan.sorted_limit = limit;
+                plan.options.limit = if limit == 0 || plan.has_filters() { 0 } else { limit + 1 };
+            }
+            (target, order) => {
+                plan.sort = Some(Order { target, descending: order == SortOrder::Descend });
+                plan.sorted_limit = limit;
+                plan.options.limit = 0;
+            }
+        }
+        plan
+    }
+
+    /// Turns off the sorting in [`Plan::finish`], so that pairs stay in key order.
+    pub fn keep_key_order(&mut self) {
+        self.sort = None;
+    }
+
+    /// Sorts and trims the pairs that were read, and returns the response without a header.
+    pub fn finish(&self, mut result: RangeResult) -> pb::RangeResponse {
+        if let Some(order) = self.sort {
+            result.kvs.sort_by(|a, b| order.compare(a, b));
+            result.more = self.sorted_limit > 0 && result.kvs.len() > self.sorted_limit;
+            if result.more {
+                result.kvs.truncate(self.sorted_limit);
+            }
+        }
+        let kvs = result.kvs.into_iter().map(|kv| self.pair(kv)).collect();
+        pb::RangeResponse { header: None, kvs, more: result.more, count: result.count }
+    }
+
+    /// Whether a pair passes the revision filters.
+    fn admits(&self, kv: &KeyValue) -> bool {
+        let options = &self.options;
+        let within = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+        within(kv.mod_revision, options.min_mod, options.max_mod)
+            && within(kv.create_revision, options.min_create, options.max_create)
+    }
+
+    /// The options for the next piece after `found` pairs. Filters are applied afterwards and not
+    /// by the keyspace, so that a piece ends even if nothing passes them.
+    fn piece(&self, found: usize, bytes_max: usize) -> RangeOptions {
+        let limit = self.options.limit;
+        RangeOptions {
+            // One more than is wanted shows whether there are more.
+            limit: if limit == 0 || self.has_filters() { 0 } else { (limit - found).saturating_add(1) },
+            keys_only: self.options.keys_only,
+            descending: self.options.descending,
+            bytes_max,
+            without_count: true,
+            ..RangeOptions::default()
+        }
+    }
+
+    /// Returns a collector for the top pairs if the request has a limit and an order that requires reading the whole
+    /// range.
+    fn first_pairs(&self) -> Option<FirstPairs> {
+        let order = self.sort.filter(|_| self.sorted_limit > 0 && self.options.limit == 0)?;
+        Some(FirstPairs { order, count_max: self.sorted_limit.saturating_add(1), pairs: BinaryHeap::new() })
+    }
+
+    fn pair(&self, kv: KeyValue) -> mvccpb::KeyValue {
+        let mut kv = pair(kv);
+        if self.blank_values {
+            kv.value = Bytes::new();
+        }
+        if self.blank_leases {
+            kv.lease = 0;
+        }
+        kv
+    }
+
+    /// Whether revision filters are set.
+    fn has_filters(&self) -> bool {
+        let options = &self.options;
+        [options.min_mod, options.max_mod, options.min_create, options.max_create].iter().any(|bound| *bound != 0)
+    }
+}
+
+/// Answers a `Range` request, without the response header. The function reads the range a piece at a time, so that
+/// `meter` can abort a long read. For a sorted response with a limit, only the pairs that come first in the order stay
+/// in memory.
+pub fn range_in_pieces(
+    view: &mut impl View,
+    request: &pb::RangeRequest,
+    meter: &mut impl Meter,
+) -> Result<pb::RangeResponse, Error> {
+    let (plan, mut range) = (Plan::new(request), KeyRange::from_wire(&request.key, &request.range_end));
+    let mut found = RangeResult::default();
+    if plan.options.count_only {
+        found.count = view.count(&range)?;
+        return Ok(plan.finish(found));
+    }
+    let mut first = plan.first_pairs();
+    loop {
+        let piece = view.range(&range, &plan.piece(found.kvs.len(), meter.next_piece()?))?;
+        let next = piece.kvs.last().filter(|_| piece.more).map(|last| last.key.clone());
+        found.count += piece.kvs.len() as i64;
+        for kv in piece.kvs.into_iter().filter(|kv| plan.admits(kv)) {
+            if let Some(first) = &mut first {
+                first.add(kv, meter)?;
+                continue;
+            }
+            found.more |= plan.options.limit > 0 && found.kvs.len() == plan.options.limit;
+            if found.more {
+                break;
+            }
+            meter.charge(encoded_len(&kv))?;
+            found.kvs.push(kv);
+        }
+        let Some(next) = next else {
+            found.kvs.extend(first.into_iter().flat_map(|first| first.pairs).map(|placed| placed.kv));
+            return Ok(plan.finish(found));
+        };
+        match plan.options.descending {
+            false => range.start = successor(&next),
+            true => range.end = RangeEnd::Before(next),
+        }
+        if found.more {
+            found.count += view.count(&range)?;
+            return Ok(plan.finish(found));
+        }
+    }
+}
+
+/// Answers a Range request without the response header, in one read.
+pub fn range(view: &mut impl View, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ReadError> {
+    let plan = Plan::new(request);
+    let range = KeyRange::from_wire(&request.key, &request.range_end);
+    let result = view.range(&range, &plan.options)?;
+    Ok(plan.finish(result))
+}
+
+/// Checks the `revision` of a range inside a transaction: it must be neither compacted nor in the future. 0 means the
+/// current revision. As in etcd, a negative revision counts as compacted here, although it means the current revision
+/// outside a transaction. There is one exception: a store that was never compacted has the compact revision -1, and so
+/// accepts the revision -1.
+pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revision: i64) -> Result<(), ReadError> {
+    match revision {
+        0 => Ok(()),
+        revision if revision > current_revision => Err(ReadError::Future),
+        revision if revision < compact_revision => Err(ReadError::Compacted),
+        _ => Ok(()),
+    }
+}
+
+/// The reads of a transaction that may take long, from all its branches. All other writes wait for these reads while a
+/// transaction that writes is applied. So the KV service tries out the reads before proposing such a transaction.
+#[derive(Default)]
+pub struct LongReads {
+    /// Reads of key ranges and of earlier revisions.
+    pub ranges: Vec<pb::RangeRequest>,
+    /// Compares that cover a key range instead of a single key.
+    pub compares: Vec<pb::Compare>,
+    /// The number of puts in the transaction. Puts make the reads longer, because a read may also return the keys that
+    /// were put.
+    pub puts: usize,
+    /// The total bytes of the keys and values of those puts.
+    pub put_bytes: usize,
+}
+
+impl LongReads {
+    /// Collects the long reads of `txn` and its nested transactions.
+    pub fn of(txn: &pb::TxnRequest) -> Self {
+        let mut reads = Self::default();
+        reads.add_compares(txn);
+        for op in all_ops(txn) {
+            match op {
+                Op::RequestRange(range) if range.revision > 0 || !range.range_end.is_empty() => {
+                    reads.ranges.push(range.clone());
+                }
+                Op::RequestPut(put) => {
+                    reads.puts += 1;
+                    reads.put_bytes += put.key.len() + put.value.len();
+                }
+                _ => {}
+            }
+        }
+        reads
+    }
+
+    /// Whether the transaction has no long reads.
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty() && self.compares.is_empty()
+    }
+
+    fn add_compares(&mut self, txn: &pb::TxnRequest) {
+        self.compares.extend(txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).cloned());
+        for op in txn.success.iter().chain(&txn.failure) {
+            if let Some(Op::RequestTxn(nested)) = &op.request {
+                self.add_compares(nested);
+            }
+        }
+    }
+}
+
+/// Counts the puts and single-key deletes in all branches of a request. Deletes of key ranges do not count.
+pub fn written_keys(request: &Request) -> usize {
+    match request {
+        Request::Put(_) => 1,
+        Request::DeleteRange(delete) => delete.range_end.is_empty().into(),
+        Request::Txn(txn) => {
+            let is_single = |op: &&Op| match op {
+                Op::RequestPut(_) => true,
+                Op::RequestDeleteRange(delete) => delete.range_end.is_empty(),
+                _ => false,
+            };
+            all_ops(txn).filter(is_single).count()
+        }
+        _ => 0,
+    }
+}
+
+/// Returns the key ranges whose values a request may delete or overwrite, in all branches. Without `single_keys`, only
+/// deletes of key ranges count. With `single_keys`, the result also has a one-key range for each put and each
+/// single-key delete.
+pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
+    let of_put = |put: &pb::PutRequest| single_keys.then(|| KeyRange::point(put.key.clone()));
+    let of_delete = |delete: &pb::DeleteRangeRequest| {
+        let is_asked = single_keys || !delete.range_end.is_empty();
+        is_asked.then(|| KeyRange::from_wire(&delete.key, &delete.range_end))
+    };
+    match request {
+        Request::Put(put) => of_put(put).into_iter().collect(),
+        Request::DeleteRange(delete) => of_delete(delete).into_iter().collect(),
+        Request::Txn(txn) => {
+            let of_op = |op: &Op| match op {
+                Op::RequestPut(put) => of_put(put),
+                Op::RequestDeleteRange(delete) => of_delete(delete),
+                _ => None,
+            };
+            all_ops(txn).filter_map(of_op).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Encodes a `WatchResponse` that holds only this event, with `prev` as the event's `prev_kv`. Protobuf merges
+/// concatenated messages, so callers build a response with many events by appending such encodings to an encoded
+/// header.
+pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
+    let kind = match event.kind {
+        EventKind::Put => mvccpb::event::EventType::Put,
+        EventKind::Delete => mvccpb::event::EventType::Delete,
+    };
+    let (kv, prev_kv) = (Some(pair(event.kv.clone())), prev.cloned().map(pair));
+    let events = vec![mvccpb::Event { r#type: kind as i32, kv, prev_kv }];
+    pb::WatchResponse { events, ..Default::default() }.encode_to_vec()
+}
+
+/// Converts a key-value pair of the storage crate into etcd's protobuf message.
+pub fn pair(kv: KeyValue) -> mvccpb::KeyValue {
+    mvccpb::KeyValue {
+        key: kv.key,
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        version: kv.version,
+        value: kv.value,
+        lease: kv.lease,
+    }
+}
+
+/// The bytes that a pair takes in an encoded response, including its field tag and length.
+pub fn encoded_len(kv: &KeyValue) -> usize {
+    let length = pair(kv.clone()).encoded_len();
+    1 + encoded_len_varint(length as u64) + length
+}
+
+/// The smallest key that is greater than `key`, which is `key` followed by a zero byte.
+pub fn successor(key: &[u8]) -> Bytes {
+    let mut next = BytesMut::with_capacity(key.len() + 1);
+    next.put_slice(key);
+    next.put_u8(0);
+    next.freeze()
+}
+
+/// Evaluates the compares of a transaction, and returns whether all of them are true. An empty list is true.
+pub fn all_hold(view: &mut impl View, compares: &[pb::Compare]) -> Result<bool, ReadError> {
+    for compare in compares {
+        if !holds(view, compare)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// How much of a range a compare reads at once.
+const COMPARE_CHUNK_BYTES: usize = 1 << 20;
+
+fn holds(view: &mut impl View, compare: &pb::Compare) -> Result<bool, ReadError> {
+    let mut range = KeyRange::from_wire(&compare.key, &compare.range_end);
+    if range.end == RangeEnd::Point {
+        return Ok(match view.get(&compare.key)? {
+            Some(kv) => holds_for(compare, &kv),
+            None => holds_for_missing(compare),
+        });
+    }
+    let options = RangeOptions { bytes_max: COMPARE_CHUNK_BYTES, without_count: true, ..RangeOptions::default() };
+    let mut found_any = false;
+    loop {
+        let result = view.range(&range, &options)?;
+        found_any |= !result.kvs.is_empty();
+        if !result.kvs.iter().all(|kv| holds_for(compare, kv)) {
+            return Ok(false);
+        }
+        match result.kvs.last() {
+            Some(last) if result.more => range.start = successor(&last.key),
+            _ => return Ok(found_any || holds_for_missing(compare)),
+        }
+    }
+}
+
+/// Evaluates a compare for a key that does not exist. Its version, revisions and lease count as 0, and every comparison
+/// of its value is false.
+fn holds_for_missing(compare: &pb::Compare) -> bool {
+    compare.target != CompareTarget::Value as i32 && holds_for(compare, &KeyValue::default())
+}
+
+fn holds_for(compare: &pb::Compare, kv: &KeyValue) -> bool {
+    // A value that is missing, or belongs to another target, counts as 0 or empty.
+    let union = &compare.target_union;
+    let ordering = match CompareTarget::try_from(compare.target) {
+        Ok(CompareTarget::Version) => {
+            kv.version.cmp(&if let Some(TargetUnion::Version(given)) = union { *given } else { 0 })
+        }
+        Ok(CompareTarget::Create) => {
+            kv.create_revision.cmp(&if let Some(TargetUnion::CreateRevision(given)) = union { *given } else { 0 })
+        }
+        Ok(CompareTarget::Mod) => {
+            kv.mod_revision.cmp(&if let Some(TargetUnion::ModRevision(given)) = union { *given } else { 0 })
+        }
+        Ok(CompareTarget::Lease) => kv.lease.cmp(&if let Some(TargetUnion::Lease(given)) = union { *given } else { 0 }),
+        Ok(CompareTarget::Value) => {
+            kv.value[..].cmp(if let Some(TargetUnion::Value(given)) = union { &given[..] } else { &[] })
+        }
+        Err(_) => Ordering::Equal,
+    };
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => ordering.is_eq(),
+        Ok(CompareResult::NotEqual) => ordering.is_ne(),
+        Ok(CompareResult::Greater) => ordering.is_gt(),
+        Ok(CompareResult::Less) => ordering.is_lt(),
+        Err(_) => true,
+    }
+}
+
+/// An order of key-value pairs.
+#[derive(Copy, Clone, Debug)]
+struct Order {
+    target: SortTarget,
+    descending: bool,
+}
+
+impl Order {
+    /// Equal pairs are ordered by key, so that all members answer the same. etcd leaves their order open.
+    fn compare(self, a: &KeyValue, b: &KeyValue) -> Ordering {
+        let ascending = match self.target {
+            SortTarget::Key => a.key.cmp(&b.key),
+            SortTarget::Version => a.version.cmp(&b.version),
+            SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+            SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+            SortTarget::Value => a.value.cmp(&b.value),
+        };
+        let wanted = if self.descending { ascending.reverse() } else { ascending };
+        wanted.then_with(|| a.key.cmp(&b.key))
+    }
+}
+
+/// The first pairs in an order: as many as the limit, and one more to show that there are more. No other pairs are kept
+/// or charged. So whether the answer fits depends only on the data, and apply does the same on every member.
+struct FirstPairs {
+    order: Order,
+    count_max: usize,
+    /// The pair that comes last in `order` is on top.
+    pairs: BinaryHeap<Placed>,
+}
+
+impl FirstPairs {
+    fn add(&mut self, kv: KeyValue, meter: &mut impl Meter) -> Result<(), Error> {
+        let placed = Placed { kv, order: self.order };
+        if self.pairs.len() == self.count_max {
+            let Some(last) = self.pairs.peek_mut().filter(|last| placed < **last) else { return Ok(()) };
+            meter.give_back(encoded_len(&PeekMut::pop(last).kv));
+        }
+        meter.charge(encoded_len(&placed.kv))?;
+        self.pairs.push(placed);
+        Ok(())
+    }
+}
+
+/// A pair that is compared by an order.
+struct Placed {
+    kv: KeyValue,
+    order: Order,
+}
+
+impl Ord for Placed {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.order.compare(&self.kv, &other.kv)
+    }
+}
+
+impl PartialOrd for Placed {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Placed {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Placed {}

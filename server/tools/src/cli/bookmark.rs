@@ -1,0 +1,240 @@
+//! `daymark bookmark`: creates, watches, advances, lists and deletes bookmarks, as a client of a cluster.
+//!
+//! A bookmark is Daymark's addition to etcd's API: a named position in the events of a key range. A consumer is a
+//! program that watches these events. It advances the bookmark by acknowledging them. The cluster keeps the
+//! unacknowledged events, even across compactions. So a consumer can resume its watch by the bookmark's name and miss
+//! no event. See `docs/bookmarks.md`.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use daymark_api::mvccpb::{Event, KeyValue};
+use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, State};
+use daymark_client::watch::Update;
+use daymark_client::{ClientError, KeyRange};
+use daymark_core::values::duration_text;
+use indicatif::BinaryBytes;
+use serde_json::{Value, json};
+
+use super::output::{self, Form};
+use crate::client_flags::{ClientFlags, duration};
+
+#[derive(Args)]
+pub struct BookmarkArgs {
+    #[command(subcommand)]
+    command: Command,
+    /// Output format. With json, keys and values are in base64.
+    #[arg(short, long, value_enum, default_value = "simple", global = true)]
+    write_out: Form,
+    #[command(flatten, next_help_heading = "Connection")]
+    reach: ClientFlags,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a bookmark at the current revision, or change the lease and the maximum lag of an existing one.
+    Create(CreateArgs),
+    /// Print the events that are not acknowledged, then new ones. Each is acknowledged once it is printed.
+    Watch {
+        name: String,
+        /// Exit after the missed events.
+        #[arg(long)]
+        until_caught_up: bool,
+    },
+    /// Acknowledge the events up to a revision.
+    Advance { name: String, revision: i64 },
+    /// Show who lags by how much.
+    List,
+    /// Delete a bookmark.
+    Delete { name: String },
+}
+
+#[derive(Args)]
+struct CreateArgs {
+    name: String,
+    /// The key, or the start of the range.
+    #[arg(value_name = "KEY")]
+    start: OsString,
+    /// The range ends before this key.
+    #[arg(conflicts_with_all = ["prefix", "from_key"])]
+    range_end: Option<OsString>,
+    /// All keys that begin with KEY.
+    #[arg(long, conflicts_with = "from_key")]
+    prefix: bool,
+    /// All keys from KEY on.
+    #[arg(long)]
+    from_key: bool,
+    /// Events also have the previous key and value.
+    #[arg(long)]
+    prev_kv: bool,
+    /// Delete the bookmark when this lease ends. In hexadecimal, as etcdctl prints it.
+    #[arg(long, value_parser = |text: &str| i64::from_str_radix(text, 16))]
+    lease: Option<i64>,
+    /// The bookmark is lost when it lags by more revisions of its range.
+    #[arg(long, value_name = "NUMBER")]
+    max_lag_revisions: Option<i64>,
+    /// The bookmark is lost when it holds more bytes of events. Default: 256 MiB.
+    #[arg(long, value_name = "BYTES")]
+    max_lag_bytes: Option<i64>,
+    /// The bookmark is lost when an event waits for longer, as in 168h.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    max_lag_time: Option<Duration>,
+}
+
+impl BookmarkArgs {
+    /// Runs the sub-command. The result goes to stdout.
+    pub fn run(&self) -> anyhow::Result<()> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let done = runtime.block_on(async {
+            let bookmarks = self.reach.client()?.bookmarks();
+            self.reach.within_timeout(self.execute(&bookmarks)).await?
+        });
+        // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.
+        runtime.shutdown_background();
+        done.or_else(|error| match error.downcast::<ClientError>() {
+            Ok(error) => Err(self.reach.explain(error, "a user needs to read the range, and to own the bookmark")),
+            // A closed pipe, as after `| head`, is no failure.
+            Err(error)
+                if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe) =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(error),
+        })
+    }
+
+    async fn execute(&self, bookmarks: &Bookmarks) -> anyhow::Result<()> {
+        let shown = match &self.command {
+            Command::Create(create) => vec![bookmarks.create(&create.name, create.range(), create.options()).await?],
+            Command::Watch { name, until_caught_up } => return self.watch(bookmarks, name, *until_caught_up).await,
+            Command::Advance { name, revision } => {
+                vec![bookmarks.advance(&bookmarks.get(name).await?, *revision).await?]
+            }
+            Command::List => bookmarks.list().await?,
+            Command::Delete { name } => return Ok(bookmarks.delete(name).await?),
+        };
+        let text = match self.write_out {
+            Form::Simple => table(&shown),
+            Form::Json => format!("{}\n", json!({ "bookmarks": shown.iter().map(bookmark_json).collect::<Vec<_>>() })),
+        };
+        Ok(io::stdout().write_all(text.as_bytes())?)
+    }
+
+    async fn watch(&self, bookmarks: &Bookmarks, name: &str, until_caught_up: bool) -> anyhow::Result<()> {
+        let bookmark = bookmarks.get(name).await?;
+        let mut watcher = bookmarks.watch(&bookmark);
+        loop {
+            let events = match watcher.next().await? {
+                Update::Events(events) => events,
+                Update::Progress(_) if until_caught_up => return Ok(()),
+                Update::Progress(_) => continue,
+            };
+            let mut text = Vec::new();
+            for event in &events {
+                match self.write_out {
+                    Form::Simple => write_event(event, &mut text),
+                    Form::Json => writeln!(text, "{}", event_json(event))?,
+                }
+            }
+            // The connection runs on this thread, and has to answer pings while the reader of a pipe is slow.
+            tokio::task::spawn_blocking(move || io::stdout().write_all(&text).and_then(|()| io::stdout().flush()))
+                .await??;
+            bookmarks.advance(&bookmark, watcher.revision()).await?;
+        }
+    }
+}
+
+impl CreateArgs {
+    fn range(&self) -> KeyRange {
+        let bytes = |text: &OsString| Bytes::copy_from_slice(text.as_bytes());
+        match &self.range_end {
+            Some(end) => KeyRange::Between(bytes(&self.start), bytes(end)),
+            None if self.prefix => KeyRange::Prefix(bytes(&self.start)),
+            None if self.from_key => KeyRange::From(bytes(&self.start)),
+            None => KeyRange::Key(bytes(&self.start)),
+        }
+    }
+
+    fn options(&self) -> BookmarkOptions {
+        let max_lag = Lag {
+            revisions: self.max_lag_revisions.unwrap_or(0),
+            bytes: self.max_lag_bytes.unwrap_or(0),
+            seconds: self.max_lag_time.map_or(0, |time| time.as_secs_f64().ceil() as i64),
+        };
+        BookmarkOptions { prev_kv: self.prev_kv, lease: self.lease.unwrap_or(0), max_lag }
+    }
+}
+
+/// Writes an event as `etcdctl watch` does.
+fn write_event(event: &Event, text: &mut Vec<u8>) {
+    let pairs = event.prev_kv.iter().chain(&event.kv).flat_map(|pair| [&pair.key[..], &pair.value[..]]);
+    for line in [event.r#type().as_str_name().as_bytes()].into_iter().chain(pairs) {
+        text.extend_from_slice(line);
+        text.push(b'\n');
+    }
+}
+
+fn event_json(event: &Event) -> Value {
+    let pair = |pair: &KeyValue| {
+        let KeyValue { key, create_revision, mod_revision, version, value, lease } = pair;
+        json!({
+            "key": BASE64_STANDARD.encode(key), "value": BASE64_STANDARD.encode(value), "lease": lease,
+            "create_revision": create_revision, "mod_revision": mod_revision, "version": version,
+        })
+    };
+    let [kv, prev_kv] = [&event.kv, &event.prev_kv].map(|found| found.as_ref().map(pair));
+    json!({ "type": event.r#type().as_str_name(), "kv": kv, "prev_kv": prev_kv })
+}
+
+fn bookmark_json(bookmark: &Bookmark) -> Value {
+    let lag = |lag: Lag| json!({ "revisions": lag.revisions, "bytes": lag.bytes, "seconds": lag.seconds });
+    let Bookmark { name, id, key, range_end, prev_kv, lease, owner, revision, lost_reason, .. } = bookmark;
+    json!({
+        "name": name, "id": id, "key": BASE64_STANDARD.encode(key), "range_end": BASE64_STANDARD.encode(range_end),
+        "prev_kv": prev_kv, "lease": lease, "owner": owner, "state": bookmark.state().as_str_name(),
+        "revision": revision, "lag": bookmark.lag.map(lag), "max_lag": bookmark.max_lag.map(lag),
+        "lost_reason": lost_reason,
+    })
+}
+
+/// One line for each bookmark, in aligned columns.
+fn table(bookmarks: &[Bookmark]) -> String {
+    let mut rows = vec![["NAME", "RANGE", "REVISION", "BEHIND", "HOLDS", "WAITS", "STATE"].map(String::from)];
+    for bookmark in bookmarks {
+        let (lag, max) = (bookmark.lag.unwrap_or_default(), bookmark.max_lag.unwrap_or_default());
+        let of = |value: i64, max: i64, text: fn(u64) -> String| match max {
+            0 => text(value as u64),
+            _ => format!("{} of {}", text(value as u64), text(max as u64)),
+        };
+        rows.push([
+            bookmark.name.clone(),
+            range_text(bookmark),
+            bookmark.revision.to_string(),
+            of(lag.revisions, max.revisions, |revisions| revisions.to_string()),
+            of(lag.bytes, max.bytes, |bytes| BinaryBytes(bytes).to_string()),
+            of(lag.seconds, max.seconds, |seconds| duration_text(Duration::from_secs(seconds))),
+            match bookmark.state() {
+                State::Lost => format!("lost: {}", bookmark.lost_reason),
+                state => state.as_str_name().to_lowercase(),
+            },
+        ]);
+    }
+    output::table(&rows)
+}
+
+/// Formats the key range of a bookmark: `key`, `prefix*`, `start..`, `start..end`, or `*` for all keys.
+fn range_text(Bookmark { key, range_end, .. }: &Bookmark) -> String {
+    let start = key.escape_ascii();
+    match &range_end[..] {
+        [] => start.to_string(),
+        [0] if key[..] == [0] => "*".to_owned(),
+        [0] => format!("{start}.."),
+        end if KeyRange::Prefix(key.clone()).into_wire().1 == end => format!("{start}*"),
+        end => format!("{start}..{}", end.escape_ascii()),
+    }
+}

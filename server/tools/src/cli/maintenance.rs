@@ -1,0 +1,158 @@
+//! `daymark alarm`, `daymark compact` and `daymark defrag`, which work like their counterparts in etcdctl.
+//!
+//! An operator needs all three when the data has reached its quota: compact the history, defragment to free the space,
+//! and disarm the alarm NOSPACE.
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use daymark_api::etcdserverpb as pb;
+use daymark_client::ClientError;
+use daymark_state::published::members::name;
+use indicatif::BinaryBytes;
+use serde_json::json;
+
+use super::connection::{Connection, ConnectionArgs, Contact};
+use super::output::{self, Form};
+
+#[derive(Args)]
+pub struct AlarmArgs {
+    #[command(subcommand)]
+    command: AlarmCommand,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+#[derive(Subcommand, PartialEq)]
+enum AlarmCommand {
+    /// Show the active alarms.
+    List,
+    /// End all alarms. An alarm comes back if its cause is still there.
+    Disarm,
+}
+
+impl AlarmArgs {
+    /// Runs `daymark alarm`: lists the active alarms, or disarms all of them.
+    pub fn run(&self) -> anyhow::Result<ExitCode> {
+        self.connection.run(async |connection| {
+            let Contact { client, members, .. } = connection.members(true).await?;
+            let alarms = client.maintenance().alarm_list().await?.alarms;
+            let (mut rows, mut list) = (vec![["MEMBER", "ALARM", "MEANING"].map(String::from)], Vec::new());
+            for alarm in &alarms {
+                if self.command == AlarmCommand::Disarm {
+                    client.maintenance().alarm_disarm(*alarm).await?;
+                }
+                let (id, kind) = (format!("{:x}", alarm.member_id), alarm.alarm().as_str_name());
+                let member = members.iter().find(|member| member.id == alarm.member_id).map_or(id.clone(), name);
+                let meaning = match alarm.alarm() {
+                    pb::AlarmType::Nospace => "the data has reached its quota",
+                    pb::AlarmType::Corrupt => "its data differs from that of the other members",
+                    pb::AlarmType::None => "",
+                };
+                list.push(json!({ "member": member, "id": id, "alarm": kind }));
+                rows.push([member, kind.into(), meaning.into()]);
+            }
+            let text = match self.command {
+                _ if alarms.is_empty() => "No alarms.\n".to_owned(),
+                AlarmCommand::List => output::table(&rows),
+                AlarmCommand::Disarm => {
+                    rows[1..].iter().map(|[member, kind, _]| format!("Disarmed {kind} of {member}.\n")).collect()
+                }
+            };
+            self.connection.write_out.print(&text, &json!({ "alarms": list }))?;
+            Ok(ExitCode::SUCCESS)
+        })
+    }
+}
+
+#[derive(Args)]
+pub struct CompactArgs {
+    /// The oldest revision that stays readable. Default: the current one.
+    #[arg(value_parser = clap::value_parser!(i64).range(1..))]
+    revision: Option<i64>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl CompactArgs {
+    /// Runs `daymark compact`, and waits until the history is removed. The command also succeeds if the revision is
+    /// already compacted.
+    pub fn run(&self) -> anyhow::Result<ExitCode> {
+        self.connection.run(async |connection| {
+            let Contact { client, endpoint, .. } = connection.members(true).await?;
+            let revision = match self.revision {
+                Some(revision) => revision,
+                None => client.maintenance().status(&endpoint).await?.header.map_or(1, |header| header.revision),
+            };
+            // The answer waits for the removal, because a defragmentation that follows would free less without it.
+            let text = match client.kv().compact(revision, true).await {
+                Ok(_) => format!("Compacted the history before revision {revision}.\n"),
+                Err(error) if error.to_string().contains("has been compacted") => {
+                    format!("The history before revision {revision} is compacted already.\n")
+                }
+                Err(error) => return Err(error.into()),
+            };
+            self.connection.write_out.print(&text, &json!({ "revision": revision }))?;
+            Ok(ExitCode::SUCCESS)
+        })
+    }
+}
+
+#[derive(Args)]
+pub struct DefragArgs {
+    /// Defragment all members of the cluster, one after the other, not only --endpoints.
+    #[arg(long)]
+    cluster: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl DefragArgs {
+    /// Runs `daymark defrag` on one member after the other. The exit code is 1 if any defragmentation fails.
+    pub fn run(&self) -> anyhow::Result<ExitCode> {
+        self.connection.run(async |connection| {
+            let members = connection.members(false).await?.members;
+            let endpoints: Vec<_> = match self.cluster {
+                true => members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect(),
+                false => connection.endpoints().to_vec(),
+            };
+            let (mut list, mut is_done) = (Vec::new(), true);
+            for endpoint in endpoints {
+                let outcome = defragment(connection, &endpoint).await;
+                let id = outcome.as_ref().ok().map(|(id, ..)| *id);
+                let member = members
+                    .iter()
+                    .find(|member| id.map_or(member.client_ur_ls.contains(&endpoint), |id| id == member.id));
+                let member = member.map_or(endpoint.clone(), name);
+                let line = match outcome {
+                    Ok((_, before, after)) => {
+                        list.push(json!({ "member": member, "size_bytes_before": before, "size_bytes": after }));
+                        format!("Defragmented {member}: {} before, {} now.\n", BinaryBytes(before), BinaryBytes(after))
+                    }
+                    // Every other member would refuse this user, too.
+                    Err(error) if error.to_string().contains("permission denied") => return Err(error.into()),
+                    Err(error) => {
+                        is_done = false;
+                        list.push(json!({ "member": member, "error": error.to_string() }));
+                        format!("Failed to defragment {member}: {error}\n")
+                    }
+                };
+                if self.connection.write_out == Form::Simple {
+                    output::print(&line)?;
+                }
+            }
+            self.connection.write_out.print("", &json!({ "members": list }))?;
+            Ok(output::exit_code(is_done))
+        })
+    }
+}
+
+/// Defragments one member. Returns its id, and its database size in bytes before and after. The work has no timeout; if
+/// the member freezes meanwhile, the next keepalive ping ends the connection.
+async fn defragment(connection: &Connection, endpoint: &str) -> Result<(u64, u64, u64), ClientError> {
+    let maintenance = connection.client(endpoint)?.maintenance();
+    let before = connection.in_time(maintenance.status(endpoint)).await?;
+    maintenance.defragment(endpoint).await?;
+    let after = connection.in_time(maintenance.status(endpoint)).await?;
+    Ok((after.header.map_or(0, |header| header.member_id), before.db_size as u64, after.db_size as u64))
+}

@@ -1,0 +1,302 @@
+//! The command line of `daymark`. The program either runs a sub-command or runs as a member of a cluster. `main` passes
+//! its arguments to [`read`], which decides between the two. clap parses the sub-commands, and the module
+//! `config::flags` parses the flags of a member.
+//!
+//! To add a sub-command, add a variant to [`Command`] and an arm to [`Command::run`]. The help, the shell completion
+//! and the manual page are generated from that enum. A sub-command that has the flags for connecting to a cluster,
+//! [`ClientFlags`], also reads etcdctl's `ETCDCTL_*` environment variables.
+
+mod bookmark;
+mod check;
+mod connection;
+mod health;
+mod http;
+mod maintenance;
+mod manual;
+mod members;
+mod mirror;
+pub mod output;
+mod restart;
+mod status;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Args, FromArgMatches, Subcommand};
+use daymark_core::values::lookalike;
+use daymark_core::version;
+use daymark_member::config::flags::{self, ParseError, Parsed, RawSettings};
+
+use crate::backup;
+use crate::client_flags::{self, ClientFlags};
+use crate::etcd_snapshot;
+use crate::migrate;
+
+/// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
+/// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
+/// to the new cluster.
+const LONG_RUNNING: [&[&str]; 3] = [&["backup", "run"], &["migrate"], &["mirror"]];
+
+/// A sub-command with its arguments.
+#[derive(Subcommand)]
+pub enum Command {
+    /// Show the members, and what is wrong with cause and remedy.
+    Status(status::StatusArgs),
+    /// Exit with 0 if a member serves, and with 1 if not. Needs no password.
+    Health(health::HealthArgs),
+    /// List, add, remove, promote or update members.
+    Member(members::MemberArgs),
+    /// List or disarm alarms.
+    Alarm(maintenance::AlarmArgs),
+    /// Give up the history before a revision.
+    Compact(maintenance::CompactArgs),
+    /// Free the space of compacted history now.
+    Defrag(maintenance::DefragArgs),
+    /// Check the settings of a member without starting it.
+    Check(check::CheckArgs),
+    /// Restart the members one after the other, while the cluster serves.
+    Restart(restart::RestartArgs),
+    /// Named bookmarks: a consumer resumes by name and gets the events that it missed.
+    Bookmark(bookmark::BookmarkArgs),
+    /// The state of a cluster as one file, in etcd's form.
+    #[command(subcommand)]
+    Snapshot(etcd_snapshot::cli::SnapshotCommand),
+    /// Continuous backups, and the restore of any time or revision.
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Move a running cluster into a new one with every revision: from etcd to Daymark, or back.
+    Migrate(migrate::MigrateArgs),
+    /// Keep a copy of a prefix in another cluster.
+    Mirror(mirror::MirrorArgs),
+    /// Load a server and measure it.
+    Bench(daymark_benches::cli::BenchArgs),
+    /// Print the script that completes commands and flags in a shell.
+    Completion { shell: clap_complete::Shell },
+    /// Print the manual page, in roff.
+    Man,
+    /// Show versions.
+    Version,
+}
+
+impl Command {
+    /// Runs the command and returns the exit code of the process. The result goes to stdout, and an error to stderr.
+    pub fn run(self) -> ExitCode {
+        let done = |()| ExitCode::SUCCESS;
+        let outcome = match self {
+            Self::Status(arguments) => arguments.run(),
+            Self::Health(arguments) => arguments.run(),
+            Self::Member(arguments) => arguments.run(),
+            Self::Alarm(arguments) => arguments.run(),
+            Self::Compact(arguments) => arguments.run(),
+            Self::Defrag(arguments) => arguments.run(),
+            Self::Check(arguments) => arguments.run(),
+            Self::Restart(arguments) => arguments.run(),
+            Self::Bookmark(arguments) => arguments.run().map(done),
+            Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
+            Self::Backup(command) => command.run().map(done),
+            Self::Migrate(arguments) => arguments.run().map(done),
+            Self::Mirror(arguments) => arguments.run().map(done),
+            Self::Bench(arguments) => daymark_benches::cli::run(&arguments).map(done).or_else(|error| {
+                eprintln!("daymark bench: {error:#}");
+                Ok(ExitCode::FAILURE)
+            }),
+            Self::Completion { shell } => output::print(&manual::completion(tree(), shell)).map(done),
+            Self::Man => manual::page(tree()).and_then(|page| output::print(&page)).map(done),
+            Self::Version => output::print(&version::text()).map(done),
+        };
+        outcome.unwrap_or_else(|error| {
+            eprintln!("Error: {error:#}");
+            ExitCode::FAILURE
+        })
+    }
+}
+
+/// What a command line asks for.
+pub enum Invocation {
+    /// Run a member with these flags.
+    Member(RawSettings),
+    /// Run this sub-command.
+    Command(Box<Command>),
+    /// Exit with this code. The help or an error has already been printed.
+    Exit(ExitCode),
+}
+
+/// Parses a command line. `given` holds the arguments without the program's name, and `variables` is the environment.
+/// Prints the help or a usage error if the arguments call for one.
+pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, OsString)>) -> Invocation {
+    let mut tree = tree();
+    let arguments = match command_first(&tree, given) {
+        Some(arguments) if arguments == ["help"] => return help(),
+        Some(arguments) if arguments[0] == "bench" => arguments,
+        Some(arguments) if arguments[0] != "snapshot" => with_environment(&tree, arguments, variables),
+        _ => match etcd_snapshot::cli::arguments(given, variables) {
+            Some(arguments) => [vec!["snapshot".into()], arguments].concat(),
+            None => return member(given),
+        },
+    };
+    let matches = tree.try_get_matches_from_mut([OsString::from("daymark")].into_iter().chain(arguments));
+    match matches.and_then(|matches| Command::from_arg_matches(&matches)) {
+        Ok(command) => Invocation::Command(Box::new(command)),
+        Err(error) => {
+            if error.kind() == ErrorKind::InvalidUtf8 {
+                // clap does not name the position. The argument itself may be a password.
+                for (position, _) in (1..).zip(given).filter(|(_, given)| given.to_str().is_none()) {
+                    eprintln!("argument {position} is not UTF-8");
+                }
+            }
+            // A closed pipe, as after `| head`, is no failure.
+            let _ = error.print();
+            Invocation::Exit(ExitCode::from(if error.use_stderr() { 2 } else { 0 }))
+        }
+    }
+}
+
+/// Builds clap's description of all sub-commands. The flags of a member are not in it, because they follow the rules of
+/// Go's flag package.
+fn tree() -> clap::Command {
+    let root = Command::augment_subcommands(clap::Command::new("daymark"));
+    let root = root.about("a replicated key-value store with the API of etcd").long_about(None);
+    root.args_override_self(true).subcommand_required(true).mut_subcommands(|command| {
+        if !connects(&command) {
+            return command;
+        }
+        let command = command
+            .after_help("As with etcdctl, variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.");
+        // The flags of the connection may stand before and after a sub-command.
+        match command.has_subcommands() {
+            true => {
+                command.mut_args(|argument| if argument.is_positional() { argument } else { argument.global(true) })
+            }
+            false => command,
+        }
+    })
+}
+
+/// Whether a command has [`ClientFlags`] that take effect.
+fn connects(command: &clap::Command) -> bool {
+    command.get_arguments().any(|argument| argument.get_id() == "auth_jwt_token" && !argument.is_hide_set())
+}
+
+/// Reorders the arguments so that the name of the sub-command comes first. Returns `None` if they name no sub-command.
+/// As with etcdctl, connection flags may precede the name.
+fn command_first(tree: &clap::Command, given: &[OsString]) -> Option<Vec<OsString>> {
+    let known = ClientFlags::augment_args(clap::Command::new(""));
+    let mut at = 0;
+    while let Some(flag) = given.get(at)?.to_string_lossy().strip_prefix('-') {
+        let name = flag.split('=').next()?;
+        let takes_next = match known.get_arguments().find(|known| known.get_long() == name.strip_prefix('-')) {
+            Some(known) => !known.is_require_equals_set(),
+            None if name == "w" || name == "-write-out" => true,
+            None => return None,
+        };
+        at += if takes_next && name == flag { 2 } else { 1 };
+    }
+    (given[at] == "help" || tree.find_subcommand(&given[at]).is_some()).then(|| [&given[at..], &given[..at]].concat())
+}
+
+/// Turns `ETCDCTL_*` variables into flags of the outermost sub-command in `arguments` that connects to a cluster.
+fn with_environment(
+    tree: &clap::Command,
+    mut arguments: Vec<OsString>,
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Vec<OsString> {
+    let mut command = tree;
+    for depth in 0..arguments.len() {
+        let Some(inner) = command.find_subcommand(&arguments[depth]) else { break };
+        if connects(inner) {
+            let is_long_running = LONG_RUNNING.iter().any(|names| arguments[..=depth] == **names);
+            let variables = variables.into_iter().filter(|(variable, _)| {
+                !is_long_running || client_flags::flag_of(variable).as_deref() != Some("command-timeout")
+            });
+            let rest = arguments.split_off(depth);
+            arguments.extend(client_flags::with_environment(inner, rest, variables));
+            break;
+        }
+        command = inner;
+    }
+    arguments
+}
+
+/// Reads the flags of a member.
+fn member(given: &[OsString]) -> Invocation {
+    // The error names the position, not the text, which may be a password.
+    let text = |(position, argument): (usize, &OsString)| {
+        argument.clone().into_string().map_err(|_| ParseError::Flag(format!("argument {position} is not UTF-8")))
+    };
+    match (1..).zip(given).map(text).collect::<Result<Vec<_>, _>>().and_then(flags::parse) {
+        Ok(Parsed::Start(given)) => Invocation::Member(given),
+        Ok(Parsed::Help) => help(),
+        Ok(Parsed::Version) => Invocation::Command(Box::new(Command::Version)),
+        Err(ParseError::Flag(message)) => {
+            eprintln!("{message}; see daymark --help for the flags\n{}", manual::usage(&tree()));
+            Invocation::Exit(ExitCode::from(2))
+        }
+        Err(ParseError::Positional(argument)) => {
+            let is_first = given.first().is_some_and(|first| *first == *argument);
+            let form = match (argument.chars().next().and_then(lookalike), similar_command(&argument)) {
+                (Some(name), _) => format!("it begins with {name}: type --"),
+                (None, Some(command)) if is_first => format!("did you mean `daymark {command}`?"),
+                _ => "flags begin with dashes and take values as --name=value".into(),
+            };
+            eprintln!("'{argument}' is not a valid flag; {form}\n{}", manual::usage(&tree()));
+            // etcd returns the same exit code.
+            Invocation::Exit(ExitCode::FAILURE)
+        }
+    }
+}
+
+fn help() -> Invocation {
+    let printed = output::print(&(manual::usage(&tree()) + &flags::help()));
+    Invocation::Exit(output::exit_code(printed.is_ok()))
+}
+
+/// The command whose name is most like a mistyped word.
+fn similar_command(word: &str) -> Option<String> {
+    match tree().try_get_matches_from(["daymark", word]).err()?.get(ContextKind::SuggestedSubcommand)? {
+        // clap puts the best match last.
+        ContextValue::Strings(names) => names.last().cloned(),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(text: &str) -> Vec<OsString> {
+        text.split_whitespace().map(OsString::from).collect()
+    }
+
+    #[test]
+    fn the_tree_is_consistent() {
+        tree().debug_assert();
+    }
+
+    #[test]
+    fn flags_of_the_connection_may_precede_the_command() {
+        let first = |line| command_first(&tree(), &words(line));
+        assert_eq!(first("--endpoints h:1 -w json health"), Some(words("health --endpoints h:1 -w json")));
+        assert_eq!(first("--user=a --debug bookmark list"), Some(words("bookmark list --user=a --debug")));
+        for of_a_member in ["", "--name health", "--discovery-srv health", "--max-request-bytes 5 --name man"] {
+            assert_eq!(first(of_a_member), None, "{of_a_member}");
+        }
+    }
+
+    #[test]
+    fn long_running_commands_ignore_the_timeout_variable() {
+        let completed = |line: &str| {
+            let variables = [("ETCDCTL_COMMAND_TIMEOUT", "5s"), ("ETCDCTL_USER", "a")];
+            let variables = variables.map(|(name, value)| (OsString::from(name), OsString::from(value)));
+            with_environment(&tree(), words(line), variables)
+        };
+        for name in ["backup run", "migrate", "mirror"] {
+            assert_eq!(completed(name), words(&format!("{name} --user=a")));
+            let with_flag = completed(&format!("{name} --command-timeout=1h"));
+            assert_eq!(with_flag, words(&format!("{name} --user=a --command-timeout=1h")));
+        }
+        for name in ["status", "bookmark"] {
+            assert_eq!(completed(name), words(&format!("{name} --command-timeout=5s --user=a")));
+        }
+    }
+}

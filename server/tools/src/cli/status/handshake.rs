@@ -1,0 +1,65 @@
+//! Opens the connections over which `daymark status` reads metrics and inspects certificates.
+//!
+//! This module does the TLS handshake itself instead of using the client library, for two reasons. First,
+//! `daymark status` needs the expiry time of the server's certificate. Second, a member that is starting and still
+//! waits for its cluster answers no client except `daymark status`. The command identifies itself to such a member by
+//! offering the text [`STATUS_MARK`] as an ALPN protocol.
+
+use std::io;
+use std::sync::Arc;
+
+use daymark_client::config::Tls;
+use daymark_client::dial::{Dialer, Stream};
+use daymark_net::listen::early::STATUS_MARK;
+use daymark_tls::{Authorities, Certificate, Identity, Time, Verifier, why_refused};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio_rustls::TlsConnector;
+
+/// Connects to the endpoint of `dialer`. Returns the stream and, with TLS, the time at which the server's certificate
+/// expires.
+pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Option<Time>)> {
+    let Some(tls) = tls.filter(|_| dialer.scheme() == "https") else { return Ok((dialer.connect().await?, None)) };
+    let plain = Dialer::new(&dialer.to_string(), None).map_err(io::Error::other)?;
+    let host = dialer.authority().rsplit_once(':').map_or(dialer.authority(), |(host, _)| host);
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+    let stream = TlsConnector::from(config(tls)?).connect(name, plain.connect().await?).await.map_err(explain)?;
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let end = shown.and_then(|der| Some(Certificate::read(der).ok()?.not_after()));
+    Ok((Box::new(stream), end))
+}
+
+/// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. If `tls`
+/// is `None`, the default settings are copied. Never send a password over a connection that uses the returned settings.
+pub fn unverified(tls: Option<&Tls>) -> Tls {
+    Tls { insecure_skip_verify: true, ..tls.cloned().unwrap_or_default() }
+}
+
+fn config(tls: &Tls) -> io::Result<Arc<ClientConfig>> {
+    let refused = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
+    let verifier = match &tls.cacert {
+        _ if tls.insecure_skip_verify => Verifier::accepting_any(),
+        Some(path) => Verifier::new(Authorities::read(path).map_err(|error| refused(&error))?),
+        None => return Err(refused(&"TLS needs --cacert")),
+    };
+    let builder = ClientConfig::builder_with_provider(Arc::new(daymark_tls::provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(|error| refused(&error))?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match tls.cert.as_ref().zip(tls.key.as_ref()) {
+        Some((cert, key)) => {
+            builder.with_client_cert_resolver(Identity::read(cert, key).map_err(|error| refused(&error))?.resolver())
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec(), STATUS_MARK.into()];
+    Ok(Arc::new(config))
+}
+
+fn explain(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            io::Error::other(format!("its certificate is refused: {}", why_refused(why)))
+        }
+        _ => error,
+    }
+}

@@ -1,0 +1,325 @@
+//! Builds the RocksDB database of a restored member from an etcd snapshot file. The database gets the keys with their
+//! history, leases, users, alarms and the member list. For `daymark backup restore`, this module also applies the
+//! changes that a continuous backup has recorded after the snapshot.
+//!
+//! The caller, `restore.rs`, handles the flags and creates the rest of the data directory, including the Raft log.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use anyhow::ensure;
+use bytes::Bytes;
+use daymark_member::bootstrap::ids;
+use daymark_member::member::WAL_SEGMENT_BYTES;
+use daymark_raft::MemberInfo;
+use daymark_state::apply::state::{alarms, auth, lease, members};
+use daymark_state::published::leases::LeaseRecord;
+use daymark_storage::LogId;
+use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
+use daymark_storage::backend::{self, Backend, Family, Span};
+use daymark_storage::bbolt::Sorter;
+use daymark_storage::codec::u64_at;
+use daymark_storage::disk::{Disk, RealDisk};
+use daymark_storage::mvcc::import::{Import, Imported};
+use daymark_storage::mvcc::{Revision, layout};
+use sha1::{Digest, Sha1};
+
+use super::progress::Progress;
+use super::reader::{Change, EtcdFile};
+use super::writer::Lease;
+use crate::source::ENDED_LEASE_TTL_SECS;
+
+/// The disk space that a restore needs in addition to the database: for the first file of the write-ahead log, and for
+/// the files that RocksDB writes while it merges others.
+pub const ROOM_BESIDE_STATE_BYTES: u64 = WAL_SEGMENT_BYTES + (128 << 20);
+
+/// The memory for sorting. Each time it is full, the sorter writes a temporary file and keeps it open. This size limits
+/// a snapshot of 8 GiB to about 128 open files.
+const SORT_MEMORY_BYTES: usize = 64 << 20;
+/// More than the sorter needs for a record, besides its key and its bytes.
+const SORT_OVERHEAD_BYTES: usize = 128;
+
+/// The revision at which a restored cluster continues.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Numbering {
+    /// Continue at the revision of the last restored change, and keep the history.
+    Keep,
+    /// Continue at the revision of the last restored change plus this number. All earlier revisions count as compacted.
+    RaiseBy(i64),
+    /// Continue at this revision, or at the revision after the last restored change if that is higher. All earlier
+    /// revisions count as compacted.
+    RaiseTo(i64),
+}
+
+/// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
+/// a continuous backup has recorded.
+pub trait LaterChanges {
+    /// The revision up to which the changes are applied. If the snapshot is newer, no change is applied.
+    fn last_revision(&self) -> i64;
+
+    /// Calls the closure `visit` for each change after `revision`, in order. Returns the leases that the changed keys
+    /// are attached to.
+    fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>>;
+}
+
+/// Creates a database in `dir` from the snapshot `file` and the `later` changes. `members` replace the members in the
+/// snapshot, and `applied` is recorded as the last applied log entry.
+///
+/// Returns the revision at which the cluster continues, and a digest of the restored data. Members that are restored
+/// from the same input get the same digest.
+pub fn import(
+    file: &EtcdFile,
+    later: Option<&dyn LaterChanges>,
+    dir: &Path,
+    applied: LogId,
+    members: &[MemberInfo],
+    numbering: Numbering,
+) -> anyhow::Result<(i64, u32)> {
+    let options = RocksOptions { waits_for_space: false, compresses_flushes: true, ..RocksOptions::new(dir) };
+    let backend = RocksBackend::open(options)?;
+    let compact_of_file = file.compact_revision()?;
+    // History would be written only to be dropped if the revision is raised.
+    let compact = match numbering {
+        Numbering::Keep => compact_of_file,
+        _ => file.revision()?.max(later.map_or(0, LaterChanges::last_revision)),
+    };
+    let disk = RealDisk::new();
+    let spare_bytes =
+        disk.free_bytes(dir).unwrap_or(0).saturating_sub(file.reader.byte_len() + ROOM_BESIDE_STATE_BYTES);
+    let mut changes = Changes {
+        import: Import::begin(backend.clone(), compact)?,
+        compact,
+        sorter: Some(Sorter::new(&disk, dir, SORT_MEMORY_BYTES, spare_bytes / 2)),
+        record: Vec::new(),
+    };
+    let progress = Progress::begin("restoring", file.reader.byte_len());
+    file.changes(|change| {
+        progress.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
+        // etcd's tools raise the revision by adding a record with an empty key.
+        let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
+        if is_filler { Ok(()) } else { changes.add(change) }
+    })?;
+    drop(progress);
+    let mut leases = file.leases()?;
+    if let Some(later) = later {
+        leases.extend(later.visit(file.revision()?, &mut |change| changes.add(change))?);
+    }
+    changes.write_sorted()?;
+    let mut import = changes.import;
+    let _progress = Progress::begin("indexing", 0);
+    import_leases(leases, &mut import)?;
+    auth::import(&mut import, &file.auth()?)?;
+    for alarm in file.alarms()? {
+        alarms::import(&mut import, &alarm)?;
+    }
+    members::import(&mut import, applied, members)?;
+    let revision = import.revision().max(compact);
+    let bump = match numbering {
+        Numbering::Keep => 0,
+        Numbering::RaiseBy(bump) => bump,
+        Numbering::RaiseTo(raised) => (raised - revision).max(1),
+    };
+    file.check()?;
+    import.finish(applied, bump)?;
+    Ok((revision + bump, digest(&*backend)?))
+}
+
+/// Passes changes to an import. Those below the compact revision are sorted by their keys first, as far as the disk has
+/// room for a second copy: in the order of revisions, RocksDB would merge each of them several times.
+struct Changes<'a> {
+    import: Import,
+    compact: i64,
+    /// `None` after the sorted changes were written.
+    sorter: Option<Sorter<'a, Bytes>>,
+    record: Vec<u8>,
+}
+
+impl Changes<'_> {
+    fn add(&mut self, Change { at, kv, is_delete }: Change) -> anyhow::Result<()> {
+        ensure!(
+            is_delete || kv.mod_revision == at.main,
+            "the record of revision {at} says it is of {}",
+            kv.mod_revision
+        );
+        if let Some(sorter) = self.sorter.as_mut().filter(|_| at.main < self.compact) {
+            self.record.clear();
+            let fields = [at.main, at.sub, i64::from(is_delete), kv.create_revision, kv.version, kv.lease];
+            self.record.extend(fields.map(i64::to_le_bytes).as_flattened());
+            self.record.extend_from_slice(&kv.value);
+            if sorter.has_space_for(kv.key.len() + self.record.len() + SORT_OVERHEAD_BYTES) {
+                // A copy, because the key may share its memory with the value.
+                return Ok(sorter.push(Bytes::copy_from_slice(&kv.key), &self.record, self.record.len())?);
+            }
+        }
+        self.write_sorted()?;
+        let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
+        let put = Imported::Put { value: &kv.value, create_revision, version, lease };
+        Ok(self.import.change(at, &kv.key, if is_delete { Imported::Delete } else { put })?)
+    }
+
+    /// Writes the newest change of each key.
+    fn write_sorted(&mut self) -> anyhow::Result<()> {
+        let Some(sorter) = self.sorter.take() else { return Ok(()) };
+        let (sorted, progress) = (sorter.finish()?, Progress::begin("writing", 0));
+        let (mut merge, mut newest) = (sorted.read()?, None::<Bytes>);
+        loop {
+            let next = merge.next_record()?;
+            if let Some(key) = newest.take().filter(|key| next.as_ref().is_none_or(|next| next.key != key)) {
+                let (fields, value) = self.record.split_at(48);
+                let [main, sub, is_delete, create_revision, version, lease] =
+                    std::array::from_fn(|field| u64_at(fields, 8 * field).cast_signed());
+                let put = Imported::Put { value, create_revision, version, lease };
+                let change = if is_delete == 1 { Imported::Delete } else { put };
+                self.import.compacted_change(Revision { main, sub }, &key, change)?;
+                progress.add((key.len() + value.len()) as u64);
+            }
+            let Some(next) = next else { return Ok(()) };
+            next.bytes.clone_into(&mut self.record);
+            newest = Some(next.key);
+        }
+    }
+}
+
+/// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
+/// be read.
+fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
+    let (everything, mut hash) = (Span { start: b"", end: None }, Sha1::new());
+    for family in [Family::Lease, Family::Meta] {
+        backend::for_each(state, family, everything, &mut |key, value| {
+            if !layout::OWN_KEYS.contains(&key) {
+                for part in [key, value] {
+                    hash.update((part.len() as u64).to_le_bytes());
+                    hash.update(part);
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(ids::first_u64(&hash.finalize()) as u32)
+}
+
+/// Of several records of one lease, the last one with a TTL counts.
+fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> {
+    let mut known = BTreeMap::new();
+    for lease in leases {
+        if lease.ttl > 0 {
+            known.insert(lease.id.cast_unsigned(), lease);
+        } else {
+            known.entry(lease.id.cast_unsigned()).or_insert(Lease { ttl: ENDED_LEASE_TTL_SECS, ..lease });
+        }
+    }
+    for (number, record) in known.values().enumerate() {
+        let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
+        lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;
+    }
+    for (key, id) in import.leased() {
+        match known.contains_key(&id.cast_unsigned()) {
+            true => lease::import_attachment(import, id, &key)?,
+            // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease
+            // with the same id would not have the key attached.
+            false => import.detach_lease(&key)?,
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use daymark_api::mvccpb;
+    use daymark_storage::bbolt::BboltWriter;
+    use daymark_storage::disk::OpenMode;
+    use daymark_storage::mvcc::Keyspace;
+    use proptest::prelude::*;
+    use prost::Message;
+
+    use super::super::reader::Checksum;
+    use super::*;
+
+    /// The current records after changes of four keys, each a put or a delete.
+    fn imported(steps: &[(u8, bool)], compact: i64, sorter: Option<(usize, u64)>) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let (dir, disk) = (tempfile::tempdir().expect("a directory"), RealDisk::new());
+        let backend = RocksBackend::open(RocksOptions::new(dir.path())).expect("it opens");
+        let import = Import::begin(backend.clone(), compact).expect("empty");
+        let sorter = sorter.map(|(memory, space)| Sorter::new(&disk, dir.path(), memory, space));
+        let mut changes = Changes { import, compact, sorter, record: Vec::new() };
+        for (main, &(key, is_delete)) in (2_i64..).zip(steps) {
+            let (key, value) = (vec![key].into(), main.to_string().into());
+            let kv = mvccpb::KeyValue {
+                key,
+                value,
+                create_revision: 2,
+                mod_revision: main,
+                version: main + 5,
+                lease: main + 9,
+            };
+            changes.add(Change { at: Revision::first_of(main), kv, is_delete }).expect("added");
+        }
+        changes.write_sorted().expect("written");
+        changes.import.finish(LogId { term: 1, index: 1 }, 0).expect("finished");
+        let mut rows = Vec::new();
+        for family in [Family::Current, Family::Undo] {
+            let mut add = |key: &[u8], value: &[u8]| {
+                rows.push((key.to_vec(), value.to_vec()));
+                ControlFlow::Continue(())
+            };
+            backend::for_each(&*backend, family, Span::ALL, &mut add).expect("read");
+        }
+        rows
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 24, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        /// The sorter spills after a few records, and may run out of space.
+        #[test]
+        fn sorting_changes_nothing(
+            steps in prop::collection::vec((1..5_u8, prop::bool::weighted(0.3)), 1..40),
+            compact in 1..42_i64,
+            space in 0..5_000_u64,
+        ) {
+            prop_assert_eq!(imported(&steps, compact, Some((400, space))), imported(&steps, compact, None));
+        }
+    }
+
+    /// If the key still named the lease, it would survive a new lease with that id.
+    #[test]
+    fn a_restored_key_whose_lease_is_missing_has_none() {
+        let (dir, disk) = (tempfile::tempdir().expect("a directory"), RealDisk::new());
+        let kv = mvccpb::KeyValue {
+            key: "k".into(),
+            value: "v".into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            lease: 7,
+        };
+        let fill = |mut writer: BboltWriter| {
+            let mut keys = writer.bucket(b"key");
+            keys.put(b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", &kv.encode_to_vec());
+            keys.finish();
+            writer.finish()
+        };
+        let (extent, _) = fill(BboltWriter::draft());
+        let (_, bytes) = fill(BboltWriter::new(extent));
+        let (file, db) = (dir.path().join("file"), dir.path().join("db"));
+        disk.open(&file, OpenMode::CreateNew).and_then(|file| file.write_at(&bytes, 0)).expect("written");
+
+        let me = MemberInfo {
+            id: 1,
+            name: String::new(),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            is_learner: false,
+            has_vote: true,
+        };
+        let (file, _) = EtcdFile::open(&file, Checksum::Ignored).expect("a snapshot");
+        import(&file, None, &db, LogId { term: 1, index: 1 }, &[me], Numbering::Keep).expect("restored");
+        let backend = RocksBackend::open(RocksOptions::new(db)).expect("it opens");
+        let (keyspace, _writer) = Keyspace::open(backend).expect("it opens");
+        let restored = keyspace.read(0).and_then(|now| now.get(b"k")).expect("read").expect("it is there");
+        assert_eq!((&restored.value[..], restored.lease), (&b"v"[..], 0));
+        let history = keyspace.history(2, 2, None, false, usize::MAX).expect("read");
+        assert_eq!(history.events_by_revision[0].1[0].kv.lease, 0);
+    }
+}

@@ -1,0 +1,16 @@
+//! The operator's tools, which are the sub-commands of the program `daymark`: status and maintenance ([`cli`]),
+//! [`backup`], etcd's snapshot files ([`etcd_snapshot`]) and the live migration ([`migrate`]).
+
+#![deny(clippy::unwrap_used)]
+
+#[allow(clippy::disallowed_methods, reason = "backups have times, and are files")]
+pub mod backup;
+pub mod blocking;
+#[allow(clippy::disallowed_methods, reason = "commands wait for members, and read files")]
+pub mod cli;
+#[allow(clippy::disallowed_methods, reason = "it reads certificates")]
+pub mod client_flags;
+pub mod etcd_snapshot;
+#[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
+pub mod migrate;
+pub mod source;
