@@ -1,78 +1,205 @@
 #!/usr/bin/env python3
-"""Counts the instructions that a member executes for one request of each kind, under valgrind. Fails if a request takes 8 % more
-than scripts/guard.json says. The counts repeat within a percent on any machine, busy or not.
+"""Counts what a request costs: instructions, system calls, wake-ups of threads, and messages between members. Fails if
+a count is more than 5 % above the one in scripts/guard.json. Needs valgrind, and root for real-time scheduling.
 
-    scripts/guard.py [--daymark FILE] [--record]      --record writes the new counts into that file
+    scripts/guard.py [--daymark FILE] [--record] [LOAD ...]
+
+docs/benchmarks.md explains the counts, and counting.py why they repeat.
 """
 import argparse
+import itertools
 import json
+import os
 import pathlib
-import re
 import shutil
+import statistics
 import subprocess
 import sys
-import tempfile
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
 
-from members import Server, bench, clean_up_at_sigterm, default_daymark
+from counting import (
+    Cluster,
+    Counts,
+    Member,
+    Priority,
+    SimulatedMember,
+    TracedMember,
+    cluster,
+    in_order,
+    run_bounded,
+)
+from members import clean_up_at_sigterm, default_daymark
 
 RECORD = pathlib.Path(__file__).with_name("guard.json")
-TOLERANCE = 0.08
-# One client sends one request after the other. Puts come first, because the reads need their keys.
-REQUESTS = {
-    "put": ["put", "--total", 2000],
-    "get": ["range", "--total", 2000],
-    "guarded_update": ["updates", "--total", 1000, "--objects", 100, "--watchers", 1],
-    "list_of_500": ["range", "", "--prefix", "--limit", 500, "--total", 100],
+INSTALL = pathlib.Path(__file__).with_name("install-test-tools.sh")
+TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
+TOLERANCE = 0.05
+# A load runs this many times, after a first run that fills the caches. The median counts, so that it does not matter
+# into which window a rare piece of work falls, such as the growth of a table.
+WINDOWS = 3
+# How long the work of an idle cluster is counted.
+IDLE_SECONDS = 0.7
+# Which kind of member gives which counts. Each kind runs a load on a cluster of its own.
+COUNTERS: dict[type[Member], list[str]] = {
+    SimulatedMember: ["instructions", "copying"],
+    TracedMember: ["system_calls"],
+    Member: ["wake_ups", "messages"],
+}
+# The faster a kind of member is, the more requests it gets in a window.
+SCALES: dict[type[Member], int] = {SimulatedMember: 1, TracedMember: 2, Member: 4}
+
+# For each load, its counts for one request.
+Costs = dict[str, dict[str, float]]
+
+
+class Load(NamedTuple):
+    about: str
+    # Requests in one window, before `SCALES`.
+    requests: int
+    # Arguments of `daymark bench`, or of etcd's `benchmark` if `is_full`.
+    arguments: list[str]
+    counts: tuple[str, ...] = ("instructions", "system_calls", "wake_ups")
+    # Arguments of a `daymark bench` that writes the keys first.
+    before: str = ""
+    members: int = 1
+    is_full: bool = False
+
+
+# Large enough that a copy of it shows, and small enough for one frame of HTTP/2.
+LARGE = "--val-size 15000"
+KEYS = "put --total 500 --clients 50"
+UPDATES = ["updates", "--objects=10", "--watchers=1"]
+LOADS = {
+    "put": Load("a put of 256 bytes at full load, by etcd's Go client", 2000,
+                ["put", "--conns=10", "--clients=50", "--val-size=256", "--key-space-size=2000", "--sequential-keys"],
+                is_full=True),
+    "read": Load("a linearizable read of one key", 750, ["range", "--key-space-size=500", "--must-exist"],
+                 before=KEYS),
+    "page": Load("a page of 500 keys of a list", 30, ["range", "", "--prefix", "--limit=500", "--must-exist"],
+                 before=KEYS),
+    "update": Load("a lone guarded update with one watcher", 150, UPDATES),
+    "update-of-three": Load("the same on the leader of three members, counted on all three", 100, UPDATES,
+                            ("instructions", "system_calls", "wake_ups", "messages"), members=3),
+    "large-put": Load("a lone put of 15 kB", 50, ["put", *LARGE.split()], ("instructions", "copying")),
+    "large-read": Load("a read of 15 kB", 300, ["range", "--key-space-size=20", "--must-exist"],
+                       ("instructions", "copying"), before=f"put --total 20 {LARGE}"),
 }
 
 
-class CountedServer(Server):
-    """A member under callgrind."""
+class Reading(NamedTuple):
+    """The counters of a cluster at one moment, or their growth between two."""
+    seconds: float
+    counts: Counts
 
-    def command(self) -> list[str]:
-        return ["valgrind", "--tool=callgrind", f"--callgrind-out-file={self.dir}.profile", *super().command()]
+    @staticmethod
+    def of(running: Cluster) -> "Reading":
+        return Reading(time.monotonic(), running.counts())
 
-    def instructions(self) -> int:
-        """Instructions since the last call."""
-        pid = str(self.running().pid)
-        subprocess.run(["callgrind_control", "--dump", pid], check=True, capture_output=True)
-        newest = max(pathlib.Path(self.dir).parent.glob("*.profile.*"), key=lambda path: int(path.suffix[1:]))
-        total = re.search(r"^(?:summary|totals): (\d+)", newest.read_text(), re.MULTILINE)
-        return int(total[1]) if total else sys.exit(f"{newest} has no total")
+    def since(self, before: "Reading") -> "Reading":
+        return Reading(self.seconds - before.seconds, self.counts - before.counts)
 
 
-def count(options: argparse.Namespace, root: str) -> dict[str, int]:
-    """Instructions for one request of each kind."""
-    server, counts = CountedServer("daymark", options.daymark, root), {}
-    try:
-        server.start()
-        for name, load in REQUESTS.items():
-            server.instructions()
-            report = bench(options, [server], *load, "--stall-timeout", 120)
-            counts[name] = round(server.instructions() / report["succeeded"])
-    finally:
-        server.remove()
-    return counts
+def window(options: argparse.Namespace, load: Load, running: Cluster) -> None:
+    """Sends the requests of one window."""
+    arguments = [*load.arguments, "--total", str(load.requests), "--endpoints", running.leader.address()]
+    if load.is_full:
+        report = run_bounded(in_order(Priority.BUSY_CLIENT, [options.benchmark, *arguments]))
+        if "Error distribution" in report:
+            sys.exit(f"etcd's benchmark failed:\n{report}")
+    else:
+        run_bounded(in_order(Priority.LONE_CLIENT, [options.daymark, "bench", *arguments]))
+
+
+def idle_rates(running: Cluster) -> dict[str, float]:
+    """The counts for one second without requests."""
+    before = Reading.of(running)
+    time.sleep(IDLE_SECONDS)
+    idle = Reading.of(running).since(before)
+    return {name: count / idle.seconds for name, count in idle.counts.items()}
+
+
+def measure(options: argparse.Namespace, load: Load, kind: type[Member]) -> dict[str, float]:
+    """Those counts for one request that this kind of member gives."""
+    names = [name for name in COUNTERS[kind] if name in load.counts]
+    if not names:
+        return {}
+    load = load._replace(requests=load.requests * SCALES[kind])
+    with cluster(kind, load.members, options.daymark) as running:
+        if load.before:
+            writer = [options.daymark, "bench", *load.before.split(), "--endpoints", running.leader.address()]
+            run_bounded(in_order(Priority.BUSY_CLIENT, writer))
+        window(options, load, running)
+        readings = [Reading.of(running)]
+        for _ in range(WINDOWS):
+            window(options, load, running)
+            readings.append(Reading.of(running))
+        # Timers work by the second, not by the request, so their share is taken out. Of the instructions it is too
+        # small to matter.
+        rates = {} if kind is SimulatedMember else idle_rates(running)
+    windows = [after.since(before) for before, after in itertools.pairwise(readings)]
+    costs = {}
+    for name in names:
+        total = statistics.median(each.counts[name] - rates.get(name, 0) * each.seconds for each in windows)
+        if total <= 0:
+            sys.exit(f"no {name} were counted for {load.about}")
+        costs[name] = float(f"{total / load.requests:.4g}")
+    return costs
+
+
+def compare(recorded: Mapping[str, Mapping[str, float]], load: str, costs: Mapping[str, float]) -> list[str]:
+    """Prints the counts of a load beside the recorded ones. Returns those that are too high or not recorded."""
+    failed = []
+    for name, now in costs.items():
+        before = recorded.get(load, {}).get(name)
+        if before is None:
+            print(f"{load:16} {name:13} {'not recorded':>12} -> {now:10.10g}", flush=True)
+        else:
+            print(f"{load:16} {name:13} {before:12.10g} -> {now:10.10g} {now / before - 1:+8.1%}", flush=True)
+        if before is None or now > before * (1 + TOLERANCE):
+            failed.append(f"{name} of {load}")
+    return failed
+
+
+def parse_arguments() -> argparse.Namespace:
+    loads = "".join(f"\n  {name:16} {load.about}" for name, load in LOADS.items())
+    parser = argparse.ArgumentParser(description=__doc__, epilog=f"Without LOAD, all of these run:{loads}",
+                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
+    parser.add_argument("--benchmark", metavar="FILE", default=f"{TOOLS}/benchmark-3.7.1/benchmark",
+                        help="etcd's load generator")
+    parser.add_argument("--record", action="store_true", help="write the new counts into scripts/guard.json")
+    parser.add_argument("loads", nargs="*", metavar="LOAD")
+    options = parser.parse_args()
+    options.loads = options.loads or list(LOADS)
+    if unknown := set(options.loads) - set(LOADS):
+        parser.error(f"unknown loads: {', '.join(sorted(unknown))}")
+    if not shutil.which("valgrind"):
+        parser.error("needs valgrind: apt-get install valgrind")
+    if subprocess.run(in_order(max(Priority), ["true"]), check=False).returncode != 0:
+        parser.error(f"needs real-time scheduling: run it as root, or with a `ulimit -r` of {max(Priority).value}")
+    return options
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--daymark", default=default_daymark())
-    parser.add_argument("--record", action="store_true")
-    options = parser.parse_args()
-    if not shutil.which("valgrind"):
-        parser.error("needs valgrind: apt-get install valgrind")
+    options = parse_arguments()
     clean_up_at_sigterm()
-    with tempfile.TemporaryDirectory(prefix="daymark-guard-") as root:
-        counts = count(options, root)
+    if any(LOADS[name].is_full for name in options.loads) and not os.path.exists(options.benchmark):
+        subprocess.run([INSTALL, "measuring"], check=True)
+    recorded: Costs = json.loads(RECORD.read_text())
+    counted: Costs = {}
+    failed = []
+    for name in options.loads:
+        counted[name] = {}
+        for kind in COUNTERS:
+            counted[name] |= measure(options, LOADS[name], kind)
+        failed += compare(recorded, name, counted[name])
     if options.record:
-        RECORD.write_text(json.dumps(counts, indent=1) + "\n")
-    recorded = json.loads(RECORD.read_text())
-    for name, now in counts.items():
-        print(f"{name:16} {recorded[name]:10} -> {now:10} {now / recorded[name] - 1:+8.1%}")
-    grown = [name for name, now in counts.items() if now > recorded[name] * (1 + TOLERANCE)]
-    if grown:
-        sys.exit(f"{', '.join(grown)}: more instructions than recorded. If that is intended, record them with --record.")
+        known = recorded | counted
+        RECORD.write_text(json.dumps({name: known[name] for name in LOADS if name in known}, indent=1) + "\n")
+    elif failed:
+        sys.exit(f"More than recorded: {', '.join(failed)}. If that is intended, record the counts with --record.")
 
 
 if __name__ == "__main__":

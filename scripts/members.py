@@ -79,6 +79,10 @@ class Server:
     def peer_url(self) -> str:
         return f"{self.scheme}://127.0.0.1:{self.peer}"
 
+    def advertised_peer_url(self) -> str:
+        """Where the other members reach it."""
+        return self.peer_url()
+
     def client_url(self) -> str:
         return f"{self.scheme}://{self.address()}"
 
@@ -99,7 +103,7 @@ class Server:
     def spawn(self, members: Iterable["Server"]) -> None:
         while self.keepers:
             self.keepers.pop().close()
-        self.cluster = ",".join(f"{member.name}={member.peer_url()}" for member in members)
+        self.cluster = ",".join(f"{member.name}={member.advertised_peer_url()}" for member in members)
         self.log = open(self.dir + ".log", "ab")  # noqa: SIM115 -- stop() closes it
         self.process = subprocess.Popen(self.command(), stdout=self.log, stderr=self.log, stdin=subprocess.DEVNULL)
 
@@ -107,7 +111,7 @@ class Server:
         client = self.client_url()
         return [self.binary, "--name", self.name, "--data-dir", self.dir, "--listen-client-urls", client,
                 "--advertise-client-urls", client, "--listen-peer-urls", self.peer_url(),
-                "--initial-advertise-peer-urls", self.peer_url(), "--initial-cluster", self.cluster,
+                "--initial-advertise-peer-urls", self.advertised_peer_url(), "--initial-cluster", self.cluster,
                 "--quota-backend-bytes", str(self.quota_bytes), *self.flags]
 
     def running(self) -> subprocess.Popen[bytes]:
@@ -148,6 +152,9 @@ class Server:
         if self.log:
             self.log.close()
             self.log = None
+
+    def kill(self) -> None:
+        self.stop(signal.SIGKILL)
 
     def remove(self) -> None:
         self.stop()

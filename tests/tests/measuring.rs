@@ -133,3 +133,17 @@ fn a_script_that_is_terminated_leaves_nothing_behind() {
         assert_empty(name, dir.path());
     }
 }
+
+#[test]
+fn the_guard_fails_above_five_percent_and_without_a_record() {
+    let program = "import guard
+recorded = {'put': {'less': 100, 'within': 100, 'above': 100}}
+print(guard.compare(recorded, 'put', {'less': 50, 'within': 104.9, 'above': 105.1, 'new': 1}))
+print(guard.compare(recorded, 'read', {'less': 50}))";
+    let scripts = daymark_tests::package().parent().expect("the workspace").join("scripts");
+    let ended = Command::new("python3").args(["-B", "-c", program]).current_dir(scripts).output().expect("python3");
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    let failed: Vec<_> = printed.lines().filter(|line| line.starts_with('[')).collect();
+    assert_eq!(failed, ["['above of put', 'new of put']", "['less of read']"], "{printed}");
+}
