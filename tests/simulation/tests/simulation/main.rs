@@ -61,7 +61,7 @@ fn clusters_keep_their_promises_whatever_happens() {
             match run(*seed, "") {
                 Ok(told) => println!("{told}"),
                 Err(told) => {
-                    let repeat = "./test.sh -p daymark-simulation -- --nocapture clusters";
+                    let repeat = "./test.sh -p daymark-simulation clusters --no-capture";
                     println!("{told}\nseed {seed} has failed; to repeat it:\nDAYMARK_SIM_SEED={seed} {repeat}");
                     wrong.lock().expect("no holder panics").push(*seed);
                 }
