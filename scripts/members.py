@@ -41,7 +41,7 @@ def free_port() -> tuple[int, socket.socket]:
     """A port below the range of outgoing connections, so that a member finds it free again after a restart, and a socket that
     reserves it until the member starts."""
     while True:
-        port, keeper = random.randrange(20_000, 30_000), socket.socket()
+        port, keeper = random.randrange(14_000, 22_000), socket.socket()
         try:
             keeper.bind(("127.0.0.1", port))
             return port, keeper

@@ -50,13 +50,13 @@ export async function eventually(check) {
   }
 }
 
-// The range of `tests/src/ports.rs`, below the ports of outgoing connections.
-const FIRST_PORT = 22_100 + 3_333 * Number(process.env.DAYMARK_PORTS_THIRD ?? 0);
-let offset = Math.floor(Math.random() * 3_333);
+// Below the ranges of `scripts/members.py` and `tests/src/ports.rs`, and so below the ports of outgoing connections.
+const FIRST_PORT = 11_000 + 1_000 * Number(process.env.DAYMARK_PORTS_THIRD ?? 0);
+let offset = Math.floor(Math.random() * 1_000);
 
 export async function freePort() {
   for (;;) {
-    const port = FIRST_PORT + (offset++ % 3_333);
+    const port = FIRST_PORT + (offset++ % 1_000);
     const socket = connect(port, '127.0.0.1');
     const isTaken = await once(socket, 'connect').then(
       () => true,

@@ -1,38 +1,50 @@
 //! TCP ports for servers under test. Below the range that the kernel hands out for outgoing connections, so that a
 //! server finds its port free again after a restart.
+//!
+//! Tests run in several processes at once. So a process claims a block of ports before it hands out one of them. The
+//! claim is a UDP socket on the block's first port: the kernel gives it to one process only, until that process ends.
 
 use std::{
-    net::{Ipv4Addr, TcpStream},
-    sync::{
-        OnceLock,
-        atomic::{AtomicU32, Ordering},
-    },
+    net::{Ipv4Addr, TcpStream, UdpSocket},
+    ops::Range,
+    sync::{Mutex, PoisonError},
 };
 
-/// Above the ports that the recorded cluster of `tests/released.rs` has.
-const FIRST: u32 = 22_100;
-const COUNT: u32 = 10_000;
+/// Above the ports that the recorded clusters of `tests/released.rs` have. `scripts/members.py` and
+/// `tests/operator/members.mjs` have ranges of their own below those.
+const FIRST: u16 = 25_100;
+const COUNT: u16 = 7_000;
+/// Ports of one claim, which takes a file descriptor.
+const BLOCK: u16 = 20;
 
-/// A port on which nobody listens, never handed out twice by this process.
+/// A port on which nobody listens. It is handed out once, to no other process, as long as this process lives.
 pub fn free() -> u16 {
-    static START: OnceLock<u32> = OnceLock::new();
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    let start = *START.get_or_init(|| rand::random_range(0..COUNT));
-    for _ in 0..COUNT {
-        let offset = (start + TAKEN.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        let port = u16::try_from(FIRST + offset).expect("the range ends below 65536");
+    static CLAIMS: Mutex<(Vec<UdpSocket>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
+    let (claims, unused) = &mut *CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+    loop {
         // Asked by connecting, not by listening there: a process that another test starts in that moment has every open
         // socket until it runs its own program, and the port would be taken.
-        if TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
+        if let Some(port) = unused.find(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err()) {
             return port;
         }
+        let (claim, first) = claim_block();
+        claims.push(claim);
+        *unused = first..first + BLOCK;
     }
-    panic!("no free port between {FIRST} and {}", FIRST + COUNT);
+}
+
+/// Claims a block that nobody has. Returns the claim and the block's first port.
+fn claim_block() -> (UdpSocket, u16) {
+    let blocks = COUNT / BLOCK;
+    let start = rand::random_range(0..blocks);
+    let claim = |first| Some((UdpSocket::bind((Ipv4Addr::LOCALHOST, first)).ok()?, first));
+    let found = (0..blocks).find_map(|step| claim(FIRST + (start + step) % blocks * BLOCK));
+    found.unwrap_or_else(|| panic!("no free port between {FIRST} and {}", FIRST + COUNT))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{net::TcpListener, process::Command, thread};
+    use std::{collections::HashSet, net::TcpListener, process::Command, thread};
 
     use super::*;
 
@@ -43,12 +55,22 @@ mod tests {
                 assert!(Command::new("true").status().expect("it runs").success());
             }
         });
-        while !starter.is_finished() {
+        // Not more, because each port stays claimed, and other tests need some too.
+        for _ in (0..1000).take_while(|_| !starter.is_finished()) {
             let port = free();
             if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
                 panic!("port {port}: {error}");
             }
         }
         starter.join().expect("no panic");
+    }
+
+    /// Another process claims its blocks in the same way.
+    #[test]
+    fn no_port_is_handed_out_twice_or_from_a_block_that_another_has_claimed() {
+        let others: Vec<_> = (0..20).map(|_| claim_block()).collect();
+        let ports: HashSet<_> = (0..400).map(|_| free()).collect();
+        assert_eq!(ports.len(), 400);
+        assert!(others.iter().flat_map(|(_, first)| *first..first + BLOCK).all(|port| !ports.contains(&port)));
     }
 }

@@ -1,24 +1,20 @@
 //! What a crowd costs everybody else: one user's writes go on at a steady pace, and while a crowd does something dear
 //! they may take three times as long as before, or a few ticks of the scheduler longer. Idle windows and crowded ones
 //! alternate in one run, with the same writers, and the quietest ones are compared, if need be in several runs: what
-//! else the machine does must not decide.
+//! else the machine does must not decide. `.config/nextest.toml` runs each of these tests alone.
 
 mod handshakes;
 mod logins;
 mod threads;
 mod writes;
 
-use std::{
-    fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use daymark_client::config::Tls;
 use daymark_tests::{
     pki::Authority,
     process::{Dialect, Program, Server},
-    setting,
+    retry, setting,
     wire::runtime,
 };
 
@@ -40,64 +36,40 @@ const MEMORY_KEPT_MAX: u64 = 16 << 20;
 const WRITE_BYTES: u64 = 1 << 10;
 /// A login that is right is not held up longer than this.
 const OTHER_LOGIN_MAX: Duration = Duration::from_secs(5);
-/// Runs of which one must be good.
-const TRIES: usize = 3;
-
-/// Times are taken here: one test at a time.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Looks once more when something seems wrong: what else a machine does may make any crowd look dear for a while, what
-/// the server does wrong shows each time.
-fn assert_good_once<T: fmt::Display>(run: impl Fn() -> T, wrong_with: impl Fn(&T) -> Option<&'static str>) {
-    let mut complaints = Vec::new();
-    for _ in 0..TRIES {
-        let seen = run();
-        println!("{seen}");
-        match wrong_with(&seen) {
-            None => return,
-            Some(what) => complaints.push(format!("{what}: {seen}")),
-        }
-    }
-    panic!("each time something is wrong:\n{}", complaints.join("\n"));
-}
 
 /// `DAYMARK_FLOOD_LOGINS` wrong passwords, a thousand at a time.
 #[test]
 fn a_flood_of_wrong_passwords_hurts_nobody_else() {
-    let _alone = alone();
     let size = logins::Size { attempts: setting("DAYMARK_FLOOD_LOGINS", 10_000), at_a_time: 1000 };
     let program = Program::daymark();
-    let run = || {
+    retry::timing("a_flood_of_wrong_passwords_hurts_nobody_else", || {
         // Passwords at their real price, writes synced.
         let server = Server::start(&program, &[]);
         let seen = runtime().block_on(logins::flood(&server, size));
+        println!("{seen}");
         assert_eq!(seen.wrong_password + seen.too_many, size.attempts, "{seen}");
         assert!(seen.wrong_password > 0, "{seen}");
-        seen
-    };
-    assert_good_once(run, |seen| if program.dialect == Dialect::Daymark { wrong_with_flood(seen) } else { None });
+        if program.dialect == Dialect::Daymark { judge_flood(&seen) } else { Ok(()) }
+    });
 }
 
-fn wrong_with_flood(seen: &logins::Seen) -> Option<&'static str> {
+/// Returns what took too long, and panics if anything else is wrong.
+fn judge_flood(seen: &logins::Seen) -> Result<(), String> {
     let [before, most, after] = seen.memory;
     let kept_max = MEMORY_KEPT_MAX + seen.writes.count * WRITE_BYTES;
+    assert!(most < before + MEMORY_MAX, "memory grew: {seen}");
+    assert!(after < before + kept_max, "memory is kept: {seen}");
+    assert_eq!(seen.others_refused, 0, "another user finds no room: {seen}");
     let rules = [
         (seen.writes.ratio() <= RATIO_MAX || seen.writes.delay() <= SCHEDULER_DELAY_MAX, "writes suffer"),
-        (most < before + MEMORY_MAX, "memory grew"),
-        (after < before + kept_max, "memory is kept"),
-        (seen.others_refused == 0, "another user finds no room"),
         (seen.other_logins > 0 && seen.other_login < OTHER_LOGIN_MAX, "another user is held up"),
     ];
-    rules.into_iter().find_map(|(holds, broken)| (!holds).then_some(broken))
+    rules.into_iter().try_for_each(|(holds, broken)| if holds { Ok(()) } else { Err(format!("{broken}: {seen}")) })
 }
 
 /// More than may be within their handshakes, and more than the system queues.
 #[test]
 fn all_clients_of_a_member_may_connect_at_once() {
-    let _alone = alone();
     let authority = Authority::new();
     authority.issue("server", "server");
     let (certificate, key) = (authority.file("server.pem"), authority.file("server.key"));
@@ -109,16 +81,15 @@ fn all_clients_of_a_member_may_connect_at_once() {
 /// A thousand at a time, again and again.
 #[test]
 fn a_storm_of_handshakes_starves_nobody() {
-    let _alone = alone();
     let authority = Authority::new();
     authority.issue("server", "server");
     let (certificate, key) = (authority.file("server.pem"), authority.file("server.key"));
     let tls = Tls { cacert: Some(authority.path("ca.pem")), ..Tls::default() };
-    let run = || {
+    retry::timing("a_storm_of_handshakes_starves_nobody", || {
         let server = Server::start_secure_too(&Program::daymark(), &["--cert-file", &certificate, "--key-file", &key]);
         let seen = runtime().block_on(handshakes::storm(&server, tls.clone(), 1000));
+        println!("{seen}");
         assert!(seen.done >= 1000, "no storm: {seen}");
-        seen
-    };
-    assert_good_once(run, |seen| (seen.writes.ratio() > STORM_RATIO_MAX).then_some("writes suffer"));
+        if seen.writes.ratio() > STORM_RATIO_MAX { Err(format!("writes suffer: {seen}")) } else { Ok(()) }
+    });
 }

@@ -5,7 +5,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Arc, Mutex, PoisonError, Weak},
 };
 
 use daymark_tests::{process::Program, skip};
@@ -39,21 +38,30 @@ fn has(test: &str, programs: &[&str]) -> bool {
     missing.inspect(|program| skip::missing_tool(test, program, REMEDY)).is_none()
 }
 
-/// One release for all tests that run at the same time.
-fn release(test: &str) -> Option<Arc<TempDir>> {
-    static SHARED: Mutex<Weak<TempDir>> = Mutex::new(Weak::new());
+/// The files of a release. Under `test.sh` the first test makes them in `DAYMARK_SHARED_DIR`, and each gets a copy.
+fn release(test: &str) -> Option<TempDir> {
     if !has(test, &["dpkg-shlibdeps"]) {
         return None;
     }
-    let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-    let release = shared.upgrade().unwrap_or_else(|| {
-        let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("a directory");
+    let make = || {
         let mut script = Command::new(checkout().join("scripts/release"));
         output(script.arg("--program").arg(Program::daymark().binary).arg("--out").arg(out.path()));
-        Arc::new(out)
-    });
-    *shared = Arc::downgrade(&release);
-    Some(release)
+    };
+    let Some(shared) = std::env::var_os("DAYMARK_SHARED_DIR").map(PathBuf::from) else {
+        make();
+        return Some(out);
+    };
+    let copy = |from: &Path, to: &Path| output(Command::new("cp").arg("-aT").args([from, to]));
+    let (lock, made) = (fs::File::create(shared.join("release.lock")).expect("a file"), shared.join("release"));
+    lock.lock().expect("a lock");
+    if made.exists() {
+        copy(&made, out.path());
+    } else {
+        make();
+        copy(out.path(), &made);
+    }
+    Some(out)
 }
 
 /// Whether the checks of `tests/packaging` can run here; says so if not.
