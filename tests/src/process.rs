@@ -89,6 +89,23 @@ fn beside_the_tests() -> PathBuf {
     test.ancestors().nth(2).expect("test binaries are two levels below the profile's directory").join("daymark")
 }
 
+/// A child process, which is killed when this is dropped.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Sends it a signal.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).expect("the process exists");
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// What one start ended in, when it ended by itself.
 #[derive(Debug)]
 pub struct Ended {
@@ -436,7 +453,7 @@ pub fn http_get(port: u16, path: &str) -> io::Result<(u16, String)> {
     Ok((status.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
 }
 
-fn is_healthy(port: u16) -> bool {
+pub(crate) fn is_healthy(port: u16) -> bool {
     matches!(http_get(port, "/health"), Ok((200, _)))
 }
 

@@ -359,9 +359,9 @@ fn without_a_quorum_nothing_is_promised() {
     assert_eq!(status[0].1["errors"][0], "etcdserver: no leader", "{status:?}");
     let stale = cluster.ctl(&ctl, &[left], "get k --consistency=s --print-value-only");
     assert_eq!(stale.stdout.trim(), "v");
-    let read = cluster.ctl_once(&ctl, &[left], "get k --command-timeout=2s");
+    let read = cluster.ctl(&ctl, &[left], "get k --command-timeout=2s");
     assert_ne!(read.code, Some(0), "{}", read.stdout);
-    let put = cluster.ctl_once(&ctl, &[left], "put k w --command-timeout=2s");
+    let put = cluster.ctl(&ctl, &[left], "put k w --command-timeout=2s");
     assert_ne!(put.code, Some(0), "{}", put.stdout);
     let add = cluster.ctl(&ctl, &[left], "member add x --peer-urls=http://127.0.0.1:1");
     assert!(add.stderr.contains("etcdserver: unhealthy cluster"), "{}", add.stderr);
@@ -848,7 +848,7 @@ fn a_joiner_that_is_started_again_without_its_flags_founds_no_cluster() {
     cluster.forget_founding(number);
     cluster.spawn(number);
     wait_start(&cluster, number, 2);
-    let put = cluster.ctl_once(&ctl, &[number], "put k v --command-timeout=3s");
+    let put = cluster.ctl(&ctl, &[number], "put k v --command-timeout=3s");
     assert!(put.code != Some(0) && !cluster.is_healthy(number), "it serves a store of its own: {}", put.stdout);
 }
 

@@ -8,7 +8,8 @@ use rustix::process::Signal;
 use super::fleet::{Fleet, Outcome, daymark};
 
 fn check(fleet: &Fleet, more: &[&str], variables: &[(&str, &str)]) -> Outcome {
-    let flags = fleet.nodes[0].flags.iter().map(String::as_str);
+    let flags = fleet.flags(0);
+    let flags = flags.iter().map(String::as_str);
     let outcome =
         daymark(&["check"].into_iter().chain(flags).chain(more.iter().copied()).collect::<Vec<_>>(), variables);
     println!("{}", outcome.stdout.lines().filter(|line| !line.contains(" default")).collect::<Vec<_>>().join("\n"));
@@ -29,16 +30,16 @@ fn check_tells_each_value_and_its_source() {
         "The member would start.",
     ];
     check(&fleet, &["-backend-batch-limit", "5"], &variables).expect(0, &all);
-    assert_eq!(fs::read_dir(fleet.home.path()).expect("a directory").count(), 0, "it has written something");
+    assert_eq!(fs::read_dir(fleet.home()).expect("a directory").count(), 0, "it has written something");
     assert_eq!(check(&fleet, &["-w", "json"], &[]).json()["ok"], true);
     check(&fleet, &["--nonsense"], &[]).expect(1, &["not defined: -nonsense"]);
     check(&fleet, &["--name=b"], &[]).expect(1, &["FAILED"]);
 
-    let file = fleet.home.path().join("member.yaml");
-    let node = &fleet.nodes[0];
+    let file = fleet.home().join("member.yaml");
+    let node = &fleet[0];
     let settings = format!(
         "name: of-file\ndata-dir: {}\nlisten-client-urls: {1}\nadvertise-client-urls: {1}\nlisten-peer-urls: {2}\n",
-        fleet.home.path().join("data").display(),
+        fleet.home().join("data").display(),
         node.client,
         node.peer
     );
@@ -51,10 +52,10 @@ fn check_tells_each_value_and_its_source() {
 #[test]
 fn check_prints_no_password() {
     let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
-    fleet.nodes[0].flags.pop();
-    let endpoints = format!("--discovery-endpoints={}", fleet.nodes[0].client);
+    fleet.forget_founding(0);
+    let endpoints = format!("--discovery-endpoints={}", fleet[0].client);
     let discovery = ["--discovery-token=t", &endpoints];
-    let file = fleet.home.path().join("member.yaml");
+    let file = fleet.home().join("member.yaml");
     fs::write(&file, "discovery-config:\n  client:\n    auth:\n      password: 8675309\n").expect("a file");
     for (more, code, words) in [
         (&["--discovery-user=u:8675309"][..], 0, "u:(hidden)"),
@@ -80,7 +81,7 @@ fn check_finds_what_keeps_a_member_from_serving() {
     check(&fleet, &old, &[]).expect(1, &["has expired", "old.pem"]);
     check(&fleet, &["--data-dir", &authority.file("ca.pem/data")], &[]).expect(1, &["ca.pem is no directory"]);
     check(&fleet, &["--log-outputs", &authority.file("none/log")], &[]).expect(1, &["--log-outputs"]);
-    check(&fleet, &["--listen-metrics-urls", &fleet.nodes[0].peer, "--for-restart"], &[]).expect(1, &["in use"]);
+    check(&fleet, &["--listen-metrics-urls", &fleet[0].peer, "--for-restart"], &[]).expect(1, &["in use"]);
 
     fleet = fleet.started();
     check(&fleet, &[], &[]).expect(1, &["a running member uses", "Address already in use"]);

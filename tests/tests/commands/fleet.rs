@@ -1,42 +1,28 @@
 //! Members whose flags a test can change one by one, and calls of the commands.
 
 use std::{
-    fs::{self, File},
-    path::PathBuf,
-    process::{Child, Command, Stdio},
+    ops::{Deref, DerefMut},
+    process::{Command, Stdio},
     thread::sleep,
     time::{Duration, Instant},
 };
 
 use daymark_client::{Client, Config};
 use daymark_tests::{
+    cluster::{Members, free_url},
     pki::Authority,
-    ports,
     process::{Program, clear_settings},
 };
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tempfile::TempDir;
 
 const DEADLINE: Duration = Duration::from_secs(90);
 
 /// The members `a`, `b` and so on of one cluster. They are killed when this is dropped.
 pub struct Fleet {
-    pub nodes: Vec<Node>,
+    members: Members,
     /// The flags of the connection for [`Fleet::ask`].
     pub connection: Vec<String>,
-    pub home: TempDir,
-    program: Program,
     scheme: &'static str,
-}
-
-pub struct Node {
-    pub name: String,
-    pub client: String,
-    pub peer: String,
-    /// Of two flags with one name, the later one counts.
-    pub flags: Vec<String>,
-    child: Option<Child>,
 }
 
 /// How a command has ended.
@@ -86,35 +72,25 @@ pub fn daymark(arguments: &[&str], variables: &[(&str, &str)]) -> Outcome {
 impl Fleet {
     /// Members that do not run yet.
     pub fn plan(program: &Program, size: usize, scheme: &'static str) -> Self {
-        let home = tempfile::Builder::new().prefix("daymark-commands-").tempdir().expect("a directory");
-        let mut fleet = Self { nodes: Vec::new(), connection: Vec::new(), home, program: program.clone(), scheme };
+        let members = Members::new(program, &["--bcrypt-cost=4"]);
+        let mut fleet = Self { members, connection: Vec::new(), scheme };
         (0..size).for_each(|_| fleet.plan_one());
-        let founders: Vec<_> = fleet.nodes.iter().map(|node| format!("{}={}", node.name, node.peer)).collect();
-        fleet.give_all(&format!("--initial-cluster={}", founders.join(",")));
+        fleet.found();
         fleet
     }
 
     /// One more member, without `--initial-cluster`.
     pub fn plan_one(&mut self) {
-        let name = char::from(b'a' + self.nodes.len() as u8).to_string();
-        let [client, peer] = [(); 2].map(|()| format!("{}://127.0.0.1:{}", self.scheme, ports::free()));
-        let flags = vec![
-            format!("--name={name}"),
-            format!("--data-dir={}", self.home.path().join(&name).display()),
-            format!("--listen-client-urls={client}"),
-            format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-            "--bcrypt-cost=4".into(),
-        ];
-        self.nodes.push(Node { name, client, peer, flags, child: None });
+        let name = char::from(b'a' + self.size() as u8).to_string();
+        self.members.add(&name, free_url(self.scheme), free_url(self.scheme));
     }
 
     /// Members with certificates for clients and peers, which do not run yet. The files are `a.pem`, `a-peer.pem` and
     /// so on.
     pub fn plan_secure(program: &Program, size: usize, authority: &Authority) -> Self {
         let mut fleet = Self::plan(program, size, "https");
-        for node in &mut fleet.nodes {
+        for place in 0..size {
+            let node = &mut fleet[place];
             for (side, file) in [("", node.name.clone()), ("peer-", format!("{}-peer", node.name))] {
                 authority.issue(&file, &node.name);
                 node.flags.extend([
@@ -136,48 +112,23 @@ impl Fleet {
     }
 
     pub fn started(mut self) -> Self {
-        (0..self.nodes.len()).for_each(|place| self.start(place));
+        (0..self.size()).for_each(|place| self.spawn(place));
         self.wait_healthy();
         self
     }
 
     pub fn wait_healthy(&self) {
-        (0..self.nodes.len()).for_each(|place| drop(self.until(place, "health", |health| health.code == Some(0))));
+        (0..self.size()).for_each(|place| drop(self.until(place, "health", |health| health.code == Some(0))));
     }
 
     pub fn give_all(&mut self, flag: &str) {
-        self.nodes.iter_mut().for_each(|node| node.flags.push(flag.to_owned()));
-    }
-
-    pub fn start(&mut self, place: usize) {
-        let log = File::options().create(true).append(true).open(self.log_path(place)).expect("a log");
-        let mut command = self.program.command();
-        clear_settings(&mut command);
-        let child = command.args(&self.nodes[place].flags).stdin(Stdio::null()).stderr(log).spawn().expect("it starts");
-        assert!(self.nodes[place].child.replace(child).is_none(), "it ran already");
-    }
-
-    pub fn signal(&self, place: usize, signal: Signal) {
-        kill_process(Pid::from_child(self.nodes[place].child.as_ref().expect("it runs")), signal).expect("it is there");
-    }
-
-    pub fn stop(&mut self, place: usize, signal: Signal) {
-        self.signal(place, signal);
-        self.nodes[place].child.take().expect("it runs").wait().expect("it ends");
-    }
-
-    fn log_path(&self, place: usize) -> PathBuf {
-        self.home.path().join(format!("{}.log", self.nodes[place].name))
-    }
-
-    pub fn log(&self, place: usize) -> String {
-        fs::read_to_string(self.log_path(place)).unwrap_or_default()
+        self.extra.push(flag.to_owned());
     }
 
     /// The arguments of a command at one member. The words of `line` are separated by spaces.
     pub fn arguments<'a>(&'a self, place: usize, line: &'a str) -> Vec<&'a str> {
         let connection = self.connection.iter().map(String::as_str);
-        ["--endpoints", &self.nodes[place].client].into_iter().chain(connection).chain(line.split(' ')).collect()
+        ["--endpoints", &self[place].client].into_iter().chain(connection).chain(line.split(' ')).collect()
     }
 
     /// Runs a command at one member.
@@ -202,19 +153,19 @@ impl Fleet {
     /// Repeats `daymark status` until it says these words, and prints its output.
     pub fn status_until(&self, place: usize, words: &str) -> Outcome {
         let status = self.until(place, "status", |status| status.says(words));
-        println!("$ daymark status --endpoints {}\n{}", self.nodes[place].client, status.stdout);
+        println!("$ daymark status --endpoints {}\n{}", self[place].client, status.stdout);
         status
     }
 
     /// The place of the leader.
     pub fn leader(&self) -> usize {
         let status = self.until(0, "status -w json", |status| status.json()["leader"].is_string()).json();
-        self.nodes.iter().position(|node| status["leader"] == *node.name).expect("one of them")
+        (0..self.size()).find(|place| status["leader"] == *self.name(*place)).expect("one of them")
     }
 
     /// A client of all members, without TLS and users.
     pub fn client(&self) -> Client {
-        Client::new(Config::new(self.nodes.iter().map(|node| &node.client))).expect("valid endpoints")
+        Client::new(Config::new((0..self.size()).map(|place| &self[place].client))).expect("valid endpoints")
     }
 
     /// Enables users: `root` with the password `secret`, and `guest` with `guest`.
@@ -229,12 +180,17 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        for mut child in self.nodes.iter_mut().filter_map(|node| node.child.take()) {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+impl Deref for Fleet {
+    type Target = Members;
+
+    fn deref(&self) -> &Members {
+        &self.members
+    }
+}
+
+impl DerefMut for Fleet {
+    fn deref_mut(&mut self) -> &mut Members {
+        &mut self.members
     }
 }
 

@@ -39,7 +39,7 @@ fn quota_is_found_and_cleared(program: &Program) {
 fn members_change_by_name(program: &Program) {
     let mut fleet = Fleet::plan(program, 1, "http").started();
     fleet.plan_one();
-    let peer = fleet.nodes[1].peer.clone();
+    let peer = fleet[1].peer.clone();
     fleet.ask(0, &format!("member add a --peer-urls {peer}")).expect(1, &["has a member a already"]);
     fleet.ask(0, "member add b --peer-urls nonsense").expect(2, &["--peer-urls"]);
     let added = fleet.ask(0, &format!("member add b --peer-urls {peer} --learner -w json")).expect(0, &[]).json();
@@ -50,9 +50,9 @@ fn members_change_by_name(program: &Program) {
 
     for (variable, value) in added["environment"].as_object().expect("settings") {
         let flag = variable["ETCD_".len()..].to_lowercase().replace('_', "-");
-        fleet.nodes[1].flags.push(format!("--{flag}={}", value.as_str().expect("a text")));
+        fleet[1].flags.push(format!("--{flag}={}", value.as_str().expect("a text")));
     }
-    fleet.start(1);
+    fleet.spawn(1);
     fleet.status_until(0, "learner ok").expect(0, &[]);
     fleet.ask(0, "member promote b").expect(0, &["Promoted b"]);
     fleet.ask(0, "member promote b").expect(1, &["voter already"]);
@@ -115,8 +115,8 @@ fn the_timeout_ends_commands_that_wait_for_a_member() {
 #[test]
 fn a_backup_writes_its_changes_after_the_timeout() {
     let fleet = Fleet::running(1);
-    let dir = fleet.home.path().join("backups");
-    let (place, endpoint) = (dir.to_str().expect("UTF-8"), fleet.nodes[0].client.as_str());
+    let dir = fleet.home().join("backups");
+    let (place, endpoint) = (dir.to_str().expect("UTF-8"), fleet[0].client.as_str());
     daymark(&["backup", "run", "--to", place, "--endpoints", endpoint, "--command-timeout=1ms"], &[])
         .expect(1, &["the 1ms of --command-timeout have passed"]);
     let names: Vec<_> =

@@ -12,13 +12,13 @@ use rustix::process::Signal;
 use super::fleet::{Fleet, Outcome, daymark, runtime};
 
 fn restart(fleet: &Fleet, command: &str, more: &[&str]) -> Outcome {
-    daymark(&[&["restart", "--endpoints", &fleet.nodes[0].client, "--command", command], more].concat(), &[])
+    daymark(&[&["restart", "--endpoints", &fleet[0].client, "--command", command], more].concat(), &[])
 }
 
 #[test]
 fn a_rolling_restart_loses_no_write() {
     let mut fleet = Fleet::running(3);
-    let (home, endpoint) = (fleet.home.path().to_owned(), fleet.nodes[0].client.clone());
+    let (home, endpoint) = (fleet.home().to_owned(), fleet[0].client.clone());
     let command = format!("echo {{host}} > {0}/new && mv {0}/new {0}/{{name}}.restart", home.display());
     let runtime = runtime();
     let client = runtime.block_on(async { fleet.client() });
@@ -43,7 +43,7 @@ fn a_rolling_restart_loses_no_write() {
         });
         while !restart.is_finished() {
             for place in 0..3 {
-                let file = home.join(format!("{}.restart", fleet.nodes[place].name));
+                let file = home.join(format!("{}.restart", fleet[place].name));
                 let Ok(host) = fs::read_to_string(&file) else { continue };
                 fs::remove_file(file).expect("it is there");
                 let status = fleet.ask(place, "status -w json").json();
@@ -51,7 +51,7 @@ fn a_rolling_restart_loses_no_write() {
                     status["members"].as_array().is_some_and(|all| all.iter().all(|one| one["state"] == "ok"));
                 order.push((place, host, all_serve, status["members"][place]["role"] == "follower"));
                 fleet.stop(place, Signal::TERM);
-                fleet.start(place);
+                fleet.spawn(place);
             }
             thread::sleep(Duration::from_millis(20));
         }
@@ -68,12 +68,12 @@ fn a_rolling_restart_loses_no_write() {
 #[test]
 fn a_restart_stops_before_it_does_harm() {
     let mut fleet = Fleet::running(3);
-    let trace = fleet.home.path().join("trace");
+    let trace = fleet.home().join("trace");
     let command = format!("echo {{name}} >> {}", trace.display());
     let runs = || fs::read_to_string(&trace).unwrap_or_default().lines().count();
 
     let plan = restart(&fleet, &command, &["--dry-run", "-w", "json"]).expect(0, &[]).json();
-    assert_eq!(plan["members"][2]["name"], *fleet.nodes[fleet.leader()].name, "the leader is the last");
+    assert_eq!(plan["members"][2]["name"], *fleet[fleet.leader()].name, "the leader is the last");
     restart(&fleet, "true", &[]).expect(1, &["must name the member"]);
     restart(&fleet, &command.replace("{name}", "{host}"), &[]).expect(1, &["several members have the command"]);
     assert_eq!(runs(), 0);
@@ -86,8 +86,8 @@ fn a_restart_stops_before_it_does_harm() {
     fleet.until(0, "status", |status| status.says("leader ok"));
     restart(&fleet, &command, &[]).expect(1, &["would lose the quorum", "bring back c first"]);
 
-    fleet.nodes[2].flags.push("--name=c;d".into());
-    fleet.start(2);
+    fleet[2].flags.push("--name=c;d".into());
+    fleet.spawn(2);
     fleet.wait_healthy();
     fleet.until(0, "member list", |list| list.says("c;d"));
     restart(&fleet, &command, &[]).expect(1, &["not safe in a shell command"]);
@@ -97,7 +97,7 @@ fn a_restart_stops_before_it_does_harm() {
 #[test]
 fn no_change_is_made_if_the_endpoints_are_of_two_clusters() {
     let fleets = [Fleet::running(1), Fleet::running(1)];
-    let endpoints = format!("--endpoints={},{}", fleets[0].nodes[0].client, fleets[1].nodes[0].client);
+    let endpoints = format!("--endpoints={},{}", fleets[0][0].client, fleets[1][0].client);
     for change in [&["member", "remove", "a"][..], &["compact"]] {
         super::fleet::daymark(&[change, &[&endpoints]].concat(), &[]).expect(1, &["are of different clusters"]);
     }

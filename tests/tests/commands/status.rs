@@ -33,7 +33,7 @@ fn only_problem(fleet: &Fleet, place: usize, kind: &str) {
 fn status_finds_a_full_disk() {
     let Some(disk) = LoopDisk::mount_or_skip("status_finds_a_full_disk", 768 << 20) else { return };
     let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");
-    fleet.nodes[1].flags.push(format!("--data-dir={}", disk.root().join("data").display()));
+    fleet[1].flags.push(format!("--data-dir={}", disk.root().join("data").display()));
     let fleet = fleet.started();
     fleet.ask(0, "status").expect(0, &["Warning: The disk of b is nearly full"]);
 
@@ -56,7 +56,7 @@ fn status_finds_expired_certificates() {
     fleet.ask(0, "status").expect(0, &["Warning: The peer certificate of b expires in 10 days", "--peer-cert-file"]);
     authority.issue("b-peer", "b");
     fleet.stop(1, Signal::KILL);
-    fleet.start(1);
+    fleet.spawn(1);
     fleet.wait_healthy();
 
     // The handshake with c fails, whether c is the endpoint or another member names it.
@@ -73,7 +73,7 @@ fn status_finds_expired_certificates() {
     // With this certificate c cannot reach its cluster, and so it serves no client.
     fleet.stop(2, Signal::KILL);
     authority.issue_expired("c-peer", "c");
-    fleet.start(2);
+    fleet.spawn(2);
     for place in [0, 2] {
         fleet.status_until(place, "The peer certificate of c has expired").expect(1, &["--peer-cert-file on c"]);
         fleet.status_until(place, "c runs, but is cut off from the leader");
@@ -97,21 +97,21 @@ fn status_finds_a_lost_quorum() {
     let all = ["It needs 2 of its 3 voters, and has 1", "Missing: b and c", "at least 1 of b and c"];
     fleet.status_until(0, "has no quorum").expect(1, &all);
     fleet.ask(0, "health").expect(1, &["no leader"]);
-    fleet.ask(0, "member list").expect(0, &[&fleet.nodes[2].peer]);
+    fleet.ask(0, "member list").expect(0, &[&fleet[2].peer]);
 
     // After a restart, the survivor does not serve clients at all.
     fleet.stop(0, Signal::KILL);
     fleet.ask(0, "status").expect(1, &["No member answers", "connection refused"]);
-    fleet.start(0);
+    fleet.spawn(0);
     fleet.status_until(0, "has no quorum").expect(1, &all);
 
     // Other clients get no byte until it serves, and then their answer.
-    let mut early = TcpStream::connect(fleet.nodes[0].client.trim_start_matches("http://")).expect("the port is bound");
+    let mut early = TcpStream::connect(fleet[0].client.trim_start_matches("http://")).expect("the port is bound");
     early.write_all(b"GET /version HTTP/1.0\r\n\r\n").expect("a request");
     fleet.ask(0, "status").expect(1, &["waiting"]);
     early.set_nonblocking(true).expect("a socket");
     assert_eq!(early.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
-    fleet.start(1);
+    fleet.spawn(1);
     let mut answer = String::new();
     early.set_nonblocking(false).and(early.set_read_timeout(Some(Duration::from_secs(90)))).expect("a socket");
     early.read_to_string(&mut answer).expect("an answer");
@@ -137,7 +137,7 @@ fn status_finds_a_lost_quorum_without_a_login() {
     fleet.connection.push("--user=root:secret".into());
     let status = fleet.status_until(0, "has no quorum").expect(1, &["Missing: b and c", "were not asked"]);
     assert!(!status.says("--force-new-cluster"), "b and c may still serve: {status:?}");
-    for url in [&fleet.nodes[1].peer, &fleet.nodes[1].client] {
+    for url in [&fleet[1].peer, &fleet[1].client] {
         assert!(!status.says(url), "only users may know the addresses: {status:?}");
     }
 }
@@ -160,7 +160,7 @@ fn status_finds_lagging_consumers() {
         .ask(0, "status --max-lag-time 1h")
         .expect(0, &["3 bookmarks; \"billing\" is furthest behind, by 40 revisions"]);
     let status = fleet.until(0, "status --max-lag-time 2s", |status| status.code == Some(1));
-    println!("$ daymark status --endpoints {} --max-lag-time 2s\n{}", fleet.nodes[0].client, status.stdout);
+    println!("$ daymark status --endpoints {} --max-lag-time 2s\n{}", fleet[0].client, status.stdout);
     assert!(
         !status.expect(1, &["bookmark \"billing\" lags by 40 revisions", "bookmark delete billing"]).says("mailer")
     );
@@ -172,7 +172,7 @@ fn status_finds_lagging_consumers() {
     let create = WatchCreateRequest { key: "large".into(), ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let _watch = runtime.block_on(async {
-        let endpoint = tonic::transport::Endpoint::from_shared(fleet.nodes[1].client.clone()).expect("a URL");
+        let endpoint = tonic::transport::Endpoint::from_shared(fleet[1].client.clone()).expect("a URL");
         let mut watch = WatchClient::new(endpoint.connect_lazy());
         let mut answers =
             watch.watch(stream::iter([request]).chain(stream::pending())).await.expect("a watch").into_inner();
@@ -186,19 +186,19 @@ fn status_finds_lagging_consumers() {
 #[test]
 fn status_finds_a_wrong_initial_cluster() {
     let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");
-    let [a, b, c] = [0, 1, 2].map(|place| fleet.nodes[place].peer.clone());
+    let [a, b, c] = [0, 1, 2].map(|place| fleet[place].peer.clone());
     // The test holds the mistyped address, so that no other program is called.
     let typo = std::net::TcpListener::bind(("127.0.0.1", ports::free())).expect("a free port");
     let wrong = format!("b=http://{}", typo.local_addr().expect("an address"));
-    fleet.nodes[2].flags.push(format!("--initial-cluster=a={a},{wrong},c={c}"));
-    fleet.start(2);
+    fleet[2].flags.push(format!("--initial-cluster=a={a},{wrong},c={c}"));
+    fleet.spawn(2);
     fleet.status_until(2, "has no quorum").expect(1, &["They have never served"]);
-    fleet.start(0);
-    fleet.start(1);
+    fleet.spawn(0);
+    fleet.spawn(1);
     let remedy = format!("--initial-cluster-state=existing --initial-cluster=a={a},b={b},c={c}");
     for place in [0, 2] {
         let status = fleet.until(place, "status", |status| status.says("Remedy: Stop c") && status.says(&wrong));
-        println!("$ daymark status --endpoints {}\n{}", fleet.nodes[place].client, status.stdout);
+        println!("$ daymark status --endpoints {}\n{}", fleet[place].client, status.stdout);
         status
             .clone()
             .expect(1, &["Wrong --initial-cluster", "remove its data directory", "--initial-cluster-state=existing"]);
@@ -209,23 +209,24 @@ fn status_finds_a_wrong_initial_cluster() {
     // Once the cluster runs, c refuses to start, and `check` says so before.
     let reset = |fleet: &mut Fleet| {
         fleet.stop(2, Signal::KILL);
-        fs::remove_dir_all(fleet.home.path().join("c")).expect("it is there");
+        fs::remove_dir_all(fleet.home().join("c")).expect("it is there");
     };
     reset(&mut fleet);
     fleet.status_until(0, "c has never joined").expect(1, &["wrong --initial-cluster", "daymark check"]);
-    let check: Vec<_> = ["check"].into_iter().chain(fleet.nodes[2].flags.iter().map(String::as_str)).collect();
+    let flags = fleet.flags(2);
+    let check: Vec<_> = ["check"].into_iter().chain(flags.iter().map(String::as_str)).collect();
     super::fleet::daymark(&check, &[]).expect(1, &["the cluster runs already", &wrong]);
 
     // A member that names only itself serves at once.
-    fleet.nodes[2].flags.push(format!("--initial-cluster=c={c}"));
-    fleet.start(2);
+    fleet[2].flags.push(format!("--initial-cluster=c={c}"));
+    fleet.spawn(2);
     fleet.status_until(0, "it serves as a cluster of its own").expect(1, &["Remedy: Stop c"]);
     fleet.status_until(2, "c is a cluster of its own").expect(1, &["Wrong --initial-cluster"]);
 
     // The remedy works.
     reset(&mut fleet);
-    fleet.nodes[2].flags.extend(remedy.split(' ').map(str::to_owned));
-    fleet.start(2);
+    fleet[2].flags.extend(remedy.split(' ').map(str::to_owned));
+    fleet.spawn(2);
     fleet.until(0, "status", |status| status.code == Some(0));
 }
 
@@ -233,7 +234,7 @@ fn status_finds_a_wrong_initial_cluster() {
 fn no_command_hangs_on_a_frozen_member() {
     let mut fleet = Fleet::running(3);
     let (leader, frozen) = (fleet.leader(), (fleet.leader() + 1) % 3);
-    let name = fleet.nodes[frozen].name.clone();
+    let name = fleet[frozen].name.clone();
     fleet.signal(frozen, Signal::STOP);
     fleet.connection.push("--command-timeout=1s".into());
     fleet.until(leader, "status", |status| status.says("leader ok")).expect(1, &[&format!("{name} does not answer")]);
@@ -252,11 +253,12 @@ fn no_command_hangs_on_a_frozen_member() {
             scope.spawn(move || fleet.ask(frozen, line).expect(1, &["answer"]));
         }
     });
-    fleet
-        .until(leader, "defrag --cluster", |defrag| defrag.stdout.matches("Defragmented").count() == 2)
-        .expect(1, &["Failed"]);
-    let both = format!("{},{}", fleet.nodes[frozen].client, fleet.nodes[leader].client);
-    super::fleet::daymark(&["member", "list"], &[("ETCDCTL_ENDPOINTS", &both)]).expect(0, &[&fleet.nodes[0].peer]);
+    // A second is too short for a defragmentation on a busy disk.
+    fleet.connection = vec!["--command-timeout=10s".into()];
+    let defrag = fleet.ask(leader, "defrag --cluster").expect(1, &["Failed"]);
+    assert_eq!(defrag.stdout.matches("Defragmented").count(), 2, "{defrag:?}");
+    let both = format!("{},{}", fleet[frozen].client, fleet[leader].client);
+    super::fleet::daymark(&["member", "list"], &[("ETCDCTL_ENDPOINTS", &both)]).expect(0, &[&fleet[0].peer]);
 }
 
 #[test]
@@ -284,9 +286,9 @@ fn status_reads_etcd_with_tls_and_users() {
 fn a_waiting_member_keeps_the_rules_of_its_port() {
     let mut fleet = Fleet::plan(&Program::daymark(), 2, "http");
     fleet.give_all("--host-whitelist=allowed.example");
-    fleet.start(0);
+    fleet.spawn(0);
     fleet.until(0, "status", |status| !status.says("refused"));
-    let address = fleet.nodes[0].client.trim_start_matches("http://").to_owned();
+    let address = fleet[0].client.trim_start_matches("http://").to_owned();
     let send = |path: &str, host: &str| {
         let mut stream = TcpStream::connect(&address).expect("it listens");
         stream.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
@@ -304,6 +306,6 @@ fn a_waiting_member_keeps_the_rules_of_its_port() {
     let mut page = String::new();
     send("/metrics?daymark-status", "allowed.example").read_to_string(&mut page).expect("it closes the connection");
     assert!(page.contains("daymark_member_serving 0"), "{page}");
-    fleet.start(1);
+    fleet.spawn(1);
     assert_eq!(status_line(half_closed), "HTTP/1.1 200");
 }
