@@ -36,11 +36,16 @@ RECORD = pathlib.Path(__file__).with_name("guard.json")
 INSTALL = pathlib.Path(__file__).with_name("install-test-tools.sh")
 TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
 TOLERANCE = 0.05
+# Counts that are shown but fail nothing. A page takes so long under valgrind that timers move its few calls by 4 %.
+NOT_GUARDED = {("page", "system_calls")}
 # A load runs this many times, after a first run that fills the caches. The median counts, so that it does not matter
 # into which window a rare piece of work falls, such as the growth of a table.
 WINDOWS = 3
 # How long the work of an idle cluster is counted.
 IDLE_SECONDS = 0.7
+# The share of that work that goes on under load. A busy thread serves its timers without a wake-up or a call of their
+# own. Measured by comparing runs on a whole core and on half of one.
+IDLE_SHARE = 0.5
 # Which kind of member gives which counts. Each kind runs a load on a cluster of its own.
 COUNTERS: dict[type[Member], list[str]] = {
     SimulatedMember: ["instructions", "copying"],
@@ -113,11 +118,11 @@ def window(options: argparse.Namespace, load: Load, running: Cluster) -> None:
 
 
 def idle_rates(running: Cluster) -> dict[str, float]:
-    """The counts for one second without requests."""
+    """What timers add to the counts in one second of a load, estimated from a time without requests."""
     before = Reading.of(running)
     time.sleep(IDLE_SECONDS)
     idle = Reading.of(running).since(before)
-    return {name: count / idle.seconds for name, count in idle.counts.items()}
+    return {name: IDLE_SHARE * count / idle.seconds for name, count in idle.counts.items()}
 
 
 def measure(options: argparse.Namespace, load: Load, kind: type[Member]) -> dict[str, float]:
@@ -153,11 +158,13 @@ def compare(recorded: Mapping[str, Mapping[str, float]], load: str, costs: Mappi
     failed = []
     for name, now in costs.items():
         before = recorded.get(load, {}).get(name)
+        is_guarded = (load, name) not in NOT_GUARDED
         if before is None:
             print(f"{load:16} {name:13} {'not recorded':>12} -> {now:10.10g}", flush=True)
         else:
-            print(f"{load:16} {name:13} {before:12.10g} -> {now:10.10g} {now / before - 1:+8.1%}", flush=True)
-        if before is None or now > before * (1 + TOLERANCE):
+            note = "" if is_guarded else "  not guarded"
+            print(f"{load:16} {name:13} {before:12.10g} -> {now:10.10g} {now / before - 1:+8.1%}{note}", flush=True)
+        if is_guarded and (before is None or now > before * (1 + TOLERANCE)):
             failed.append(f"{name} of {load}")
     return failed
 
