@@ -1,5 +1,5 @@
 //! Where the etcds are that answers are compared with, and the etcdctls that are run against them and Daymark.
-//! `test.sh` puts etcd 3.5.1 and, where Go is installed, 3.7.1 into cache directories; etcdctl 3.4 is Debian's package.
+//! `test.sh` puts etcd 3.5.1 and 3.7.1 into cache directories; etcdctl 3.4 is Debian's package.
 
 use std::{
     env,
@@ -14,10 +14,9 @@ use crate::{
 
 const REMEDY_OLD: &str =
     "run ./test.sh, which installs it, or set DAYMARK_ETCD_DIR to a directory with etcd and etcdctl 3.5.1";
-const REMEDY_NEW: &str = "install Go and run ./test.sh, which builds it";
+const REMEDY_NEW: &str = "run ./test.sh, which builds it";
 
-/// The etcd 3.7.1 that Daymark must not be told from, or nothing after saying that `test` is skipped. Without Go it
-/// cannot be there; with Go its absence is a failure on the gate.
+/// The etcd 3.7.1 that Daymark must not be told from, or nothing after saying that `test` is skipped.
 pub fn oracle_or_skip(test: &str) -> Option<Program> {
     let binary = tool("etcd");
     if binary.is_file() {
@@ -111,10 +110,5 @@ fn old_directory() -> PathBuf {
 }
 
 fn report_missing(test: &str, binary: &Path) {
-    let what = binary.display().to_string();
-    if go().is_some() {
-        skip::missing_tool(test, &what, REMEDY_NEW);
-    } else {
-        skip::unable(test, &format!("{what} is missing and there is no Go to build it with: {REMEDY_NEW}"));
-    }
+    skip::missing_tool(test, &binary.display().to_string(), REMEDY_NEW);
 }

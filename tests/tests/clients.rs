@@ -229,9 +229,6 @@ fn etcdctl_3_7_1() {
 #[test]
 fn go_clientv3() {
     let test = "go_clientv3";
-    if etcd::go().is_none() {
-        return skip::unable(test, "there is no Go to build it with");
-    }
     let command = vec![tool("client-go/checks")];
     client_passes(&Client { test, command, environment: Vec::new(), stages: GO, remedy: TEST_SH });
 }

@@ -23,9 +23,6 @@ fn a_control_plane_loses_nothing_with_members_of_its_store() {
     if env::var_os("DAYMARK_CONTROL_PLANE").is_none() {
         return skip::unable(test, "it takes half an hour to build: set DAYMARK_CONTROL_PLANE=1");
     }
-    if etcd::go().is_none() {
-        return skip::unable(test, "there is no Go to build it with");
-    }
     let program = etcd::tools_directory().join("control-plane/control-plane");
     if !program.exists() {
         return skip::missing_tool(test, &program.display().to_string(), "run ./test.sh, which installs it");

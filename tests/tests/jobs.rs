@@ -20,7 +20,7 @@ fn each_job_of_the_manual_works_as_written() {
     // -B: no compiled copies in the source tree.
     script.arg("-B").arg(package().join("jobs/run_jobs.py")).arg("--daymark").arg(Program::daymark().binary);
     // Without the released program, the job "Upgrade" replaces today's by itself.
-    let released = etcd::tools_directory().join("daymark-8353608/daymark");
+    let released = etcd::tools_directory().join("daymark-b8c4fd5/daymark");
     if released.is_file() {
         script.arg("--released").arg(released);
     } else {
