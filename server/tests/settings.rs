@@ -7,8 +7,10 @@ use daymark_server::config::table::{self, Flag, Handling};
 use daymark_server::config::{self, env::environment_name, file, flags};
 use daymark_tests::{changing::Cluster, process::Program};
 
-fn fixture(name: &str) -> String {
-    std::fs::read_to_string(format!("../tests/fixtures/released/{name}")).expect("a fixture")
+/// The file of this name from each release.
+fn fixtures(name: &str) -> [String; 2] {
+    let read = |release| std::fs::read_to_string(format!("../tests/fixtures/released/{release}/{name}"));
+    ["0.1.0", "0.2.0"].map(|release| read(release).expect("a fixture"))
 }
 
 /// Lines of a fixture, without comments.
@@ -24,7 +26,7 @@ fn configured(given: &flags::RawSettings, line: &str) -> String {
 
 #[test]
 fn flags_and_variables_of_the_released_state_are_taken() {
-    let recorded = fixture("flags.txt");
+    let recorded = fixtures("flags.txt").join("\n");
     for line in lines(&recorded) {
         let flags::Parsed::Start(given) =
             flags::parse(line.split_whitespace().map(str::to_owned)).unwrap_or_else(|why| panic!("{line}: {why:?}"))
@@ -44,9 +46,11 @@ fn flags_and_variables_of_the_released_state_are_taken() {
 
 #[test]
 fn configuration_files_of_the_released_state_are_taken() {
-    let (given, warnings) = file::parse(&fixture("config.yml")).expect("each value is one");
-    assert!(warnings.is_empty(), "{warnings:#?}");
-    configured(&given, "config.yml");
+    for recorded in fixtures("config.yml") {
+        let (given, warnings) = file::parse(&recorded).expect("each value is one");
+        assert!(warnings.is_empty(), "{warnings:#?}");
+        configured(&given, "config.yml");
+    }
 }
 
 /// A new flag fails here until the start logs it.

@@ -2,7 +2,9 @@
 //! metrics, routes, and programs that use the client library. `fixtures/released` holds what was recorded of it;
 //! `docs/testing.md` says how.
 
-mod client_library;
+pub mod bookmarks;
+mod client_0_1_0;
+mod client_0_2_0;
 pub mod contents;
 pub mod fixtures;
 
@@ -10,10 +12,11 @@ use std::{collections::BTreeSet, process::Command};
 
 use self::{
     contents::contents,
-    fixtures::{fixture, recorded_cluster, unpack},
+    fixtures::{FixedPorts, RELEASES, Release, V0_1_0, V0_2_0},
 };
 use daymark_client::{Client, Config, config::Tls};
 use daymark_tests::{
+    changing::eventually,
     pki::Authority,
     ports,
     process::{Program, Server, http_get},
@@ -64,8 +67,8 @@ fn data_directories_of_the_released_state_hold_the_same() {
     };
     let access = Config::new([&url]).with_tls(tls);
     for name in ["stopped", "killed"] {
-        let (_directory, data_dir) = unpack(name);
-        let expected = fixture(&format!("{name}.txt"));
+        let (_directory, data_dir) = V0_1_0.unpack(name);
+        let expected = V0_1_0.fixture(&format!("{name}.txt"));
         let mut server = Server::prepare(&Program::daymark(), &data_dir, &flags);
         server.listen_also(&url);
         server.restart();
@@ -79,62 +82,124 @@ fn data_directories_of_the_released_state_hold_the_same() {
         assert_holds(&access, &expected, &format!("{name}, at its third start"));
         assert_eq!(put(&access), 128, "{name}: it goes on behind the last revision");
         has_all_metrics(&server);
-        has_all_routes(&server);
     }
 }
 
 /// After use: those with labels appear with their first value.
 fn has_all_metrics(server: &Server) {
-    let (status, text) = http_get(server.client_port(), "/metrics").expect("answered");
-    assert_eq!(status, 200);
-    let there: BTreeSet<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
-    let fixture = fixture("metrics.txt");
-    let missing: Vec<_> = lines(&fixture).filter(|metric| !there.contains(metric)).collect();
+    let missing = missing_metrics(&V0_1_0, &[server.client_port()]);
     assert!(missing.is_empty(), "metrics that have gone or changed their type: {missing:#?}");
 }
 
+/// The metrics of a release that none of the members on these client ports has.
+fn missing_metrics(release: &Release, ports: &[u16]) -> Vec<String> {
+    let mut there = BTreeSet::new();
+    for port in ports {
+        let (status, text) = http_get(*port, "/metrics").expect("answered");
+        assert_eq!(status, 200);
+        there.extend(text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).map(str::to_owned));
+    }
+    lines(&release.fixture("metrics.txt")).filter(|metric| !there.contains(*metric)).map(str::to_owned).collect()
+}
+
+/// Some metrics need bookmarks, peers, a peer that does not answer, or a certificate.
+#[test]
+fn metrics_of_0_2_0_are_there() {
+    let reserved = FixedPorts::reserve();
+    let mut cluster = V0_2_0.cluster(&reserved, &Program::daymark(), &["--metrics=extensive"]);
+    cluster.start_all();
+    let access = Config::new([cluster.endpoint(0)]);
+    assert_holds(&access, &V0_2_0.fixture("cluster.txt"), "member 0");
+    put(&access);
+    cluster.terminate(2);
+    let secure = Server::start_secure_too(&Program::daymark(), &["--auto-tls"]);
+    let ports = [cluster.client_port(0), cluster.client_port(1), secure.client_port()];
+    // The members take a moment to miss the stopped one.
+    let mut told = Vec::new();
+    eventually("each metric is there with its type", || {
+        let missing = missing_metrics(&V0_2_0, &ports);
+        if missing != told {
+            println!("missing: {missing:?}");
+            told = missing;
+        }
+        told.is_empty()
+    });
+}
+
 /// Each is there for POST only, which a GET is told without having done anything.
-fn has_all_routes(server: &Server) {
-    for route in lines(&fixture("routes.txt")) {
-        let (status, answer) = http_get(server.client_port(), route).expect("answered");
-        assert_eq!((status, answer.contains("Method Not Allowed")), (501, true), "{route}: {answer}");
+#[test]
+fn routes_of_the_releases_are_there() {
+    let server = Server::start(&Program::daymark(), &[]);
+    for release in RELEASES {
+        for route in lines(&release.fixture("routes.txt")) {
+            let (status, answer) = http_get(server.client_port(), route).expect("answered");
+            assert_eq!((status, answer.contains("Method Not Allowed")), (501, true), "{route}: {answer}");
+        }
     }
 }
 
 #[test]
 fn a_snapshot_of_the_released_state_is_restored() {
-    let (directory, file) = unpack("cluster.db");
+    let (directory, file) = V0_1_0.unpack("cluster.db");
     let data_dir = directory.path().join("data");
     let mut restore = Command::new(Program::daymark().binary);
     restore.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(&data_dir);
     let output = restore.output().expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let server = Server::start_on(&Program::daymark(), &data_dir, &[]);
-    assert_holds(&Config::new([server.endpoint()]), &fixture("cluster.txt"), "the restored member");
+    assert_holds(&Config::new([server.endpoint()]), &V0_1_0.fixture("cluster.txt"), "the restored member");
 }
 
 #[test]
-fn a_cluster_of_the_released_state_goes_on() {
-    let mut cluster = recorded_cluster(&Program::daymark());
-    let expected = fixture("cluster.txt");
-    for start in ["first", "second"] {
+fn backups_of_0_2_0_are_restored() {
+    let (directory, place) = V0_2_0.unpack("backup");
+    let data_dir = directory.path().join("data");
+    let mut restore = Command::new(Program::daymark().binary);
+    restore.args(["backup", "restore", "--keep-revision", "--from"]).arg(place).arg("--data-dir").arg(&data_dir);
+    let output = restore.output().expect("it runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let server = Server::start_on(&Program::daymark(), &data_dir, &[]);
+    assert_holds(&Config::new([server.endpoint()]), &V0_2_0.fixture("cluster.txt"), "the restored member");
+}
+
+/// Starts the recorded cluster of a release, again after an end in order, and again after a crash. Each time, every
+/// member has the recorded content and passes `check`, which gets its endpoint.
+fn cluster_goes_on(release: &Release, next_revision: i64, check: fn(&str)) {
+    let reserved = FixedPorts::reserve();
+    let mut cluster = release.cluster(&reserved, &Program::daymark(), &[]);
+    let expected = release.fixture("cluster.txt");
+    for start in ["first", "second", "third"] {
         cluster.start_all();
         for number in 0..3 {
             let access = Config::new([cluster.endpoint(number)]);
             assert_holds(&access, &expected, &format!("member {number} at its {start} start"));
+            check(&cluster.endpoint(number));
         }
-        for number in 0..3 {
-            cluster.terminate(number);
+        match start {
+            "first" => (0..3).for_each(|number| _ = cluster.terminate(number)),
+            "second" => (0..3).for_each(|number| cluster.kill(number)),
+            _ => assert_eq!(put(&Config::new([cluster.endpoint(0)])), next_revision),
         }
     }
-    cluster.start_all();
-    assert_eq!(put(&Config::new([cluster.endpoint(0)])), 84);
+}
+
+#[test]
+fn a_cluster_of_0_1_0_goes_on() {
+    cluster_goes_on(&V0_1_0, 84, |_| ());
+}
+
+#[test]
+fn a_cluster_of_0_2_0_goes_on_with_its_bookmarks() {
+    cluster_goes_on(&V0_2_0, 60, |endpoint| {
+        bookmarks::assert_lists_recorded(endpoint);
+        bookmarks::assert_delivers_recorded(endpoint);
+    });
 }
 
 /// Flags of sub-commands, by their help.
 #[test]
 fn sub_commands_of_the_released_state_have_their_flags() {
-    for line in lines(&fixture("commands.txt")) {
+    for line in RELEASES.map(|release| release.fixture("commands.txt")).iter().flat_map(|text| lines(text)) {
         let (command, flags) = line.split_once(": ").expect("a command and its flags");
         let help = Command::new(Program::daymark().binary).args(command.split(' ')).arg("--help").output();
         let help = String::from_utf8(help.expect("it runs").stdout).expect("UTF-8");

@@ -11,16 +11,18 @@ use std::{
 };
 
 use crate::released::{
+    bookmarks::assert_delivers_recorded,
     contents::contents,
-    fixtures::{fixture, recorded_cluster},
+    fixtures::{FixedPorts, V0_2_0},
 };
 use daymark_client::{
     Client, Config, KeyRange, Result,
     auth::Access,
-    bookmark::Bookmark,
+    bookmark::BookmarkOptions,
     kv::{DeleteOptions, GetOptions, PutOptions},
     lease::Keeper,
     txn::{Compare, Op, Txn},
+    watch::Update,
 };
 use daymark_tests::{
     changing::{Cluster, eventually},
@@ -35,10 +37,8 @@ use daymark_tests::{
 use tokio::sync::oneshot;
 
 /// The released state, as `scripts/install-test-tools.sh` names it.
-const RELEASED: &str = "daymark-8353608";
+const RELEASED: &str = "daymark-b8c4fd5";
 const REGISTERS: usize = 4;
-/// How often something is tried until no call fails.
-const TRIES: usize = 3;
 /// Calls of the load between two steps of an upgrade.
 const CALLS_PER_STEP: u64 = 300;
 const LEASE_TTL_SECS: i64 = 10;
@@ -48,10 +48,6 @@ const EVERYTHING: &str = "== now\n== leases\n== users\n== roles\n";
 fn released_or_skip(test: &str) -> Option<Program> {
     let binary = etcd::tools_directory().join(RELEASED).join("daymark");
     if !binary.is_file() {
-        // It is built with them.
-        if skip::leaves_out_suites(test) {
-            return None;
-        }
         let remedy = "run ./test.sh in a clone that has that commit; `git fetch --unshallow` gets it";
         skip::missing_tool(test, &binary.display().to_string(), remedy);
         return None;
@@ -149,13 +145,9 @@ async fn use_everything(endpoint: &str, name: &str) -> Result<()> {
     auth.user_grant_role(name, name).await
 }
 
-/// The same, again under another name if the leader was lost meanwhile.
-fn use_until_done(endpoint: &str, name: &str) {
-    let is_done = |attempt| {
-        let done = runtime().block_on(use_everything(endpoint, &format!("{name}-{attempt}")));
-        done.inspect_err(|error| println!("{name}: {error}")).is_ok()
-    };
-    assert!((0..TRIES).any(is_done), "{name}: it fails each time");
+/// The same for a caller that does not wait asynchronously. No call may fail.
+fn assert_usable(endpoint: &str, name: &str) {
+    runtime().block_on(use_everything(endpoint, name)).unwrap_or_else(|error| panic!("{name}: {error}"));
 }
 
 /// Every member says the same, asked for what it has itself.
@@ -181,7 +173,7 @@ fn held(endpoint: &str, sections: &str) -> String {
 
 /// Each member still has the recorded keys, their history and the lease, beside what the load has added.
 fn assert_has_recorded(cluster: &Cluster) {
-    let recorded = fixture("cluster.txt");
+    let recorded = V0_2_0.fixture("cluster.txt");
     for member in 0..3 {
         let held = held(&cluster.endpoint(member), &recorded);
         let mut found = held.lines();
@@ -189,6 +181,7 @@ fn assert_has_recorded(cluster: &Cluster) {
         for line in recorded.lines().filter(|line| !line.starts_with("revision ")) {
             assert!(found.any(|found| found == line), "member {member} has lost {line}");
         }
+        assert_delivers_recorded(&cluster.endpoint(member));
     }
 }
 
@@ -196,15 +189,11 @@ fn assert_has_recorded(cluster: &Cluster) {
 /// `check` gets each upgraded cluster.
 fn upgrade(test: &str, leader_next: bool, prepare: impl Fn(&Program) -> Cluster, check: fn(&Cluster)) {
     let (Some(released), Some(ctl)) = (released_or_skip(test), etcdctl(test)) else { return };
-    // Members that are held up elect anew at any time, which fails calls that cannot be repeated.
-    let is_smooth = |_| {
-        let mut cluster = prepare(&released);
-        cluster.start_all();
-        let failures = fails_in_an_upgrade(&mut cluster, &ctl, leader_next);
-        check(&cluster);
-        failures.is_empty()
-    };
-    assert!((0..TRIES).any(is_smooth), "applications see an upgrade each time");
+    let mut cluster = prepare(&released);
+    cluster.start_all();
+    let failures = fails_in_an_upgrade(&mut cluster, &ctl, leader_next);
+    check(&cluster);
+    assert!(failures.is_empty(), "applications have seen the upgrade: {failures:#?}");
 }
 
 /// What calls failed with. Nothing that was acknowledged may be lost in any case.
@@ -223,7 +212,7 @@ fn fails_in_an_upgrade(cluster: &mut Cluster, ctl: &Etcdctl, leader_next: bool) 
         cluster.restart(next);
         // Through both kinds of members, as long as there are two.
         for asked in all {
-            use_until_done(&cluster.endpoint(asked), &format!("{}-left-through-{asked}", left.len()));
+            assert_usable(&cluster.endpoint(asked), &format!("{}-left-through-{asked}", left.len()));
         }
     }
     load.go_on();
@@ -237,7 +226,9 @@ fn fails_in_an_upgrade(cluster: &mut Cluster, ctl: &Etcdctl, leader_next: bool) 
 
 #[test]
 fn recorded_members_are_upgraded_under_load_leader_first() {
-    upgrade("recorded_members_are_upgraded_under_load_leader_first", true, recorded_cluster, assert_has_recorded);
+    let reserved = FixedPorts::reserve();
+    let prepare = |released: &Program| V0_2_0.cluster(&reserved, released, &[]);
+    upgrade("recorded_members_are_upgraded_under_load_leader_first", true, prepare, assert_has_recorded);
 }
 
 #[test]
@@ -255,49 +246,44 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     );
 }
 
-/// Whether `Advance` and `Delete` both answer that the bookmark does not exist.
-async fn finds_no_bookmark(endpoint: &str) -> bool {
-    let bookmarks = Client::new(Config::new([endpoint])).expect("an endpoint").bookmarks();
-    let bookmark = Bookmark { name: "one".into(), ..Default::default() };
-    let answers = [bookmarks.advance(&bookmark, 1).await.map(drop), bookmarks.delete("one").await];
-    answers.into_iter().all(|answer| answer.is_err_and(|error| error.to_string().contains("bookmark not found")))
-}
-
-async fn serves_reads(endpoint: &str) -> bool {
-    Client::new(Config::new([endpoint])).expect("an endpoint").kv().get("a").await.is_ok()
-}
-
-/// A released member would stop at a command of bookmarks, and would not keep their events.
-#[test]
-fn bookmarks_wait_for_the_end_of_an_upgrade() {
-    let Some(released) = released_or_skip("bookmarks_wait_for_the_end_of_an_upgrade") else { return };
-    let mut cluster = Cluster::start(&released, 3, &[]);
-    let endpoint = cluster.endpoint(0);
-    let create = || {
-        let client = Client::new(Config::new([&endpoint])).expect("an endpoint");
-        async move { client.bookmarks().create("one", "a", Default::default()).await }
-    };
-    let create = || runtime().block_on(async { create().await });
-    cluster.set_program(&Program::daymark());
-    for member in 0..3 {
-        if member > 0 {
-            eventually("the bookmark is refused", || {
-                create().expect_err("one member is old").to_string().contains("in a version that has bookmarks")
-            });
-            eventually("there is no bookmark to advance or delete", || {
-                runtime().block_on(finds_no_bookmark(&endpoint))
-            });
-            // An old member that has stopped at a command answers no read that comes after it.
-            eventually("the old member still serves", || runtime().block_on(serves_reads(&cluster.endpoint(2))));
-        }
-        cluster.terminate(member);
-        cluster.restart(member);
+/// Creates a bookmark through one member and writes an event for it. Every member must deliver that event. The next
+/// member then advances the bookmark, and the third deletes it.
+async fn use_a_bookmark(endpoints: [String; 3], name: &str) -> Result<()> {
+    let clients = endpoints.map(|endpoint| Client::new(Config::new([endpoint])).expect("an endpoint"));
+    let bookmark = clients[0].bookmarks().create(name, name.to_owned(), BookmarkOptions::default()).await?;
+    let revision = clients[0].kv().put(name.to_owned(), "value").await?.header.expect("a header").revision;
+    for client in &clients {
+        let mut watcher = client.bookmarks().watch(&client.bookmarks().get(name).await?);
+        let update = tokio::time::timeout(Duration::from_secs(60), watcher.next()).await.expect("in time")?;
+        let Update::Events(events) = update else { panic!("{name}: {update:?} instead of the event") };
+        assert_eq!(events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision).collect::<Vec<_>>(), [revision]);
     }
-    eventually("the bookmark is created", || create().is_ok());
+    assert_eq!(clients[1].bookmarks().advance(&bookmark, revision).await?.revision, revision);
+    clients[2].bookmarks().delete(name).await
+}
+
+/// The first bookmark raises the format of the keyspace, so it needs the consent of every member. Members of both
+/// versions give it; a stopped one does not.
+#[test]
+fn bookmarks_work_in_the_middle_of_an_upgrade() {
+    let Some(released) = released_or_skip("bookmarks_work_in_the_middle_of_an_upgrade") else { return };
+    let mut cluster = Cluster::start(&released, 3, &[]);
+    cluster.set_program(&Program::daymark());
     cluster.terminate(0);
-    cluster.set_program(&released);
-    let refused = cluster.refuse(0);
-    assert!(refused.stderr.contains("format version is 2"), "{}", refused.stderr);
+    cluster.restart(0);
+    cluster.terminate(1);
+    let refused = runtime().block_on(async {
+        let bookmarks = Client::new(Config::new([cluster.endpoint(0)])).expect("an endpoint").bookmarks();
+        bookmarks.create("one", "a", BookmarkOptions::default()).await.expect_err("one member is stopped")
+    });
+    assert!(refused.to_string().contains("the first bookmark needs all members to run"), "{refused}");
+    cluster.restart(1);
+    // Member 2 is still the released one. Each member takes each part once.
+    for first in 0..3 {
+        let endpoints = [0, 1, 2].map(|step| cluster.endpoint((first + step) % 3));
+        let used = runtime().block_on(use_a_bookmark(endpoints, &format!("through-{first}")));
+        used.unwrap_or_else(|error| panic!("a bookmark through member {first}: {error}"));
+    }
 }
 
 /// As where a lost member is replaced in the middle of an upgrade.
@@ -308,7 +294,7 @@ fn each_version_catches_up_by_a_snapshot_of_the_other() {
     let today = Program::daymark();
     for (first, second) in [(&released, &today), (&today, &released)] {
         let mut cluster = Cluster::start(first, 1, &[]);
-        use_until_done(&cluster.endpoint(0), "first");
+        assert_usable(&cluster.endpoint(0), "first");
         let done = cluster.ctl(&ctl, &[0], "compact 10");
         assert_eq!(done.code, Some(0), "{}", done.stderr);
         // A lone member releases its log before it stops, so the new member needs a snapshot. After a flush it would
@@ -322,7 +308,7 @@ fn each_version_catches_up_by_a_snapshot_of_the_other() {
         cluster.restart(joiner);
         // The log is written by a thread of its own.
         eventually("it has installed a snapshot", || cluster.log(joiner).contains("installed a snapshot"));
-        use_until_done(&cluster.endpoint(joiner), "second");
+        assert_usable(&cluster.endpoint(joiner), "second");
         assert_equal(&cluster, &ctl, &[0, joiner]);
     }
 }

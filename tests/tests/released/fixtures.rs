@@ -1,38 +1,75 @@
-//! The files in `fixtures/released`, which the released program has written.
+//! The files in `fixtures/released`, which the released programs have written.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{
+    env,
+    fs::{self, File},
+    path::PathBuf,
+    process::Command,
+};
 
 use daymark_tests::{changing::Cluster, package, process::Program};
 use tempfile::TempDir;
 
-/// Client and peer port of each member of the recorded cluster, whose log names them. [`daymark_tests::ports`] leaves
-/// them free.
-const CLUSTER_PORTS: [(u16, u16); 3] = [(22010, 22011), (22020, 22021), (22030, 22031)];
-
-pub fn fixture(name: &str) -> String {
-    let path = package().join("fixtures/released").join(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+/// What was recorded of one release.
+pub struct Release {
+    /// Also the name of its folder.
+    pub version: &'static str,
+    /// Client and peer port of each member of the recorded cluster, whose log names them. [`daymark_tests::ports`]
+    /// leaves them free.
+    cluster_ports: [(u16, u16); 3],
 }
 
-/// A directory or file of the recorded data, unpacked.
-pub fn unpack(name: &str) -> (TempDir, PathBuf) {
-    let directory = tempfile::Builder::new().prefix("daymark-released-").tempdir().expect("a directory");
-    let archive = package().join("fixtures/released/data.tar.gz");
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(&archive).arg("-C").arg(directory.path()).args(["--no-same-owner", name]);
-    assert!(tar.status().expect("tar runs").success(), "{} has no {name}", archive.display());
-    let path = directory.path().join(name);
-    (directory, path)
-}
+pub const V0_1_0: Release =
+    Release { version: "0.1.0", cluster_ports: [(22010, 22011), (22020, 22021), (22030, 22031)] };
+pub const V0_2_0: Release =
+    Release { version: "0.2.0", cluster_ports: [(22010, 25011), (22020, 25021), (22030, 25031)] };
+pub const RELEASES: [Release; 2] = [V0_1_0, V0_2_0];
 
-/// Three members on the recorded data directories, not started. Their ports are fixed, so only one such cluster can
-/// run at a time.
-pub fn recorded_cluster(program: &Program) -> Cluster {
-    let (_directory, recorded) = unpack("cluster");
-    let mut cluster = Cluster::prepare_on(program, &CLUSTER_PORTS, &[]);
-    for (number, name) in ["a", "b", "c"].into_iter().enumerate() {
-        fs::rename(recorded.join(name), cluster.data_dir(number)).expect("on the same file system");
-        cluster.forget_founding(number);
+impl Release {
+    fn path(&self, name: &str) -> PathBuf {
+        package().join("fixtures/released").join(self.version).join(name)
     }
-    cluster
+
+    pub fn fixture(&self, name: &str) -> String {
+        let path = self.path(name);
+        fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    }
+
+    /// A directory or file of the recorded data, unpacked.
+    pub fn unpack(&self, name: &str) -> (TempDir, PathBuf) {
+        let directory = tempfile::Builder::new().prefix("daymark-released-").tempdir().expect("a directory");
+        let archive = self.path("data.tar.gz");
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(&archive).arg("-C").arg(directory.path()).args(["--no-same-owner", name]);
+        assert!(tar.status().expect("tar runs").success(), "{} has no {name}", archive.display());
+        let path = directory.path().join(name);
+        (directory, path)
+    }
+
+    /// Three members on the recorded data directories, not started. Their ports are fixed, so only one such cluster can
+    /// run at a time.
+    pub fn cluster(&self, _reserved: &FixedPorts, program: &Program, extra: &[&str]) -> Cluster {
+        let (_directory, recorded) = self.unpack("cluster");
+        let mut cluster = Cluster::prepare_on(program, &self.cluster_ports, extra);
+        for (number, name) in ["a", "b", "c"].into_iter().enumerate() {
+            fs::rename(recorded.join(name), cluster.data_dir(number)).expect("on the same file system");
+            cluster.forget_founding(number);
+        }
+        cluster
+    }
+}
+
+/// The right to use the ports of the recorded clusters. Keep it until the cluster has been dropped.
+pub struct FixedPorts {
+    _lock: File,
+}
+
+impl FixedPorts {
+    /// Waits until no other test uses the ports, in this process or in another one.
+    pub fn reserve() -> Self {
+        let name = format!("daymark-released-ports-{}.lock", rustix::process::getuid().as_raw());
+        let lock = File::create(env::temp_dir().join(name)).expect("a file to lock");
+        lock.lock().expect("the lock");
+        Self { _lock: lock }
+    }
 }

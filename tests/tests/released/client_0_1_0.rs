@@ -1,4 +1,4 @@
-//! A program against every public item of the client library, as the released state has them. It is compiled and never
+//! A program against every public item of the client library, as release 0.1.0 has them. It is compiled and never
 //! run. Where it no longer compiles, neither do the programs of users: give the item back, beside the new one.
 
 use std::{fmt::Debug, io, path::PathBuf, time::Duration};
