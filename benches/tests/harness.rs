@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::fake_server::{Call, FakeServer, Outgoing};
-use crate::{answer_status, bench, header, run_words};
+use crate::{answer_status, bench, header, retry, run_words};
 
 fn put_answer() -> PutResponse {
     PutResponse { header: header(1), prev_kv: None }
@@ -130,7 +130,7 @@ fn reconnecting_is_no_latency() {
 #[test]
 fn open_loop_counts_the_waiting_that_a_pause_causes() {
     // While the machine is held up operations wait as well.
-    assert!((0..3).any(|_| p50_beside_a_pause() < 100_000.0), "no run ever caught up");
+    retry::in_time(3, "the run did not catch up", |_| p50_beside_a_pause() < 100_000.0);
 }
 
 fn p50_beside_a_pause() -> f64 {
@@ -182,7 +182,7 @@ fn open_loop_counts_what_still_waits_at_its_end() {
 #[test]
 fn open_loop_ends_with_its_duration() {
     // What is due while the machine is held up at the end of a run is not begun any more.
-    assert!((0..3).any(|_| begun_of_250() >= 200), "too few operations each time");
+    retry::in_time(3, "too few operations began in time", |_| begun_of_250() >= 200);
 }
 
 /// How many operations begin in a second in which so many are due.

@@ -14,9 +14,6 @@ use crate::process::clear_settings;
 
 /// Longer than etcdctl's own limit of 5 s a command, which some commands do not have.
 const COMMAND_MAX: Duration = Duration::from_secs(60);
-/// A watch that says nothing for this long has said all.
-const QUIET: Duration = Duration::from_millis(400);
-const SETTLE_MAX: Duration = Duration::from_secs(8);
 const POLL: Duration = Duration::from_millis(5);
 
 /// One installed etcdctl.
@@ -70,16 +67,15 @@ impl Etcdctl {
     /// Starts a command that runs until it is stopped.
     pub fn start(&self, endpoint: &str, args: &[String]) -> Background {
         let mut child = self.spawn(endpoint, args);
-        let lines = Arc::new(Mutex::new(Lines { text: String::new(), last: Instant::now() }));
+        let lines = Arc::new(Mutex::new(String::new()));
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let stderr = collect(child.stderr.take().expect("piped"));
         let sink = Arc::clone(&lines);
         let reader = thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
                 let mut lines = sink.lock().expect("no panic while held");
-                lines.text.push_str(&line);
-                lines.text.push('\n');
-                lines.last = Instant::now();
+                lines.push_str(&line);
+                lines.push('\n');
             }
         });
         Background { input: child.stdin.take(), child, lines, reader: Some(reader), stderr: Some(stderr) }
@@ -94,16 +90,11 @@ impl Etcdctl {
     }
 }
 
-struct Lines {
-    text: String,
-    last: Instant,
-}
-
 /// A command that runs until it is stopped; killed when dropped.
 pub struct Background {
     child: Child,
     input: Option<ChildStdin>,
-    lines: Arc<Mutex<Lines>>,
+    lines: Arc<Mutex<String>>,
     reader: Option<JoinHandle<()>>,
     stderr: Option<JoinHandle<Vec<u8>>>,
 }
@@ -117,25 +108,26 @@ impl Background {
 
     /// Whether this is in what it has printed so far, in whole lines.
     pub fn has_said(&self, text: &str) -> bool {
-        self.lines.lock().expect("no panic while held").text.contains(text)
+        self.lines.lock().expect("no panic while held").contains(text)
     }
 
-    /// Waits until it has said nothing for a while; then ends it.
+    /// What it has printed to standard output so far, in whole lines.
+    pub fn printed(&self) -> String {
+        self.lines.lock().expect("no panic while held").clone()
+    }
+
+    /// Whether it has ended by itself.
+    pub fn has_ended(&mut self) -> bool {
+        self.child.try_wait().expect("wait for etcdctl").is_some()
+    }
+
+    /// Ends it at once. The answer has an exit code only if it had ended by itself.
     pub fn stop(mut self) -> Answer {
-        let started = Instant::now();
-        let mut code = None;
-        self.lines.lock().expect("no panic while held").last = started;
-        while started.elapsed() < SETTLE_MAX && self.lines.lock().expect("no panic while held").last.elapsed() < QUIET {
-            if let Some(status) = self.child.try_wait().expect("wait for etcdctl") {
-                code = status.code();
-                break;
-            }
-            thread::sleep(POLL);
-        }
+        let code = self.child.try_wait().expect("wait for etcdctl").and_then(|status| status.code());
         let _ = self.child.kill();
         let _ = self.child.wait();
         self.reader.take().expect("joined once").join().expect("the reader ends with the output");
-        let stdout = std::mem::take(&mut self.lines.lock().expect("no panic while held").text);
+        let stdout = std::mem::take(&mut *self.lines.lock().expect("no panic while held"));
         Answer { code, stdout, stderr: text(self.stderr.take().expect("joined once")) }
     }
 }

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod connection;
 pub mod ctl;
 pub mod etcd;
+pub mod foreign;
 pub mod forge;
 pub mod history;
 pub mod liar;

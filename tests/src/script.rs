@@ -14,18 +14,25 @@
 //! @3.5.1 endpoint status            a command for this etcdctl only
 //! ```
 
-use std::{collections::HashMap, thread, time::Duration};
+use std::{
+    collections::HashMap,
+    thread,
+    time::{Duration, Instant},
+};
 
 use serde_json::Value;
 
 use crate::{
     ctl::{Answer, Background, Etcdctl},
     normalise::{self, Names},
-    process::Server,
+    process::{Server, http_get},
 };
 
-/// etcdctl does not say when its watch stands.
-const WATCH_STANDS_AFTER: Duration = Duration::from_millis(400);
+/// Watches that have printed the same on both sides, and then nothing for this long, have said all.
+const QUIET: Duration = Duration::from_millis(400);
+/// How long a watch may take to stand, or to print what the other side has printed.
+const WATCH_WAIT_MAX: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 enum Step {
@@ -63,11 +70,6 @@ impl Script {
             steps.push((number + 1, parse_step(line.trim_end_matches("<<").trim(), stdin)));
         }
         Self { steps }
-    }
-
-    /// Whether something runs in the background, so that time plays a part.
-    pub fn has_watches(&self) -> bool {
-        self.steps.iter().any(|(_, step)| matches!(step, Step::Start { .. }))
     }
 }
 
@@ -172,12 +174,22 @@ impl<'a> Side<'a> {
             Step::Start { name, args } => {
                 let args = self.fill(args);
                 let full = [args.clone(), vec!["-w".into(), self.format.into()]].concat();
+                let sent = self.watch_answers_sent();
                 let background = self.ctl.start(&self.server.endpoint(), &full);
+                // An interactive one watches nothing until it is told to.
+                let watches = !args.iter().any(|arg| arg == "-i");
                 self.background.insert(name.clone(), (args, background));
+                if watches {
+                    self.wait_for_watcher(name, sent);
+                }
             }
             Step::Say { name, line } => {
                 let line = self.fill_text(line);
+                let sent = self.watch_answers_sent();
                 self.background.get_mut(name).expect("started before").1.say(&line);
+                if line.starts_with("watch ") {
+                    self.wait_for_watcher(name, sent);
+                }
             }
             Step::Stop(name) => {
                 let (args, background) = self.background.remove(name).expect("started before");
@@ -186,6 +198,33 @@ impl<'a> Side<'a> {
             Step::Sleep(_) => {}
         }
         said
+    }
+
+    /// How many messages the server has sent on watch streams, by its metrics.
+    fn watch_answers_sent(&self) -> f64 {
+        let (_, metrics) = http_get(self.server.client_port(), "/metrics").expect("metrics");
+        let counters = metrics.lines().filter(|line| line.starts_with("grpc_server_msg_sent_total{"));
+        let of_watches = counters.filter(|line| line.contains("grpc_service=\"etcdserverpb.Watch\""));
+        of_watches.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+    }
+
+    /// Waits until the server has answered the request for a watch, or the command `name` has ended. etcdctl does not
+    /// say when its watch stands, so this waits for one more message than the `sent` ones. A script must therefore not
+    /// start a watch while events for another one are on their way.
+    fn wait_for_watcher(&mut self, name: &str, sent: f64) {
+        let begun = Instant::now();
+        while self.watch_answers_sent() <= sent && !self.background.get_mut(name).expect("started").1.has_ended() {
+            assert!(begun.elapsed() < WATCH_WAIT_MAX, "{}: the watch {name} is not answered", self.label);
+            thread::sleep(POLL);
+        }
+    }
+
+    /// What the command `name` has printed so far, ready to be compared, and whether it has ended.
+    fn printed(&mut self, name: &str) -> (Answer, bool) {
+        let (args, background) = self.background.get_mut(name).expect("started before");
+        let has_ended = background.has_ended();
+        let printed = Answer { code: None, stdout: background.printed(), stderr: String::new() };
+        (normalise::watch(args, &printed, &self.names), has_ended)
     }
 
     fn fill(&self, args: &[String]) -> Vec<String> {
@@ -214,16 +253,32 @@ impl<'a> Side<'a> {
     }
 }
 
+/// Waits until the command `name` has printed the same on both sides and is quiet. It gives up silently: the comparison
+/// that follows shows the difference. Nothing is asked twice, so a wrong event stays in the output.
+fn settle(name: &str, left: &mut Side, right: &mut Side) {
+    let begun = Instant::now();
+    let (mut last, mut changed) = (None, begun);
+    while begun.elapsed() < WATCH_WAIT_MAX {
+        let (a, b) = (left.printed(name), right.printed(name));
+        if a != b || last.as_ref() != Some(&a) {
+            (last, changed) = (Some(a), Instant::now());
+        } else if changed.elapsed() >= QUIET {
+            return;
+        }
+        thread::sleep(POLL);
+    }
+}
+
 /// Runs a script on both sides; the differences, each with its line number.
 pub fn differences(script: &Script, left: &mut Side, right: &mut Side) -> Vec<String> {
     let mut found = Vec::new();
     for (line, step) in &script.steps {
-        let (a, b) = (left.run(step), right.run(step));
         match step {
-            Step::Start { .. } | Step::Say { .. } => thread::sleep(WATCH_STANDS_AFTER),
+            Step::Stop(name) => settle(name, left, right),
             Step::Sleep(millis) => thread::sleep(Duration::from_millis(*millis)),
             _ => {}
         }
+        let (a, b) = (left.run(step), right.run(step));
         if a != b {
             found.push(format!("line {line}: {step:?}\n  {}: {a:#?}\n  {}: {b:#?}", left.label, right.label));
         }

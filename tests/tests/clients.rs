@@ -12,15 +12,15 @@ use daymark_tests::{
     certificates::Certificates,
     ctl::Etcdctl,
     etcd,
+    pace::Pace,
     process::{Program, Server, clear_settings},
-    skip,
+    retry, skip,
 };
 
 /// The checks of one stage take at most this long.
 const STAGE_MAX: Duration = Duration::from_secs(150);
-/// How often a stage is run until it passes. The checks renew leases of two seconds and wait for watches: a machine
-/// that is held up may cost them that once, what a client does not find costs it each time.
-const TRIES: usize = 3;
+/// How the only check of time fails. It renews a lease of two seconds, which expires if the machine is held up.
+const LEASE_MISSED: &str = "FAILED keepalive:";
 
 type Stage = (&'static str, &'static [&'static str]);
 
@@ -116,13 +116,19 @@ fn stages(client: &Client, program: &Program) -> Vec<String> {
     let mut failures = Vec::new();
     for (stage, expected) in client.stages {
         let expected: String = expected.iter().map(|check| format!("ok {check}\n")).collect();
-        let mut said = run(client, stage, program);
-        for _ in 1..TRIES {
-            if said.0 != expected {
-                println!("{} against {:?}, stage {stage}, once more after\n{}", client.test, program.dialect, said.0);
-                said = run(client, stage, program);
+        let mut tries = 1;
+        let said = loop {
+            let (pace, begun) = (Pace::of(&std::env::temp_dir()), Instant::now());
+            let said = run(client, stage, program);
+            let missed = said.0.lines().find(|line| line.starts_with(LEASE_MISSED));
+            match missed.filter(|_| tries < retry::TRIES && pace.was_held_up_since(begun)) {
+                Some(line) => {
+                    retry::report(client.test, &format!("the machine was held up; {:?}: {line}", program.dialect));
+                }
+                None => break said,
             }
-        }
+            tries += 1;
+        };
         if said.0 != expected {
             failures.push(format!(
                 "{} against {:?}, stage {stage}: expected\n{expected}got\n{}{}",

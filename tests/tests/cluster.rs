@@ -714,7 +714,7 @@ fn leadership_moves_when_asked_for_and_when_the_leader_is_stopped() {
 fn a_leader_that_is_removed_hands_over_at_once() {
     let Some(ctl) = etcdctl("a_leader_that_is_removed_hands_over_at_once") else { return };
     // The machine may hold it up.
-    assert!((0..3).any(|_| hands_over_when_removed(&ctl)), "the others wait for an election time-out each time");
+    daymark_tests::retry::in_time(3, "the others waited for an election time-out", |_| hands_over_when_removed(&ctl));
 }
 
 /// Whether the others take each write long before an election time-out is over.
@@ -730,9 +730,7 @@ fn hands_over_when_removed(ctl: &Etcdctl) -> bool {
         let begun = Instant::now();
         let put = cluster.ctl(ctl, &[(leader + 1) % 3], "put k v");
         longest = longest.max(begun.elapsed());
-        if put.code != Some(0) {
-            return false;
-        }
+        assert_eq!(put.code, Some(0), "{}", put.stderr);
     }
     println!("a write took up to {longest:?} after the leader was removed");
     longest < Duration::from_millis(2500)

@@ -14,9 +14,6 @@ const FORMATS: [&str; 3] = ["json", "simple", "fields"];
 const WATCH_FORMATS: [&str; 2] = ["json", "simple"];
 /// Differences shown of one test.
 const SHOWN_MAX: usize = 8;
-/// How often a script with watches is run until its answers are the same. etcdctl does not say when its watch stands,
-/// nor that it has shown all; what the servers do differently shows each time.
-const TRIES: usize = 3;
 
 /// Runs a script with every etcdctl and format on one pair of servers, emptying the key space in between.
 fn conforms(test: &str, text: &str, formats: &[&'static str]) {
@@ -37,20 +34,11 @@ fn conforms_in(settings: Vec<Setting>, test: &str, text: &str, formats: &[&'stat
 }
 
 fn differences(setting: &Setting, script: &Script, formats: &[&'static str]) -> Vec<String> {
-    let mut servers = pair(setting);
+    let servers = pair(setting);
     let mut failures = Vec::new();
     for ctl in &setting.ctls {
         for format in formats {
-            let mut found = compare(&servers, ctl, format, script);
-            for _ in 1..TRIES {
-                if found.is_empty() || !script.has_watches() {
-                    break;
-                }
-                println!("compared again: {}", found.join("\n"));
-                servers = pair(setting);
-                found = compare(&servers, ctl, format, script);
-            }
-            failures.extend(found);
+            failures.extend(compare(&servers, ctl, format, script));
         }
     }
     failures

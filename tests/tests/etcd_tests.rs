@@ -15,11 +15,11 @@ use std::{
     time::Instant,
 };
 
-use self::left_out::{LEFT_OUT, LONG, SLOW};
+use self::left_out::{LEFT_OUT, LONG, SLOW, TIME_CHECKS};
 use daymark_tests::{
-    etcd,
+    etcd, foreign,
     process::{Program, apart, clear_settings, may_run_apart},
-    skip,
+    retry, skip,
 };
 
 /// The programs with tests. Those of the second one take longer and are begun first.
@@ -32,10 +32,6 @@ const LONG_SIDE_BY_SIDE: usize = 3;
 const TEST_MINUTES_MAX: u32 = 3;
 /// Fewer than this would mean that tests are not found any more.
 const TESTS_MIN: usize = 200;
-/// How often a test that has failed is repeated alone, until it passes: a machine that is held up costs some tests.
-const REPEATS: usize = 2;
-/// When so many have failed each time, the others are not tried again.
-const FAILED_AGAIN_MAX: usize = 3;
 /// Lines of a failed test that are shown.
 const SHOWN_LINES_MAX: usize = 40;
 
@@ -53,9 +49,6 @@ struct Place {
 #[test]
 fn etcds_own_tests_pass() {
     let test = "etcds_own_tests_pass";
-    if skip::leaves_out_suites(test) {
-        return;
-    }
     if etcd::go().is_none() {
         return skip::unable(test, "there is no Go to build them with");
     }
@@ -81,12 +74,8 @@ fn etcds_own_tests_pass() {
     let enough = if ["", "all"].contains(&asked.as_str()) { TESTS_MIN } else { 1 };
     assert!(tests.len() >= enough, "only {} tests are there to be run", tests.len());
 
-    let mut failed = Vec::new();
-    for number in place.run_side_by_side(&tests) {
-        if failed.len() >= FAILED_AGAIN_MAX || !(0..REPEATS).any(|_| place.passes(&tests[number], number)) {
-            failed.push(number);
-        }
-    }
+    let mut failed = place.run_side_by_side(&tests);
+    failed.retain(|&number| !place.passes_alone_if_late(&tests[number], number));
     if failed.is_empty() {
         println!("{} of etcd's tests passed", tests.len());
         return;
@@ -116,6 +105,7 @@ fn is_wanted(name: &str, asked: &str) -> bool {
 /// A list that names what is not there would leave out something else than it says.
 fn assert_known(tests: &[Test]) {
     let listed = LEFT_OUT.iter().flat_map(|(_, names)| *names).chain(SLOW).chain(LONG);
+    let listed = listed.chain(TIME_CHECKS.iter().map(|check| &check.test));
     let whole = |name: &&str| name.split('/').next().unwrap_or_default().to_owned();
     let unknown: Vec<_> = listed.filter(|name| !tests.iter().any(|test| test.name == whole(name))).collect();
     assert!(unknown.is_empty(), "etcd has no such tests: {unknown:?}");
@@ -175,6 +165,18 @@ impl Place {
             }
         });
         failed.into_inner().expect("no panic")
+    }
+
+    /// Repeats a test that has failed, for as long as it fails only a listed check of time.
+    fn passes_alone_if_late(&self, test: &Test, number: usize) -> bool {
+        for _ in 1..retry::TRIES {
+            let Some(why) = foreign::only_late(TIME_CHECKS, &test.name, &self.said(number)) else { return false };
+            retry::report(&format!("etcd's {}", test.name), why);
+            if self.passes(test, number) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Runs a test in a new directory. One that skips itself does not pass: it belongs into the list.

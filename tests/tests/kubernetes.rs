@@ -11,8 +11,9 @@ use std::{
 
 use daymark_tests::{
     etcd,
-    process::{Program, clear_settings},
-    skip,
+    foreign::{self, TimeCheck},
+    process::{Program, apart, clear_settings, may_run_apart},
+    retry, skip,
 };
 
 /// Packages of `k8s.io/apiserver`, the names with which their tests begin, and how many of these ask a server. Without
@@ -35,9 +36,24 @@ const LEFT_OUT: &[(&str, &str)] = &[
         "their store is made up, and slow",
     ),
 ];
-/// How often a test is run until it passes. Some give the server a tenth of a second, which a machine that is held up
-/// may take. What is wrong with the server costs them each try.
-const TRIES: usize = 3;
+/// The only tests that may be repeated. `TestWatch`, of both the store and the cache, allows 150 ms for an event and
+/// three seconds for a bookmark. The other allows its own goroutines a second.
+const TIME_CHECKS: &[TimeCheck] = &[
+    TimeCheck {
+        test: "TestWatch",
+        late: &[
+            "cannot receive enough events within specific time",
+            "Unexpected object watched (timeout)",
+            "we did not received a bookmark event",
+        ],
+        wrong: &["incorrect event", "incorrect obj", "expected no events"],
+    },
+    TimeCheck {
+        test: "TestDispatchingBookmarkEventsWithConcurrentStop",
+        late: &["receive result timeout"],
+        wrong: &[],
+    },
+];
 /// A suite that is still there after this is ended, and says where its threads were. All of them share what cores there
 /// are.
 const SUITE_MAX: &str = "10m";
@@ -61,9 +77,6 @@ impl Outcome {
 #[test]
 fn kubernetes_finds_its_store_as_it_wants_it() {
     let test = "kubernetes_finds_its_store_as_it_wants_it";
-    if skip::leaves_out_suites(test) {
-        return;
-    }
     if etcd::go().is_none() {
         return skip::unable(test, "there is no Go to build it with");
     }
@@ -83,24 +96,43 @@ fn kubernetes_finds_its_store_as_it_wants_it() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Runs a suite, and again what failed; returns what failed each time.
+/// Runs a suite and returns its failures.
 fn suite(program: &Path, server: &Path, tests: &str, asked_min: usize) -> Vec<String> {
-    let mut outcomes = run(program, server, &format!("^{tests}"), SUITE_MAX);
+    let outcomes = run(program, server, &format!("^{tests}"), SUITE_MAX);
     // Their server says so when it starts. Without it they would have an etcd of their own.
     let started = format!("started {}", server.display());
     let asked = outcomes.iter().filter(|outcome| outcome.said.contains(&started)).count();
     println!("{} {tests}: {} tests, {asked} of them with a server", program.display(), outcomes.len());
-    for _ in 1..TRIES {
-        outcomes.retain(|outcome| !outcome.is("PASS") && !outcome.is("SKIP"));
-        let again = |failed: &Outcome| run(program, server, &format!("^{}$", failed.test), TEST_MAX);
-        outcomes = outcomes.iter().flat_map(again).collect();
-    }
-    outcomes.retain(|outcome| !outcome.is("PASS") && !outcome.is("SKIP"));
-    let mut failures: Vec<_> = outcomes.iter().map(|failed| describe(program, server, failed)).collect();
+    let failed = outcomes.into_iter().filter(|outcome| !outcome.is("PASS") && !outcome.is("SKIP"));
+    let failed = failed.map(|outcome| repeat_if_late(program, server, outcome)).filter(|outcome| !outcome.is("PASS"));
+    let mut failures: Vec<_> = failed.map(|failed| describe(program, server, &failed)).collect();
     if asked < asked_min {
         failures.push(format!("{} {tests}: {asked} tests asked a server, not {asked_min}", program.display()));
     }
     failures
+}
+
+/// Repeats a test that has failed, for as long as it fails only a listed check of time. Returns the last outcome.
+fn repeat_if_late(program: &Path, server: &Path, mut outcome: Outcome) -> Outcome {
+    for _ in 1..retry::TRIES {
+        let Some(why) = foreign::only_late(TIME_CHECKS, &outcome.test, &outcome.said) else { break };
+        retry::report(&format!("Kubernetes' {}", outcome.test), why);
+        let Some(again) = run(program, server, &format!("^{}$", outcome.test), TEST_MAX).pop() else { break };
+        outcome = again;
+    }
+    outcome
+}
+
+#[test]
+fn only_a_listed_check_of_time_is_repeated() {
+    let late = "    utils.go:204: cannot receive enough events within specific time, rest expected events: []\n";
+    let failed = "--- FAIL: TestWatch (1s)\n    --- FAIL: TestWatch/one (1s)\n";
+    let is_repeated = |test, said: &[&str]| foreign::only_late(TIME_CHECKS, test, &said.concat()).is_some();
+    assert!(is_repeated("TestWatch", &[late, failed]));
+    assert!(!is_repeated("TestList", &[late, failed]), "not listed");
+    assert!(!is_repeated("TestWatch", &[failed]), "another message");
+    assert!(!is_repeated("TestWatch", &["    utils.go:194: incorrect event\n", late, failed]), "also wrong");
+    assert!(!is_repeated("TestWatch", &[late, failed, "    --- FAIL: TestWatch/two (1s)\n"]), "another part");
 }
 
 /// The end of what a failed test said, and how to run it alone.
@@ -117,7 +149,8 @@ fn run(program: &Path, server: &Path, tests: &str, longest: &str) -> Vec<Outcome
     let path = home.path().join("log");
     let log = File::create(&path).expect("a log");
     let left_out: Vec<_> = LEFT_OUT.iter().map(|(tests, _)| format!("^{tests}$")).collect();
-    let mut command = Command::new(program);
+    // A suite picks free ports before its servers bind them. In a network of its own nobody can take them in between.
+    let mut command = if may_run_apart() { apart(program) } else { Command::new(program) };
     clear_settings(&mut command);
     command.args(["-test.v", "-test.timeout", longest, "-test.run", tests, "-test.skip", &left_out.join("|")]);
     command.env("DAYMARK_BIN", server).env("TMPDIR", home.path()).stdin(Stdio::null());

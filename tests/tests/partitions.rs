@@ -8,8 +8,8 @@ use daymark_api::etcdserverpb::{
     LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
     lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
-use daymark_client::{Client, ClientError, Config, KeyRange};
-use daymark_tests::{cluster::Cluster, links::Cut, process::Program, process::resident_bytes};
+use daymark_client::{Client, Config, KeyRange};
+use daymark_tests::{cluster::Cluster, links::Cut, process::Program, process::resident_bytes, retry};
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 use tonic::{
@@ -59,14 +59,11 @@ fn patient(endpoint: &str) -> Client {
     Client::new(config).expect("a valid endpoint")
 }
 
-/// Asks again if the leader is lost under it: on a busy machine there may be another one at any time.
-async fn insist<T>(ask: impl AsyncFn() -> Result<T, ClientError>) -> T {
+/// Waits until this member follows a leader other than `lost`. A write sent earlier could be lost with that leader.
+async fn wait_other_leader(cluster: &Cluster, place: usize, lost: u64) {
     let begun = Instant::now();
-    loop {
-        match ask().await {
-            Ok(answer) => return answer,
-            Err(error) => assert!(error.outcome_unknown() && begun.elapsed() < WAIT_TIMEOUT, "{error}"),
-        }
+    while [0, lost].contains(&cluster.wait_status(place).await.leader) {
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no other leader is elected");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -75,12 +72,13 @@ async fn expect_streams_end(cluster: &mut Cluster, place: usize, how: Cut) {
     let endpoint = cluster.endpoint(place);
     let mut wants = watch(&endpoint, true).await;
     let mut does_not = watch(&endpoint, false).await;
-    let lease = insist(async || patient(&endpoint).lease().grant(600, 0).await).await.id;
+    let lease = patient(&endpoint).lease().grant(600, 0).await.expect("granted").id;
     let mut leases = LeaseClient::new(connect(&endpoint).await);
     let requests = stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(stream::pending());
     let mut kept = leases.lease_keep_alive(wanting(requests, true)).await.expect("a stream").into_inner();
     kept.message().await.expect("an answer").expect("renewed");
 
+    let id = cluster.wait_status(place).await.id;
     cluster.isolate(place, how);
     let begun = Instant::now();
     let ends = [end_of(&mut wants).await, end_of(&mut kept).await];
@@ -94,15 +92,14 @@ async fn expect_streams_end(cluster: &mut Cluster, place: usize, how: Cut) {
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
     kv.range(wanting(range, false)).await.expect("what may be old is answered");
     let other = (place + 1) % cluster.size();
-    insist(async || patient(&cluster.endpoint(other)).kv().put("meanwhile", "v").await).await;
+    wait_other_leader(cluster, other, id).await;
+    patient(&cluster.endpoint(other)).kv().put("meanwhile", "v").await.expect("written");
 
     cluster.links.heal_all();
     cluster.wait_healthy(place, WAIT_TIMEOUT).await;
     // Who wants no leader has waited, and misses nothing.
     let answer = timeout(WAIT_TIMEOUT, does_not.message()).await.expect("in time").expect("it stands").expect("events");
-    let mut keys: Vec<_> = answer.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key[..]).collect();
-    // It may have been written twice.
-    keys.dedup();
+    let keys: Vec<_> = answer.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key[..]).collect();
     assert_eq!(keys, [b"meanwhile"]);
 }
 
@@ -129,7 +126,7 @@ async fn a_renewal_under_way_to_a_leader_that_dies_is_answered_by_the_next_one()
     let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
     let leader = cluster.wait_leader().await;
     let endpoint = cluster.endpoint((leader + 1) % 3);
-    let id = insist(async || patient(&endpoint).lease().grant(600, 0).await).await.id;
+    let id = patient(&endpoint).lease().grant(600, 0).await.expect("granted").id;
     let mut leases = LeaseClient::new(connect(&endpoint).await);
     assert_eq!(renew(&mut leases, id).await, 600);
     // It is asked, and does not answer any more.
@@ -155,7 +152,7 @@ async fn a_write_that_was_given_up_while_there_was_no_leader_does_not_replace_a_
     };
     let (cut_off, others) = (client(away, GIVEN_UP_AFTER), client((away + 1) % 3, WAIT_TIMEOUT));
     let (healed, all) = (client(away, WAIT_TIMEOUT), [0, 1, 2].map(|place| client(place, WAIT_TIMEOUT).kv()));
-    let lease = insist(async || others.lease().grant(600, 0).await).await.id;
+    let lease = others.lease().grant(600, 0).await.expect("granted").id;
 
     cluster.isolate(away, Cut::Silent);
     let begun = Instant::now();
@@ -166,11 +163,11 @@ async fn a_write_that_was_given_up_while_there_was_no_leader_does_not_replace_a_
     let (kv, leases) = (cut_off.kv(), cut_off.lease());
     let given_up = tokio::join!(kv.put("k", "old"), kv.delete(KeyRange::prefix("k")), leases.revoke(lease));
     assert!(matches!(given_up, (Err(_), Err(_), Err(_))), "nobody takes them: {given_up:?}");
-    insist(async || others.kv().put("k", "new").await).await;
+    others.kv().put("k", "new").await.expect("written");
     cluster.links.heal_all();
     cluster.wait_healthy(away, WAIT_TIMEOUT).await;
     // What was written through the same member before has been done by then.
-    insist(async || healed.kv().put("after", "").await).await;
+    healed.kv().put("after", "").await.expect("written");
     for kv in all {
         let found = kv.get("k").await.expect("read").kvs;
         assert_eq!(found.iter().map(|kv| &kv.value[..]).collect::<Vec<_>>(), [b"new"]);
@@ -183,23 +180,19 @@ const VALUES: usize = 400;
 /// What the leader may hold beside what it holds with everybody there: appends in flight, and the same once more.
 const GROWTH_BYTES_MAX: u64 = 96 << 20;
 
-/// Rounds of which one must be good: on a busy machine a leader may lose its office for other reasons, but not each
-/// time.
-const ROUNDS: usize = 3;
-
-/// Writes over the same few keys; the most memory that process `pid` holds meanwhile. Nothing if a write is not taken.
-async fn fill(endpoint: &str, pid: u32) -> Option<u64> {
+/// Writes over the same few keys; the most memory that process `pid` holds meanwhile.
+async fn fill(endpoint: &str, pid: u32) -> u64 {
     let kv = patient(endpoint).kv();
     let mut most = 0;
     for number in 0..VALUES {
-        kv.put(format!("bulk/{}", number % 8), vec![number as u8; VALUE_BYTES]).await.ok()?;
+        kv.put(format!("bulk/{}", number % 8), vec![number as u8; VALUE_BYTES]).await.expect("written");
         most = most.max(resident_bytes(pid));
     }
-    Some(most)
+    most
 }
 
-/// Stops a follower, writes, and lets it catch up; what was wrong with that.
-async fn wrong_beside_a_stopped_member(cluster: &mut Cluster) -> Option<String> {
+/// Stops a follower, writes, and lets it catch up. An error says that heartbeats came too late.
+async fn write_beside_a_stopped_member(cluster: &mut Cluster) -> Result<(), String> {
     let leader = cluster.wait_leader().await;
     let away = (leader + 1) % 3;
     let (endpoint, pid) = (cluster.endpoint(leader), cluster.pid(leader).expect("it runs"));
@@ -214,13 +207,10 @@ async fn wrong_beside_a_stopped_member(cluster: &mut Cluster) -> Option<String> 
     cluster.wait_healthy(away, WAIT_TIMEOUT).await;
     println!("caught up after {:?}", begun.elapsed());
     let status = cluster.wait_status(leader).await;
-    let (Some(before), Some(during)) = (before, during) else { return Some("a write was not taken".into()) };
     println!("{} MiB with everybody there, {} MiB while one is stopped", before >> 20, during >> 20);
-    if during > before + GROWTH_BYTES_MAX {
-        return Some(format!("{before} bytes became {during}"));
-    }
+    assert!(during <= before + GROWTH_BYTES_MAX, "{before} bytes became {during}");
     let has_stayed = (status.leader, status.term) == (status.id, term);
-    (!has_stayed).then(|| format!("somebody was elected meanwhile: {status:?} after term {term}"))
+    if has_stayed { Ok(()) } else { Err(format!("somebody was elected meanwhile: {status:?} after term {term}")) }
 }
 
 /// 200 MB that a stopped member does not take wait on the leader's disk, not in its memory; then they are sent while
@@ -229,12 +219,5 @@ async fn wrong_beside_a_stopped_member(cluster: &mut Cluster) -> Option<String> 
 async fn what_waits_for_a_member_that_does_not_answer_is_bounded() {
     let budget = "--daymark-memory-budget-bytes=134217728";
     let mut cluster = Cluster::start(&Program::daymark(), 3, &[budget]).await;
-    let mut complaints = Vec::new();
-    for _ in 0..ROUNDS {
-        match wrong_beside_a_stopped_member(&mut cluster).await {
-            None => return,
-            Some(what) => complaints.push(what),
-        }
-    }
-    panic!("each time something was wrong: {complaints:#?}");
+    retry::timing_async(&retry::this_test(), async || write_beside_a_stopped_member(&mut cluster).await).await;
 }

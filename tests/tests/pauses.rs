@@ -1,4 +1,4 @@
-//! How long writes pause when a leader is lost, beside etcd in the same run.
+//! How long writes pause when a leader is lost, against fixed limits. A long run also compares with etcd.
 
 use std::{
     sync::{Arc, Mutex},
@@ -6,7 +6,7 @@ use std::{
 };
 
 use daymark_client::{Client, Config};
-use daymark_tests::{cluster::Cluster, etcd, links::Cut, process::Program, setting};
+use daymark_tests::{cluster::Cluster, etcd, links::Cut, process::Program, retry, setting};
 
 /// How often each survivor is written to.
 const EVERY: Duration = Duration::from_millis(5);
@@ -14,6 +14,8 @@ const EVERY: Duration = Duration::from_millis(5);
 const LOOK: Duration = Duration::from_secs(6);
 const SETTLE: Duration = Duration::from_millis(800);
 const HEAL_MAX: Duration = Duration::from_secs(60);
+const LOSSES: [Loss; 4] = [Loss::Kill, Loss::Pause, Loss::Isolate, Loss::Terminate];
+const TEST: &str = "writes_go_on_soon_after_a_leader_is_lost";
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum Loss {
@@ -93,50 +95,62 @@ fn percentile(sorted: &[Duration], hundredths: usize) -> Duration {
     sorted[(sorted.len() * hundredths).div_ceil(100).clamp(1, sorted.len()) - 1]
 }
 
-async fn pauses(program: &Program, rounds: usize) -> Vec<(Loss, Vec<Duration>)> {
-    let mut cluster = Cluster::start(program, 3, &[]).await;
-    let mut all = Vec::new();
-    for loss in [Loss::Kill, Loss::Pause, Loss::Isolate, Loss::Terminate] {
-        let mut each = Vec::new();
-        for _ in 0..rounds {
-            each.push(pause_of(&mut cluster, loss).await);
-        }
-        each.sort();
-        let name = program.binary.file_name().unwrap_or_default().to_string_lossy();
-        println!("{name} {loss:?}: p50 {:?} p99 {:?} of {rounds}", percentile(&each, 50), percentile(&each, 99));
-        all.push((loss, each));
+/// The pauses after `rounds` losses of one kind, the shortest first.
+async fn pauses(cluster: &mut Cluster, program: &Program, loss: Loss, rounds: usize) -> Vec<Duration> {
+    let mut each = Vec::new();
+    for _ in 0..rounds {
+        each.push(pause_of(cluster, loss).await);
     }
-    all
+    each.sort();
+    let name = program.binary.file_name().unwrap_or_default().to_string_lossy();
+    println!("{name} {loss:?}: p50 {:?} p99 {:?} of {rounds}", percentile(&each, 50), percentile(&each, 99));
+    each
 }
 
 /// `DAYMARK_PAUSE_ROUNDS` (2) losses of each kind; from 10 on they are compared with etcd's by p50 and p99.
 #[tokio::test]
-async fn writes_pause_no_longer_than_etcds_when_a_leader_is_lost() {
+async fn writes_go_on_soon_after_a_leader_is_lost() {
     let rounds = setting("DAYMARK_PAUSE_ROUNDS", 2) as usize;
     let is_measured = rounds >= 10;
-    let ours = pauses(&Program::daymark(), rounds).await;
-    for (loss, each) in &ours {
+    let daymark = Program::daymark();
+    let mut cluster = Cluster::start(&daymark, 3, &[]).await;
+    let mut ours = Vec::new();
+    for loss in LOSSES {
         let most = match (loss, is_measured) {
             (Loss::Terminate, true) => Duration::from_millis(150),
             // Beside other tests only an election that did not happen is told from a handover.
             (Loss::Terminate, false) => Duration::from_millis(900),
             _ => Duration::from_secs(4),
         };
-        // Of a few losses the shorter half: what else the machine does may hold up any of them, a time-out that is
-        // waited for shows in each.
-        let pause = percentile(each, if is_measured { 99 } else { 50 });
-        assert!(pause <= most, "writes pause for {pause:?} after {loss:?}, at most {most:?} is allowed: {each:?}");
+        let mut check = async || {
+            let each = pauses(&mut cluster, &daymark, loss, rounds).await;
+            let pause = percentile(&each, 99);
+            // Writes that do not go on at all are no matter of time.
+            assert!(pause < LOOK, "writes do not go on after {loss:?}: {each:?}");
+            if pause > most {
+                return Err(format!(
+                    "writes pause for {pause:?} after {loss:?}, at most {most:?} is allowed: {each:?}"
+                ));
+            }
+            Ok(each)
+        };
+        // A measurement that could be repeated would have an unfair advantage over etcd's.
+        let each =
+            if is_measured { check().await.expect("short pauses") } else { retry::timing_async(TEST, check).await };
+        ours.push((loss, each));
     }
+    drop(cluster);
     if !is_measured {
         return;
     }
-    let Some(oracle) = etcd::any_oracle_or_skip("writes_pause_no_longer_than_etcds_when_a_leader_is_lost") else {
+    let Some(oracle) = etcd::any_oracle_or_skip(TEST) else {
         return;
     };
-    let theirs = pauses(&oracle, rounds).await;
-    for ((loss, ours), (_, theirs)) in ours.iter().zip(&theirs) {
+    let mut cluster = Cluster::start(&oracle, 3, &[]).await;
+    for (loss, ours) in ours {
+        let theirs = pauses(&mut cluster, &oracle, loss, rounds).await;
         for hundredths in [50, 99] {
-            let (ours, theirs) = (percentile(ours, hundredths), percentile(theirs, hundredths));
+            let (ours, theirs) = (percentile(&ours, hundredths), percentile(&theirs, hundredths));
             assert!(ours <= theirs, "after {loss:?}: p{hundredths} {ours:?}, etcd {theirs:?}");
         }
     }

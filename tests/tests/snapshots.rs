@@ -42,21 +42,15 @@ fn same_hashes(cluster: &Cluster, ctl: &Etcdctl, members: &[usize]) -> bool {
     tails.iter().all(|tail| tail.is_some() && *tail == tails[0])
 }
 
-/// Writes a key; again if it is not taken, since on a busy machine the leader may change under a write.
 async fn put(kv: &Kv, key: String, value: Vec<u8>) {
-    for _ in 0..10 {
-        if kv.put(key.clone(), value.clone()).await.is_ok() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    panic!("{key} is never taken");
+    kv.put(key.clone(), value).await.unwrap_or_else(|error| panic!("{key} is not taken: {error}"));
 }
 
 #[test]
 fn an_empty_member_gets_a_snapshot_under_load_however_often_it_is_killed() {
     let Some(ctl) = etcdctl("an_empty_member_gets_a_snapshot_under_load") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    // Every write must be taken, so nobody is to be elected only because the machine was held up.
+    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--election-timeout=5000"]);
     let present = [0, 1, 2];
     let endpoint = format!("http://{}", cluster.endpoint(0));
     runtime().block_on(async {

@@ -21,7 +21,7 @@ use daymark_tests::{
     etcd, ports,
     powercut::LoopDisk,
     process::{Ended, Program, Server, clear_settings, http_get},
-    skip,
+    retry, skip,
     tree::Tree,
     wire::runtime,
 };
@@ -32,8 +32,6 @@ const REFUSE_MAX: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(5);
 /// Until a process that should end by itself is killed.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Tries of which one must be quick: what else the machine does may hold up some, but not each.
-const TRIES: usize = 3;
 
 /// The lines that are no log of something ordinary: what an operator reads.
 fn complaints(ended: &Ended) -> Vec<&str> {
@@ -49,11 +47,19 @@ fn refuse(server: &mut Server) -> Ended {
 
 /// Starts a process that refuses; again if it takes long.
 fn quickly(mut refuse: impl FnMut() -> Ended) -> Ended {
-    let mut ended = refuse();
-    for _ in 1..TRIES {
-        if ended.took > REFUSE_MAX {
-            ended = refuse();
+    let mut late: Vec<Ended> = Vec::new();
+    let ended = retry::timing(&retry::this_test(), || {
+        let ended = refuse();
+        if ended.took <= REFUSE_MAX {
+            return Ok(ended);
         }
+        let why = format!("a refusal took {:?}", ended.took);
+        late.push(ended);
+        Err(why)
+    });
+    // The caller sees only the quick one. The others may differ from it in nothing but time.
+    for late in late {
+        assert_eq!((late.status, complaints(&late).len()), (ended.status, complaints(&ended).len()), "{late:?}");
     }
     ended
 }
@@ -267,8 +273,7 @@ fn a_refused_member_ends_though_nobody_reads_what_it_says() {
 #[test]
 fn a_lone_member_that_is_stopped_leaves_one_segment_of_its_log() {
     // A member does not wait long for its disk when it stops: a slow one may leave more.
-    let left: Vec<_> = (0..TRIES).map(|_| segments_left()).take_while(|segments| *segments != 1).collect();
-    assert!(left.len() < TRIES, "segments left: {left:?}");
+    retry::in_time(3, "it stopped before it had released its log", |_| segments_left() == 1);
 }
 
 /// Fills more than a segment and stops in order; how many are left. A start in between, because more than 32 MiB

@@ -24,6 +24,7 @@ use daymark_storage::wal::{Identity, Wal, WalOptions};
 
 use crate::faults::HeldDisk;
 use crate::net::Net;
+use crate::retry;
 use crate::support::{Client, Contents, ELECTION, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log};
 
 const CLUSTER: u64 = 0xc1;
@@ -208,7 +209,7 @@ impl Cluster {
         let (number, give_up) = (self.propose(id), Instant::now() + WAIT_TIMEOUT);
         while self.members.values().all(|member| member.handle.term() == term) {
             match self.members[&id].told.recv_timeout(HEARTBEAT) {
-                Ok((told, outcome)) if told == number => return outcome.is_ok().then_some(number),
+                Ok((told, outcome)) if told == number => return is_served(&outcome).then_some(number),
                 _ => assert!(Instant::now() < give_up, "nobody is told on member {id}"),
             }
         }
@@ -263,10 +264,26 @@ impl Cluster {
     }
 }
 
+/// Whether a transfer that cannot succeed has timed out. The only other right answer is that the member leads no more.
+fn is_timed_out(outcome: Result<u64, TransferError>) -> bool {
+    assert!(matches!(outcome, Err(TransferError::TimedOut | TransferError::NotLeader)), "{outcome:?}");
+    outcome == Err(TransferError::TimedOut)
+}
+
+/// Whether a request has succeeded. It may fail only as it does when a leader runs out of time.
+fn is_served<T>(outcome: &Result<T, ProposeError>) -> bool {
+    use ProposeError::{ConnectionLost, LeaderChanged, LeaderLost, NoLeader, TimedOut};
+    match outcome {
+        Ok(_) => true,
+        Err(NoLeader | LeaderChanged | LeaderLost | TimedOut | ConnectionLost) => false,
+        Err(error) => panic!("a request failed: {error}"),
+    }
+}
+
 /// At least one of three clusters, each with its own seed, must keep its leader. A long pause of the machine may still
 /// cost a leader its leadership.
 fn one_of_three_keeps_its_leader(seed: u64, keeps: impl Fn(u64) -> bool) {
-    assert!((0..3).any(|n| keeps(seed + n)), "somebody was elected each time");
+    retry::in_time(3, "a time-out has cost the leader its leadership", |n| keeps(seed + n));
 }
 
 #[test]
@@ -322,7 +339,7 @@ fn large_batches_do_not_delay_heartbeats() {
         let mut acknowledged = Vec::new();
         for id in [leader, follower] {
             let told = (0..30).map(|_| cluster.next_told(id));
-            acknowledged.extend(told.filter(|(_, outcome)| outcome.is_ok()).map(|(number, _)| number));
+            acknowledged.extend(told.filter(|(_, outcome)| is_served(outcome)).map(|(number, _)| number));
         }
         cluster.expect_same(&acknowledged);
         let keeps = acknowledged.len() == numbers.len() && cluster.members[&leader].handle.term() == term;
@@ -605,7 +622,7 @@ fn distant_members_keep_their_leader_while_nobody_writes() {
         acknowledged.extend(outcome.is_ok().then_some(number));
         cluster.expect_same(&acknowledged);
         cluster.stop();
-        keeps && outcome.is_ok()
+        is_served(&outcome) && keeps
     });
 }
 
@@ -641,7 +658,7 @@ fn votes_and_heartbeats_pass_a_link_that_is_full_of_appends() {
         cluster.net.clog(clogged);
         let numbers: Vec<u64> = (0..60).map(|_| cluster.propose_bytes(leader, 500_000)).collect();
         // Two of three members are enough.
-        let are_taken = numbers.iter().filter(|_| cluster.next_told(leader).1.is_ok()).count() == numbers.len();
+        let are_taken = numbers.iter().filter(|_| is_served(&cluster.next_told(leader).1)).count() == numbers.len();
         let term = cluster.members[&leader].handle.term();
         std::thread::sleep(2 * ELECTION);
         // It still receives heartbeats.
@@ -762,11 +779,10 @@ fn leadership_goes_to_the_member_that_was_named_or_stays() {
         let handle = &cluster.members[&leader].handle;
         eventually("its silence is noticed", || handle.answering_for(gone).is_none());
         let term = handle.term();
-        transfer(&cluster, leader) == Err(TransferError::TimedOut)
-            && (cluster.leader_of(&[old, other]), handle.term()) == (leader, term)
+        is_timed_out(transfer(&cluster, leader)) && (cluster.leader_of(&[old, other]), handle.term()) == (leader, term)
     };
     // A pause of the machine may end a leadership at any time.
-    assert!((0..3).any(|_| stays()), "leadership was given up each time");
+    retry::in_time(3, "a time-out has cost the leader its leadership", |_| stays());
     cluster.stop();
 }
 
@@ -799,7 +815,7 @@ fn a_dead_member_is_dialed_with_pauses_and_found_again() {
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership_in_time() {
     // A pause of the machine may take as long as a timeout, but not in every attempt.
-    assert!((0..3).any(|n| hands_over_before_a_time_out(60 + n)), "nobody leads sooner than by a time-out");
+    retry::in_time(3, "nobody led sooner than by a time-out", |n| hands_over_before_a_time_out(60 + n));
 }
 
 fn hands_over_before_a_time_out(seed: u64) -> bool {

@@ -672,7 +672,13 @@ mod tests {
             tables() == before
         };
         // RocksDB's own thread removes them, sometimes before they are counted.
-        assert!((0..20).any(|_| are_files_left()));
+        let missed = (0..20).position(|_| are_files_left()).expect("the files are left in some try");
+        if missed > 0 {
+            // To the descriptor itself, because libtest captures the print macros.
+            let line =
+                format!("\nretried: dropping_the_last_cursor_removes_no_files: counted too late {missed} times\n");
+            std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+        }
     }
 
     #[test]

@@ -11,6 +11,8 @@ use daymark_storage::mvcc::{
 };
 use daymark_storage::{LogId, StorageError};
 
+use crate::retry;
+
 fn b(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
@@ -272,7 +274,7 @@ fn events_of_repeated_changes_cost_few_reads() {
         begun.elapsed()
     };
     let is_quick = || took(TxnOptions::default()) < 8 * took(TxnOptions { without_events: true });
-    assert!((0..5).any(|_| is_quick()), "five times it took far longer");
+    retry::in_time(5, "it took far longer with events", |_| is_quick());
 }
 
 #[test]

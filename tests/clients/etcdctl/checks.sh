@@ -20,6 +20,28 @@ refused() {
     case $said in *"$text"*) ;; *) echo "'$said' does not say '$text'" >&2; return 1 ;; esac
 }
 
+# eventually COMMAND...: waits up to 20 seconds until the command succeeds.
+eventually() {
+    local until=$((SECONDS + 20))
+    until "$@"; do
+        [ "$SECONDS" -lt "$until" ] || { echo "waited in vain for '$*'" >&2; return 1; }
+        sleep 0.1
+    done
+}
+
+# printed_until LINE ARGUMENT...: what an etcdctl that never ends by itself prints, up to half a second after this line.
+printed_until() {
+    local line=$1 file printer
+    shift
+    file=$(mktemp)
+    "$ETCDCTL" --endpoints="$ENDPOINT" "$@" >"$file" &
+    printer=$!
+    if eventually grep -qx "$line" "$file"; then sleep 0.5; fi
+    kill "$printer"
+    cat "$file"
+    rm "$file"
+}
+
 kv() {
     want OK "$(ctl put ctl/kv/a 1)"
     ctl put ctl/kv/b 2 >/dev/null
@@ -40,7 +62,7 @@ watch() {
     ctl put ctl/watch 1 >/dev/null
     ctl del ctl/watch >/dev/null
     # From the revision after the last one that was seen: nothing missing, nothing twice.
-    want "PUT ctl/watch 1 DELETE ctl/watch" "$(timeout 3 "$ETCDCTL" --endpoints="$ENDPOINT" watch ctl/watch --rev=$((revision + 1)) | xargs || true)"
+    want "PUT ctl/watch 1 DELETE ctl/watch" "$(printed_until DELETE watch ctl/watch --rev=$((revision + 1)) | xargs)"
 }
 
 lease() {
@@ -79,8 +101,7 @@ lock() {
 election() {
     "$ETCDCTL" --endpoints="$ENDPOINT" elect ctl-election me >/dev/null &
     local leader=$!
-    sleep 1
-    want "me" "$({ timeout 2 "$ETCDCTL" --endpoints="$ENDPOINT" elect --listen ctl-election || true; } | tail -1)"
+    want "me" "$(printed_until me elect --listen ctl-election | tail -1)"
     kill -INT "$leader"
     wait "$leader" || true
 }

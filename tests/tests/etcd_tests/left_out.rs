@@ -1,5 +1,7 @@
 //! Which of etcd's tests are not run, and why.
 
+use daymark_tests::foreign::TimeCheck;
+
 /// By their reasons. `Test/part` leaves out that part alone.
 pub const LEFT_OUT: &[(&str, &[&str])] = &[
     (
@@ -137,4 +139,19 @@ pub const LONG: &[&str] = &[
     "TestForceNewCluster",
     "TestForceNewCluster_AddLearner_MemberCount",
     "TestRuntimeReconfigDecreaseClusterSize",
+];
+
+/// The only tests that may be repeated. They allow a tenth of a second for an event, or a second or two for etcdctl.
+pub const TIME_CHECKS: &[TimeCheck] = &[
+    TimeCheck {
+        test: "TestCtlV3Elect",
+        late: &["timed out electing", "timed out from waiting to holding"],
+        wrong: &["\" prefix"],
+    },
+    TimeCheck {
+        test: "TestCtlV3Lock",
+        late: &["timed out locking", "timed out from waiting to holding"],
+        wrong: &["\" prefix"],
+    },
+    TimeCheck { test: "TestDeleteEventDrop_Issue18089", late: &["timed out getting watch response"], wrong: &[] },
 ];

@@ -317,7 +317,7 @@ fn round_trips_are_short_though_disks_are_slow() {
 #[test]
 fn a_leader_whose_disk_hangs_stays_if_nobody_else_can_win() {
     // A long pause of the machine may still end a leadership.
-    assert!((0..3).any(|n| stays_while_its_vote_is_needed(50 + n)), "it has handed over each time");
+    retry::in_time(3, "a time-out has cost the leader its leadership", |n| stays_while_its_vote_is_needed(50 + n));
 }
 
 fn stays_while_its_vote_is_needed(seed: u64) -> bool {
@@ -328,7 +328,7 @@ fn stays_while_its_vote_is_needed(seed: u64) -> bool {
     let hold = held.write().unwrap();
     cluster.propose(2);
     std::thread::sleep(2 * ELECTION);
-    let is_read = cluster.read(2).is_ok();
+    let is_read = is_served(&cluster.read(2));
     drop(hold);
     acknowledged.push(cluster.write(2).0);
     cluster.expect_same(&acknowledged);
