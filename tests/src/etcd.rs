@@ -89,13 +89,6 @@ pub fn tool(name: &str) -> PathBuf {
     tools_directory().join("etcd-3.7.1").join(name)
 }
 
-/// Where Go's command is, if it is installed.
-pub fn go() -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let folders = env::split_paths(&path).chain([PathBuf::from("/usr/local/go/bin")]);
-    folders.map(|folder| folder.join("go")).find(|go| go.is_file())
-}
-
 /// Where `test.sh` puts what the tests need: `DAYMARK_TOOLS_DIR`, by default `~/.cache/daymark-tools`.
 pub fn tools_directory() -> PathBuf {
     if let Some(directory) = env::var_os("DAYMARK_TOOLS_DIR") {

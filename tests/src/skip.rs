@@ -11,15 +11,6 @@ pub fn unable(test: &str, why: &str) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Whether a suite of another project is left out of this run (`DAYMARK_SUITES=none`), which is then said.
-pub fn leaves_out_suites(test: &str) -> bool {
-    let left_out = std::env::var("DAYMARK_SUITES").as_deref() == Ok("none");
-    if left_out {
-        unable(test, "the suites of other projects are left out of this run");
-    }
-    left_out
-}
-
 /// Says that a test needs a tool that is not there. On the gate (`CI=true`) that is a failure: `test.sh` installs it.
 pub fn missing_tool(test: &str, tool: &str, remedy: &str) {
     let why = format!("{tool} is missing: {remedy}");

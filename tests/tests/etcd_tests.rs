@@ -49,9 +49,6 @@ struct Place {
 #[test]
 fn etcds_own_tests_pass() {
     let test = "etcds_own_tests_pass";
-    if etcd::go().is_none() {
-        return skip::unable(test, "there is no Go to build them with");
-    }
     let suite = etcd::tools_directory().join("etcd-tests");
     for tool in
         PACKAGES.map(|package| suite.join(package)).into_iter().chain(["etcd", "etcdctl", "etcdutl"].map(etcd::tool))
@@ -83,7 +80,7 @@ fn etcds_own_tests_pass() {
     for &number in &failed {
         let name = &tests[number].name;
         println!("\n=== {name}, to be repeated alone, with the logs of its members, by:");
-        println!("EXPECT_DEBUG=1 DAYMARK_ETCD_TESTS={name} ./test.sh -p daymark-tests --test etcd_tests");
+        println!("EXPECT_DEBUG=1 DAYMARK_ETCD_TESTS={name} ./test.sh -p daymark-tests etcd_tests::");
         println!("{}", place.last_words(number));
     }
     let names: Vec<_> = failed.iter().map(|&number| tests[number].name.as_str()).collect();

@@ -77,9 +77,6 @@ impl Outcome {
 #[test]
 fn kubernetes_finds_its_store_as_it_wants_it() {
     let test = "kubernetes_finds_its_store_as_it_wants_it";
-    if etcd::go().is_none() {
-        return skip::unable(test, "there is no Go to build it with");
-    }
     let folder = etcd::tools_directory().join("kubernetes");
     if !folder.join("built-from").exists() {
         return skip::missing_tool(test, &folder.display().to_string(), "run ./test.sh, which installs it");

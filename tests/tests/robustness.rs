@@ -18,9 +18,6 @@ const SHOWN_LINES_MAX: usize = 200;
 #[test]
 fn etcds_own_suite_finds_nothing_wrong_but_what_is() {
     let test = "etcds_own_suite_finds_nothing_wrong_but_what_is";
-    if etcd::go().is_none() {
-        return skip::unable(test, "there is no Go to build it with");
-    }
     let suite = etcd::tools_directory().join("robustness/robustness");
     if !suite.exists() {
         return skip::missing_tool(test, &suite.display().to_string(), "run ./test.sh, which installs it");
