@@ -39,6 +39,9 @@ use tokio::sync::oneshot;
 /// The released state, as `scripts/install-test-tools.sh` names it.
 const RELEASED: &str = "daymark-b8c4fd5";
 const REGISTERS: usize = 4;
+/// A member hashes passwords at a low priority. On a busy machine a hash of the default cost outlasts the call's
+/// timeout.
+const CHEAP_HASHES: &str = "--bcrypt-cost=4";
 /// Calls of the load between two steps of an upgrade.
 const CALLS_PER_STEP: u64 = 300;
 const LEASE_TTL_SECS: i64 = 10;
@@ -227,7 +230,7 @@ fn fails_in_an_upgrade(cluster: &mut Cluster, ctl: &Etcdctl, leader_next: bool) 
 #[test]
 fn recorded_members_are_upgraded_under_load_leader_first() {
     let reserved = FixedPorts::reserve();
-    let prepare = |released: &Program| V0_2_0.cluster(&reserved, released, &[]);
+    let prepare = |released: &Program| V0_2_0.cluster(&reserved, released, &[CHEAP_HASHES]);
     upgrade("recorded_members_are_upgraded_under_load_leader_first", true, prepare, assert_has_recorded);
 }
 
@@ -237,7 +240,7 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     authority.issue("peer", "a member");
     let [ca, certificate, key] = ["ca.pem", "peer.pem", "peer.key"].map(|file| authority.file(file));
     let flags = ["--peer-trusted-ca-file", &ca, "--peer-cert-file", &certificate, "--peer-key-file", &key];
-    let extra = [&flags[..], &["--peer-client-cert-auth"]].concat();
+    let extra = [&flags[..], &["--peer-client-cert-auth", CHEAP_HASHES]].concat();
     upgrade(
         "a_cluster_with_tls_is_upgraded_under_load_leader_last",
         false,
@@ -293,7 +296,7 @@ fn each_version_catches_up_by_a_snapshot_of_the_other() {
     let (Some(released), Some(ctl)) = (released_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
     for (first, second) in [(&released, &today), (&today, &released)] {
-        let mut cluster = Cluster::start(first, 1, &[]);
+        let mut cluster = Cluster::start(first, 1, &[CHEAP_HASHES]);
         assert_usable(&cluster.endpoint(0), "first");
         let done = cluster.ctl(&ctl, &[0], "compact 10");
         assert_eq!(done.code, Some(0), "{}", done.stderr);
