@@ -20,18 +20,18 @@ fn daymark(directory: &Path, arguments: &[&str]) -> Command {
 /// work of the machine.
 fn refused(directory: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> (i32, String) {
     let before = names(directory);
-    for _ in 0..3 {
+    // The answer is that of the first attempt, however long it took.
+    let mut answer = None;
+    daymark_tests::retry::timing("process::refused", || {
         let begun = Instant::now();
         let Output { status, stderr, .. } =
             daymark(directory, arguments).envs(variables.iter().copied()).output().expect("runs");
         let took = begun.elapsed();
         assert_eq!(names(directory), before, "{arguments:?} changed the directory");
-        if took < Duration::from_secs(2) {
-            return (status.code().expect("an exit code"), String::from_utf8(stderr).expect("text"));
-        }
-        println!("{arguments:?} took {took:?}");
-    }
-    panic!("{arguments:?} takes more than two seconds each time");
+        answer.get_or_insert((status.code().expect("an exit code"), String::from_utf8(stderr).expect("text")));
+        if took < Duration::from_secs(2) { Ok(()) } else { Err(format!("{arguments:?} took {took:?}")) }
+    });
+    answer.expect("it has run")
 }
 
 fn names(directory: &Path) -> Vec<String> {

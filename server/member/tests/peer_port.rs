@@ -78,9 +78,12 @@ fn raft_does_not_wait_for_tls_handshakes() {
     let hello = client_hello();
     let ask = |mut stranger: &TcpStream| stranger.write_all(&hello).expect("written");
     let hear = |mut stranger: &TcpStream| stranger.read_exact(&mut [0]).expect("answered");
-    let mut seen = Vec::new();
+    let mut seen: Vec<(Duration, Duration)> = Vec::new();
     // Other work of the machine may delay raft, but not in each attempt for half of the duration of the handshakes.
     let goes_on = (0..3).any(|_| {
+        if let Some((pause, all)) = seen.last() {
+            eprintln!("retried: raft_does_not_wait_for_tls_handshakes: raft paused for {pause:?} of {all:?}");
+        }
         let strangers: Vec<_> = (0..128).map(|_| TcpStream::connect(address).expect("connected")).collect();
         let (last, others) = strangers.split_last().expect("there are some");
         // All handshakes must end before the next attempt.

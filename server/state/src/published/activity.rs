@@ -124,7 +124,10 @@ mod tests {
 
     #[test]
     fn new_work_ends_the_long_pause_of_a_thread() {
-        let ends_early = |_| {
+        let ends_early = |attempt| {
+            if attempt > 0 {
+                eprintln!("retried: new_work_ends_the_long_pause_of_a_thread: the pause took a second");
+            }
             let activity = idle();
             thread::scope(|scope| {
                 scope.spawn(|| activity.pause_thread(SHORT));

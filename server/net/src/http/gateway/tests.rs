@@ -106,26 +106,34 @@ fn refusals_arrive_although_their_requests_go_on() {
 
 #[test]
 fn a_refusal_arrives_although_its_request_goes_on_for_long() {
-    // On a busy machine, the client may be delayed so long that the server takes it for silent. So the test has three
-    // tries.
-    assert!((0..3).any(|_| is_told_after_a_long_request()), "it never arrives");
+    // On a busy machine, the client may be delayed so long that the server takes it for silent. Only then the test is
+    // tried again.
+    for _ in 0..3 {
+        let Err(pause) = is_told_after_a_long_request() else { return };
+        assert!(pause > CLOSE_TIMEOUT / 2, "it does not arrive, though the client paused for at most {pause:?}");
+        eprintln!("retried: a_refusal_arrives_although_its_request_goes_on_for_long: the client paused for {pause:?}");
+    }
+    panic!("the client was delayed in each try");
 }
 
-fn is_told_after_a_long_request() -> bool {
+/// If the refusal does not arrive, returns the longest pause between two writes of the client.
+fn is_told_after_a_long_request() -> Result<(), Duration> {
     let server = Server::start();
     let mut stream = TcpStream::connect(server.address).expect("connect");
     let head = "POST /v3/kv/nothing HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 1000000\r\n\r\n";
     stream.write_all(head.as_bytes()).expect("write");
     let (begun, mut is_read) = (Instant::now(), true);
+    let (mut written, mut pause) = (begun, Duration::ZERO);
     while is_read && begun.elapsed() < 2 * CLOSE_TIMEOUT {
         std::thread::sleep(Duration::from_millis(100));
         is_read = stream.write_all(&[b'a'; 1000]).is_ok();
+        pause = pause.max(std::mem::replace(&mut written, Instant::now()).elapsed());
     }
     let mut answer = String::new();
     let is_whole = stream.read_to_string(&mut answer).is_ok();
     drop(stream);
     assert!(server.threads.stop());
-    is_read && is_whole && answer.starts_with("HTTP/1.1 404")
+    if is_read && is_whole && answer.starts_with("HTTP/1.1 404") { Ok(()) } else { Err(pause) }
 }
 
 #[test]
