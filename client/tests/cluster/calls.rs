@@ -132,13 +132,13 @@ async fn a_lost_answer_is_an_unknown_outcome(program: Program) {
 }
 
 async fn a_frozen_member_costs_one_slow_call(program: Program) {
-    let cluster = Cluster::start(&program, 3).await;
+    let mut cluster = Cluster::start(&program, 3).await;
     let frozen = cluster.follower().await;
     let (reader, writer) = (cluster.client(), cluster.client());
     for _ in 0..3 {
         tokio::try_join!(reader.get("k"), writer.put("k", "v")).unwrap();
     }
-    cluster.freeze(frozen);
+    cluster.pause(frozen);
     let begun = Instant::now();
     let mut unknown = 0;
     for _ in 0..60 {
@@ -149,7 +149,7 @@ async fn a_frozen_member_costs_one_slow_call(program: Program) {
     // Twenty calls of each kind would go to that member, and the request timeout is a minute.
     assert!(unknown <= 3 && begun.elapsed() < Duration::from_secs(19), "{unknown} in {:?}", begun.elapsed());
     assert!(writer.avoided_endpoints().contains(&cluster.endpoint(frozen)));
-    cluster.thaw(frozen);
+    cluster.resume(frozen);
     until("the member is used again", async || writer.get("k").await.is_ok() && writer.avoided_endpoints().is_empty())
         .await;
 }
@@ -158,7 +158,7 @@ async fn a_frozen_member_costs_one_slow_call(program: Program) {
 /// members. It calls in the same minute, so a busy machine slows both alike.
 #[tokio::test]
 async fn calls_a_minute_beside_a_frozen_member() {
-    let cluster = Cluster::start(&Program::daymark(), 3).await;
+    let mut cluster = Cluster::start(&Program::daymark(), 3).await;
     let member = cluster.follower().await;
     let count = async |client: Client, writes: bool| {
         let (begun, mut count) = (Instant::now(), 0);
@@ -172,7 +172,7 @@ async fn calls_a_minute_beside_a_frozen_member() {
         tokio::join!(count(connect(&endpoints), false), count(connect(&endpoints), true))
     };
     let running = (0..3).filter(|other| *other != member).map(|other| cluster.endpoint(other)).collect();
-    cluster.freeze(member);
+    cluster.pause(member);
     let (usual, frozen) = tokio::join!(calls(running), calls(cluster.endpoints()));
     println!("reads and writes: usually {usual:?}, beside a frozen member {frozen:?}");
     assert!(usual.0 > 0.0 && usual.1 > 0.0);

@@ -86,7 +86,7 @@ async fn controllers_take_turns_and_finish_all_updates(program: Program) {
     until("another copy leads", async || leader().await.is_some_and(|leader| leader != frozen)).await;
     roll_out("v3").await;
     copies[frozen].signal(Signal::CONT);
-    cluster.restart(cluster.leader().await).await;
+    cluster.restart(cluster.wait_leader().await).await;
     done("v3").await;
 
     roll_out("v4").await;
@@ -127,7 +127,7 @@ async fn the_scheduler_gives_nothing_twice(program: Program) {
     drop((killed, red));
     let (_restarted, red) = (agent(&cluster, "b"), framework(&cluster, "red"));
     until("more tasks run", async || accepted.entries().len() > 40).await;
-    cluster.restart(cluster.leader().await).await;
+    cluster.restart(cluster.wait_leader().await).await;
     tokio::join!(finish(red), finish(blue));
     until("all CPUs are free", async || pairs(&client, "offers/").await == ["offers/a=6", "offers/b=6"]).await;
 
@@ -162,7 +162,7 @@ async fn instances_disappear_with_their_processes(program: Program) {
     drop(killed);
     frozen.signal(Signal::STOP);
     listed(&["a:1"]).await;
-    cluster.restart(cluster.leader().await).await;
+    cluster.restart(cluster.wait_leader().await).await;
     frozen.signal(Signal::CONT);
     listed(&["a:1", "c:1"]).await;
     steady.signal(Signal::INT);

@@ -88,7 +88,7 @@ async fn no_feed_misses_the_restore_of_a_snapshot() {
             drop(first);
             let mut running = client.feed("count", "jobs/").await.unwrap();
             set(&client, "jobs/missed", "").await;
-            let snapshot = cluster.data(0).with_extension("db").display().to_string();
+            let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
             cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
             cluster.restore(&snapshot, flags).await;
 
@@ -120,7 +120,7 @@ async fn an_old_copy_does_not_join_a_feed_after_a_restore() {
         let mut old = client.feed("count", "jobs/").await.unwrap();
         set(&client, "jobs/handled", "").await;
         count(&mut old, &client).await.unwrap();
-        let snapshot = cluster.data(0).with_extension("db").display().to_string();
+        let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
         cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
         cluster.restore(&snapshot, &[]).await;
         set(&client, "other", "").await;

@@ -13,7 +13,8 @@ macro_rules! against_both {
         mod etcd {
             $(#[tokio::test]
             async fn $test() {
-                if let Some(etcd) = crate::members::Program::etcd_or_skip(stringify!($test)) {
+                let name = concat!(stringify!($test), " (against etcd)");
+                if let Some(etcd) = daymark_tests::etcd::oracle_or_skip(name) {
                     crate::members::run(etcd, super::$test).await;
                 }
             })*

@@ -1,17 +1,10 @@
 //! Clusters of real processes on the loopback interface, and how tests wait for them.
 
 use std::{
-    env,
-    fs::{self, File},
-    hash::{BuildHasher, RandomState},
-    io::Write,
-    net::{Ipv4Addr, SocketAddr, TcpStream},
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::{
-        LazyLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    env, fs,
+    net::SocketAddr,
+    ops::{Deref, DerefMut},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -19,48 +12,15 @@ use daymark_client::{
     Client, Config, Namespace,
     api::etcdserverpb::{AlarmMember, AlarmType},
 };
-use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
+use daymark_tests::cluster::{Members, WAIT_MAX, free_url};
+pub use daymark_tests::process::{Process, Program};
 
 use crate::link::Link;
 
 /// How long a test may take on a loaded machine.
 const TEST_MAX: Duration = Duration::from_secs(180);
-/// How long a condition may take.
-const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A TTL that no load of the machine lets expire.
 pub const LONG: Duration = Duration::from_secs(300);
-
-/// A server binary.
-#[derive(Clone)]
-pub struct Program(PathBuf);
-
-impl Program {
-    /// `DAYMARK_BIN`, else the build beside the tests.
-    pub fn daymark() -> Self {
-        let binary = env::var_os("DAYMARK_BIN").map_or_else(|| profile_directory().join("daymark"), PathBuf::from);
-        assert!(binary.is_file(), "no server binary at {}: run ./test.sh, or set DAYMARK_BIN", binary.display());
-        Self(binary)
-    }
-
-    /// etcd 3.7.1, or nothing after saying that the test is skipped. `test.sh` counts these lines. The gate builds etcd
-    /// wherever Go is installed, so its absence is a failure there.
-    pub fn etcd_or_skip(test: &str) -> Option<Self> {
-        let home = PathBuf::from(env::var_os("HOME").unwrap_or_default());
-        let tools = env::var_os("DAYMARK_TOOLS_DIR").map_or(home.join(".cache/daymark-tools"), PathBuf::from);
-        let binary = tools.join("etcd-3.7.1/etcd");
-        if binary.is_file() {
-            return Some(Self(binary));
-        }
-        let why = format!("{} is missing: install Go and run ./test.sh, which builds it", binary.display());
-        let path = env::var_os("PATH").unwrap_or_default();
-        let has_go = env::split_paths(&path).chain(["/usr/local/go/bin".into()]).any(|bin| bin.join("go").is_file());
-        assert!(!has_go || env::var("CI").as_deref() != Ok("true"), "{test}: {why}");
-        // One write to the descriptor itself, because libtest captures the print macros.
-        let _ = std::io::stderr().write_all(format!("\nskipped: {test} (against etcd): {why}\n").as_bytes());
-        None
-    }
-}
 
 /// The directory above `deps`, in which the test binary is.
 pub fn profile_directory() -> PathBuf {
@@ -106,98 +66,28 @@ pub async fn set(namespace: &Namespace, key: &str, value: &str) -> i64 {
     }
 }
 
-/// A port below those of the kernel's outgoing connections and of the other tests, so that it stays free.
-pub fn free_port() -> u16 {
-    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(RandomState::new().hash_one(0) % 9000));
-    let candidates = std::iter::repeat_with(|| 12_000 + (NEXT.fetch_add(1, Ordering::Relaxed) % 9000) as u16);
-    candidates.take(9000).find(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err()).expect("a free port")
-}
-
-/// A child process, which is killed when this is dropped.
-pub struct Process(pub Child);
-
-impl Process {
-    pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).expect("the process exists");
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-struct Member {
-    process: Option<Process>,
-    endpoint: String,
-    peer_address: String,
-    /// The way of its peers to it.
-    peer_link: Link,
-}
-
+/// Members with a [`Link`] in front of each peer port.
 pub struct Cluster {
-    program: Program,
-    members: Vec<Member>,
-    directory: TempDir,
+    members: Members,
+    /// For each member, the way of its peers to it.
+    peer_links: Vec<Link>,
 }
 
 impl Cluster {
     pub async fn start(program: &Program, size: usize) -> Self {
-        let mut members = Vec::new();
-        for _ in 0..size {
-            let [endpoint, peer_address] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
-            let peer_link = Link::to(&peer_address).expect("a link");
-            members.push(Member { process: None, endpoint, peer_address, peer_link });
+        let (mut members, mut peer_links) = (Members::in_memory(program, &["--bcrypt-cost=4"]), Vec::new());
+        for number in 0..size {
+            let member = members.add(&format!("m{number}"), free_url("http"), free_url("http"));
+            let link = Link::to(member.peer.trim_start_matches("http://")).expect("a link");
+            member.relay = Some(format!("http://{}", link.endpoint()));
+            peer_links.push(link);
         }
-        // In memory, so that a busy disk does not cause elections.
-        let directory = tempfile::tempdir_in("/dev/shm").ok().filter(|shm| has_room(shm.path()));
-        let directory = directory.unwrap_or_else(|| tempfile::tempdir().expect("a directory"));
-        let mut cluster = Self { program: program.clone(), members, directory };
-        (0..size).for_each(|member| cluster.spawn(member));
+        members.found();
+        (0..size).for_each(|member| members.spawn(member));
         for member in 0..size {
-            cluster.wait_for(member).await;
+            members.wait_healthy(member, WAIT_MAX).await;
         }
-        cluster
-    }
-
-    fn spawn(&mut self, number: usize) {
-        let peer = |(number, member): (usize, &Member)| format!("m{number}=http://{}", member.peer_link.endpoint());
-        let peers: Vec<_> = self.members.iter().enumerate().map(peer).collect();
-        let Member { endpoint, peer_address, peer_link, .. } = &self.members[number];
-        let log = File::options().create(true).append(true).open(self.log(number)).expect("a log");
-        let mut command = Command::new(&self.program.0);
-        command.arg(format!("--name=m{number}")).arg("--data-dir").arg(self.data(number));
-        command.arg(format!("--listen-client-urls=http://{endpoint}"));
-        command.arg(format!("--advertise-client-urls=http://{endpoint}"));
-        command.arg(format!("--listen-peer-urls=http://{peer_address}"));
-        command.arg(format!("--initial-advertise-peer-urls=http://{}", peer_link.endpoint()));
-        command.arg(format!("--initial-cluster={}", peers.join(","))).arg("--bcrypt-cost=4");
-        let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("the server starts");
-        self.members[number].process = Some(Process(child));
-    }
-
-    async fn wait_for(&self, member: usize) {
-        let config = Config { request_timeout: Some(Duration::from_secs(1)), ..Config::new([self.endpoint(member)]) };
-        let client = Client::new(Config { backoff_max: Duration::from_millis(50), ..config }).expect("valid");
-        until("the member serves", async || client.get("ready").await.is_ok()).await;
-    }
-
-    pub fn data(&self, member: usize) -> PathBuf {
-        self.directory.path().join(format!("m{member}"))
-    }
-
-    fn log(&self, member: usize) -> PathBuf {
-        self.data(member).with_extension("log")
-    }
-
-    pub fn endpoint(&self, member: usize) -> String {
-        self.members[member].endpoint.clone()
-    }
-
-    pub fn endpoints(&self) -> Vec<String> {
-        self.members.iter().map(|member| member.endpoint.clone()).collect()
+        Self { members, peer_links }
     }
 
     pub fn client(&self) -> Client {
@@ -210,28 +100,13 @@ impl Cluster {
         (connect([link.endpoint()]), link)
     }
 
-    pub async fn leader(&self) -> usize {
-        let (maintenance, mut leader) = (self.client().maintenance(), None);
-        until("a member leads", async || {
-            for (number, member) in self.members.iter().enumerate().filter(|(_, member)| member.process.is_some()) {
-                let Ok(status) = maintenance.status(&member.endpoint).await else { continue };
-                if status.header.is_some_and(|header| header.member_id == status.leader) {
-                    leader = Some(number);
-                }
-            }
-            leader.is_some()
-        })
-        .await;
-        leader.expect("found")
-    }
-
     /// The id of the leader that a member knows; 0 for none.
     pub async fn leader_known_to(&self, member: usize) -> u64 {
         self.client().maintenance().status(&self.endpoint(member)).await.expect("a status").leader
     }
 
     pub async fn follower(&self) -> usize {
-        (self.leader().await + 1) % self.members.len()
+        (self.wait_leader().await + 1) % self.size()
     }
 
     /// Raises the alarm NOSPACE, and returns it.
@@ -241,70 +116,58 @@ impl Cluster {
         alarm
     }
 
-    pub fn kill(&mut self, member: usize) {
-        self.members[member].process = None;
-    }
-
     pub async fn restart(&mut self, member: usize) {
         self.kill(member);
         self.spawn(member);
-        self.wait_for(member).await;
-    }
-
-    pub fn freeze(&self, member: usize) {
-        self.process(member).signal(Signal::STOP);
-    }
-
-    pub fn thaw(&self, member: usize) {
-        self.process(member).signal(Signal::CONT);
+        self.wait_healthy(member, WAIT_MAX).await;
     }
 
     /// Cuts a member off from its peers, in both directions. Its clients still reach it.
     pub fn isolate(&self, member: usize) {
-        self.members[member].peer_link.cut();
-        for Member { peer_link, .. } in &self.members {
-            let (pid, to) = (self.process(member).0.id(), peer_link.endpoint().parse().expect("an address"));
+        self.peer_links[member].cut();
+        for peer_link in &self.peer_links {
+            let (pid, to) =
+                (self.pid(member).expect("the member runs"), peer_link.endpoint().parse().expect("an address"));
             peer_link.cut_if(move |from| owns(pid, from, to));
         }
     }
 
     /// Ends the isolation of a member, and waits until it serves again.
-    pub async fn rejoin(&self, member: usize) {
-        self.members.iter().for_each(|member| member.peer_link.restore());
-        self.wait_for(member).await;
+    pub async fn rejoin(&mut self, member: usize) {
+        self.peer_links.iter().for_each(Link::restore);
+        self.wait_healthy(member, WAIT_MAX).await;
     }
 
     /// Runs a sub-command of the server binary.
     pub fn command(&self, arguments: &[&str]) {
-        let output = Command::new(&self.program.0).args(arguments).output().expect("the command starts");
+        let output = self.program.command().args(arguments).output().expect("the command starts");
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     /// Replaces the data of a lone member with a snapshot file, and starts the member again. Only for Daymark.
     pub async fn restore(&mut self, snapshot: &str, flags: &[&str]) {
         self.kill(0);
-        fs::remove_dir_all(self.data(0)).expect("the data is removed");
-        let peer_url = format!("http://{}", self.members[0].peer_link.endpoint());
-        let data = format!("--data-dir={}", self.data(0).display());
+        self.wipe(0);
+        let peer_url = self.peer_url(0);
+        let data = format!("--data-dir={}", self.data_dir(0).display());
         let (own, all) =
             (format!("--initial-advertise-peer-urls={peer_url}"), format!("--initial-cluster=m0={peer_url}"));
         self.command(&[&["snapshot", "restore", snapshot, "--name=m0", &data, &own, &all], flags].concat());
         self.restart(0).await;
     }
+}
 
-    fn process(&self, member: usize) -> &Process {
-        self.members[member].process.as_ref().expect("the member runs")
+impl Deref for Cluster {
+    type Target = Members;
+
+    fn deref(&self) -> &Members {
+        &self.members
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for member in 0..self.members.len() {
-                let log = fs::read(self.log(member)).unwrap_or_default();
-                println!("member {member}: {}", String::from_utf8_lossy(&log[log.len().saturating_sub(1500)..]));
-            }
-        }
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Members {
+        &mut self.members
     }
 }
 
@@ -319,9 +182,4 @@ fn owns(pid: u32, from: SocketAddr, to: SocketAddr) -> bool {
     let found = (0..5).find_map(|_| fs::read_to_string("/proc/net/tcp").ok()?.lines().skip(1).find_map(inode));
     let (Some(socket), Ok(files)) = (found, fs::read_dir(format!("/proc/{pid}/fd"))) else { return true };
     files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str()))
-}
-
-/// Whether a file system has room for the logs of several clusters, which members allocate in advance.
-fn has_room(path: &Path) -> bool {
-    rustix::fs::statvfs(path).is_ok_and(|disk| disk.f_bavail * disk.f_frsize > 4 << 30)
 }

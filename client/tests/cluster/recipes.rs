@@ -131,7 +131,7 @@ async fn a_restored_marker_confirms_no_later_transaction() {
         let mut cluster = Cluster::start(&program, 1).await;
         let (far, link) = cluster.client_behind_link();
         count(&far).await.unwrap();
-        let snapshot = cluster.data(0).with_extension("db").display().to_string();
+        let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
         cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
         count(&far).await.unwrap();
         cluster.restore(&snapshot, &[]).await;

@@ -95,7 +95,7 @@ async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
 async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
     let mut cluster = Cluster::start(&program, 1).await;
     let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
-    let (data, backup) = (cluster.data(0), cluster.data(0).with_extension("backup"));
+    let (data, backup) = (cluster.data_dir(0), cluster.data_dir(0).with_extension("backup"));
     cluster.kill(0);
     assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
     cluster.restart(0).await;
@@ -118,12 +118,12 @@ async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
 }
 
 async fn watches_leave_frozen_and_isolated_members(program: Program) {
-    let cluster = Cluster::start(&program, 3).await;
+    let mut cluster = Cluster::start(&program, 3).await;
     let faulty = cluster.follower().await;
     // A client uses its endpoints in turn, so this one watches at the faulty member. It sends no pings that could help.
+    let endpoints: Vec<_> = (0..3).map(|offset| cluster.endpoint((faulty + offset) % 3)).collect();
     let open = async || {
-        let endpoints = (0..3).map(|offset| cluster.endpoint((faulty + offset) % 3));
-        let config = Config::new(endpoints);
+        let config = Config::new(&endpoints);
         let config = Config { keepalive_interval: Duration::from_secs(3600), ..config };
         let revision = set(&cluster.client(), "k", "before").await;
         let mut events = Client::new(config).unwrap().events("k", revision - 1);
@@ -132,10 +132,10 @@ async fn watches_leave_frozen_and_isolated_members(program: Program) {
     };
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
     let mut events = open().await;
-    cluster.freeze(faulty);
+    cluster.pause(faulty);
     let revision = set(&healthy, "k", "frozen").await;
     assert_eq!(events.next().await.unwrap()[0].revision, revision);
-    cluster.thaw(faulty);
+    cluster.resume(faulty);
 
     let mut events = open().await;
     cluster.isolate(faulty);
@@ -160,7 +160,7 @@ async fn revisions_until(events: &mut Events, end: i64) -> Vec<i64> {
 }
 
 async fn each_event_comes_once_while_a_member_is_cut_off(program: Program) {
-    let cluster = Cluster::start(&program, 3).await;
+    let mut cluster = Cluster::start(&program, 3).await;
     let faulty = cluster.follower().await;
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
     // Only this key changes, so each revision is an event.
@@ -223,7 +223,7 @@ async fn no_watch_misses_the_restore_of_a_snapshot() {
             let mut cluster = Cluster::start(&program, 1).await;
             let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
             let saved = set(&near, "k/saved", "1").await;
-            let snapshot = cluster.data(0).with_extension("db").display().to_string();
+            let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
             cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
             let mut end = saved;
             for value in ["1", "2", "3", "4", "5"] {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use daymark_client::{Controller, Error, Key, Next};
+use daymark_tests::retry;
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -106,19 +107,17 @@ async fn a_delayed_campaign_does_not_block_the_queue(program: Program) {
 
 async fn a_candidate_leaves_a_member_without_peers(program: Program) {
     // A loaded machine may delay one try.
-    for _ in 0..3 {
+    retry::timing_async("a_candidate_leaves_a_member_without_peers", async || {
         let time = elect_beside_an_isolated_member(&program).await;
         println!("all candidates lead after {time:?}");
-        if time < Duration::from_secs(5) {
-            return;
-        }
-    }
-    panic!("no election was finished within 5 s");
+        if time < Duration::from_secs(5) { Ok(()) } else { Err(format!("the elections took {time:?}, not under 5 s")) }
+    })
+    .await;
 }
 
 /// Returns the time from the end of the old terms to the beginning of the last new one.
 async fn elect_beside_an_isolated_member(program: &Program) -> Duration {
-    let cluster = Cluster::start(program, 3).await;
+    let mut cluster = Cluster::start(program, 3).await;
     let faulty = cluster.follower().await;
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
     let link = Link::to(&cluster.endpoint((faulty + 1) % 3)).unwrap();
