@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from machines import PASSWORD, Machine, eventually
@@ -66,8 +67,9 @@ def check(title: str) -> Callable[[Callable[[Job], None]], None]:
 
 
 def put(on: Machine, key: str, value: str, etcdctl: str = "etcdctl") -> None:
-    """Tries again, because a busy machine may cause an election at any time."""
-    eventually(f"a put on {on.name}", lambda: on.succeeds(f"{etcdctl} put {key} {value}"))
+    """Waits until the member has a leader, because a job may end with an election. Then the put has to succeed."""
+    eventually(f"a read on {on.name}", lambda: on.succeeds(f"{etcdctl} get {key}"))
+    on.run(f"{etcdctl} put {key} {value}")
 
 
 def assert_serves(on: Machine, members: list[Machine], scheme: str = "http") -> None:
@@ -92,7 +94,8 @@ def restarted_beside_writes(job: Job, members: list[Machine]) -> Iterator[None]:
     def write() -> int:
         count = 0
         while not is_over.wait(0.05):
-            put(client, f"load/{count}", "value", etcdctl)
+            # The job stops members meanwhile, so this waits until the cluster takes the write.
+            eventually("a put under load", partial(client.succeeds, f"{etcdctl} put load/{count} value"))
             count += 1
         return count
 

@@ -106,12 +106,12 @@ impl Registers {
     async fn start_with(endpoints: &[String], registers: usize, connect_all: fn(&[String]) -> Vec<Client>) -> Self {
         let shared = Arc::new(Shared::new(registers));
         let client = connect(&endpoints[0]);
-        let first = create(&client, "begin".into(), "begin".into()).await;
+        let first = create(&client, "begin".into(), "begin".into()).await.expect("a healthy cluster takes writes");
         for n in 0..registers {
-            create(&client, register(n), value(0)).await;
+            create(&client, register(n), value(0)).await.expect("a healthy cluster takes writes");
         }
         for n in 0..SHARED {
-            create(&client, format!("shared/{n}"), "0".into()).await;
+            create(&client, format!("shared/{n}"), "0".into()).await.expect("a healthy cluster takes writes");
         }
         let mut clients = Vec::new();
         for n in 0..registers {
@@ -162,7 +162,7 @@ impl Registers {
         }
         let shared = self.shared;
         let client = connect(&self.endpoints[0]);
-        let last = create(&client, "end".into(), "end".into()).await;
+        let last = wait_recovered(&client).await;
         let mut histories = Vec::new();
         for (endpoint, (events, watcher)) in self.endpoints.iter().zip(self.watchers) {
             let live = wait_for(&events, last).await;
@@ -436,19 +436,24 @@ fn seen(event: &daymark_client::api::mvccpb::Event) -> Event {
     (kv.mod_revision, text(&kv.key), text(&kv.value))
 }
 
-/// Creates a key, again until it is there: on a busy machine members may elect anew that have just been healthy. The
-/// revision that the store has then.
-async fn create(client: &Client, key: String, value: String) -> i64 {
-    let attempts = async {
+/// Creates a key unless it is there. Returns the revision that the store has then.
+async fn create(client: &Client, key: String, value: String) -> daymark_client::Result<i64> {
+    let put = Op::put(key.clone(), value, PutOptions::default());
+    let answer = client.kv().txn(Txn::new().when([Compare::missing(key)]).then([put])).await?;
+    Ok(answer.header.map_or(0, |header| header.revision))
+}
+
+/// Waits until the cluster has recovered from the last fault, which shows in a write. Returns its revision.
+async fn wait_recovered(client: &Client) -> i64 {
+    let recovered = async {
         loop {
-            let put = Op::put(key.clone(), value.clone(), PutOptions::default());
-            match client.kv().txn(Txn::new().when([Compare::missing(key.clone())]).then([put])).await {
-                Ok(answer) => return answer.header.map_or(0, |header| header.revision),
+            match create(client, "end".into(), "end".into()).await {
+                Ok(revision) => return revision,
                 Err(_) => tokio::time::sleep(10 * PAUSE).await,
             }
         }
     };
-    timeout(CATCH_UP_MAX, attempts).await.expect("a healthy cluster takes writes")
+    timeout(CATCH_UP_MAX, recovered).await.expect("a healed cluster takes writes")
 }
 
 /// What was seen up to a revision, once that has come. A write of unknown outcome may come later still.
