@@ -1,6 +1,6 @@
 //! What the tests with real processes share: starting and killing servers, finding the etcd that answers are compared
 //! with, running etcdctl, calling methods as anybody, remembering acknowledged writes, cutting the power of a file
-//! system, naming services in DNS, making certificates. No tests here.
+//! system, naming services in DNS, making certificates, noticing that the machine was held up. No tests here.
 
 pub mod certificates;
 pub mod changing;
@@ -16,6 +16,7 @@ pub mod links;
 pub mod names;
 pub mod nemesis;
 pub mod normalise;
+pub mod pace;
 pub mod pki;
 pub mod ports;
 pub mod powercut;

@@ -122,7 +122,7 @@ async fn watches_leave_frozen_and_isolated_members(program: Program) {
     let faulty = cluster.follower().await;
     // A client uses its endpoints in turn, so this one watches at the faulty member. It sends no pings that could help.
     let endpoints: Vec<_> = (0..3).map(|offset| cluster.endpoint((faulty + offset) % 3)).collect();
-    let open = async || {
+    let open = async |cluster: &Cluster| {
         let config = Config::new(&endpoints);
         let config = Config { keepalive_interval: Duration::from_secs(3600), ..config };
         let revision = set(&cluster.client(), "k", "before").await;
@@ -131,13 +131,13 @@ async fn watches_leave_frozen_and_isolated_members(program: Program) {
         events
     };
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
-    let mut events = open().await;
+    let mut events = open(&cluster).await;
     cluster.pause(faulty);
     let revision = set(&healthy, "k", "frozen").await;
     assert_eq!(events.next().await.unwrap()[0].revision, revision);
     cluster.resume(faulty);
 
-    let mut events = open().await;
+    let mut events = open(&cluster).await;
     cluster.isolate(faulty);
     until("the member has no leader", async || {
         healthy.get("k").await.is_ok() && cluster.leader_known_to(faulty).await == 0
