@@ -169,7 +169,7 @@ fn parts_of_the_server() -> BTreeMap<String, BTreeSet<String>> {
         let part = format!("{owner}/{}", within.split('/').next().unwrap_or_default().trim_end_matches(".rs"));
         let uses = parts.entry(part.clone()).or_default();
         for line in production(&path, &text).lines().map(code) {
-            let is_name = |letter: char| letter.is_ascii_lowercase() || letter == '_';
+            let is_name = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_';
             let name = |rest: &str| rest.split(|letter| !is_name(letter)).next().unwrap_or_default().to_owned();
             uses.extend(line.split("crate::").skip(1).map(|rest| format!("{owner}/{}", name(rest))));
             uses.extend(line.split("daymark_").skip(1).map(|rest| format!("daymark_{}", name(rest))));
