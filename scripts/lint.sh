@@ -66,8 +66,8 @@ check_go() {
 check_manifests() {
     local log crate file
     rm -rf "$lint_dir/crates"
-    log=$(cargo package --locked --workspace --exclude daymark-tests --exclude base2histogram --no-verify \
-        --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
+    log=$(cargo package --locked --workspace --exclude daymark-tests --exclude daymark-simulation \
+        --exclude base2histogram --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
     ! grep 'manifest has no' <<<"$log" || fail "a manifest lacks metadata: see the output of cargo package"
     for crate in "$lint_dir"/crates/package/*.crate; do
         for file in README.md LICENSE; do
