@@ -18,6 +18,7 @@ use std::{
 use daymark_client::{Client, Config};
 use daymark_tests::{
     changing::{Cluster, eventually},
+    cluster::Members,
     etcd, ports,
     powercut::LoopDisk,
     process::{Ended, Program, Server, clear_settings, http_get},
@@ -397,4 +398,19 @@ fn version_and_help_are_printed_and_succeed() {
         let usage = format!("Usage: daymark {command} <COMMAND>");
         assert!(String::from_utf8_lossy(&help.stdout).contains(&usage), "as it is typed: {usage}");
     }
+}
+
+#[test]
+fn the_last_member_stops_without_waiting_for_a_successor() {
+    retry::timing("the_last_member_stops_without_waiting_for_a_successor", || {
+        let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+        let leader = runtime().block_on(Members::wait_leader(&cluster));
+        (0..3).filter(|number| *number != leader).for_each(|number| cluster.kill(number));
+        let begun = Instant::now();
+        cluster.terminate(leader);
+        let took = begun.elapsed();
+        assert!(cluster.log(leader).contains("closed etcd server"), "{}", cluster.log_tail(leader));
+        // A transfer of leadership times out after seven seconds.
+        if took < Duration::from_secs(4) { Ok(()) } else { Err(format!("the stop took {took:?}")) }
+    });
 }

@@ -402,7 +402,25 @@ fn hand_over(raft: &Handle) {
     if !status.is_leader || status.voters.len() < 2 {
         return;
     }
-    let handed = current_thread_runtime().map(|runtime| runtime.block_on(raft.transfer_leader(None)));
+    // The last member of a cluster that is being stopped would otherwise wait for the whole time-out.
+    let has_successor =
+        || raft.peer_traffic().iter().any(|peer| peer.open > 0 && status.voters.contains(&peer.member_id));
+    let all_have_gone = async {
+        loop {
+            tokio::time::sleep(limits::LEADER_POLL).await;
+            if !has_successor() {
+                return;
+            }
+        }
+    };
+    let transfer = async {
+        tokio::select! {
+            biased;
+            handed = raft.transfer_leader(None) => handed,
+            () = all_have_gone => Err(daymark_raft::TransferError::NoTarget),
+        }
+    };
+    let handed = current_thread_runtime().map(|runtime| runtime.block_on(transfer));
     match handed {
         Ok(Ok(leader)) => tracing::info!(leader = format!("{leader:x}"), "handed leadership over"),
         Ok(Err(error)) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
