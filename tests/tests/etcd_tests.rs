@@ -241,4 +241,25 @@ fn has_passed(said: &str, name: &str) -> bool {
     let verdicts = |verdict: &str| said.lines().filter(|line| line.trim_start().starts_with(verdict)).count();
     let parts = verdicts(&format!("--- PASS: {name}/")) + verdicts(&format!("--- SKIP: {name}/"));
     verdicts(&format!("--- PASS: {name} ")) == 1 && (parts == 0 || verdicts(&format!("--- PASS: {name}/")) > 0)
+        || has_only_failed_to_clean_up(said, name)
+}
+
+/// Some tests signal their member and end without waiting for it. Go then removes the data directory while the member
+/// still writes its last files, and fails the test. This is true only if the test has said nothing else at all.
+fn has_only_failed_to_clean_up(said: &str, name: &str) -> bool {
+    let lines: Vec<_> = said.lines().filter(|line| !line.contains(" logger.go:")).collect();
+    matches!(lines[..], [run, complaint, verdict, "FAIL"]
+        if run == format!("=== RUN   {name}")
+            && complaint.contains(": TempDir RemoveAll cleanup: ")
+            && complaint.ends_with("directory not empty")
+            && verdict.starts_with(&format!("--- FAIL: {name} ")))
+}
+
+#[test]
+fn a_failed_clean_up_hides_no_other_failure() {
+    let complaint = "    testing.go:1464: TempDir RemoveAll cleanup: unlinkat /tmp/db: directory not empty\n";
+    let said = |lines: &str| format!("=== RUN   TestA\n{lines}--- FAIL: TestA (0.36s)\nFAIL\n");
+    assert!(has_passed(&said(complaint), "TestA"));
+    assert!(!has_passed(&said(&format!("    a_test.go:7: wrong answer\n{complaint}")), "TestA"));
+    assert!(!has_passed(&said("    a_test.go:7: wrong answer\n"), "TestA"));
 }
