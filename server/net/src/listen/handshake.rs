@@ -1,8 +1,8 @@
-//! Performs the TLS handshakes of clients. The task of each encrypted connection calls [`accept()`] before it reads any
+//! Performs the TLS handshakes of clients. The task of each encrypted connection calls `accept` before it reads any
 //! HTTP.
 //!
 //! Handshakes run on the net threads, the threads that serve all client connections. A handshake takes much CPU time,
-//! and thousands of clients may connect at once. So each net thread has a [`HandshakeQueue`]. The queue limits how many
+//! and thousands of clients may connect at once. So each net thread has a `HandshakeQueue`. The queue limits how many
 //! handshakes are in progress, and makes them yield to the thread's other connections.
 
 use std::future::poll_fn;

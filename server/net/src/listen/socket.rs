@@ -1,5 +1,5 @@
 //! Defines the socket type that the HTTP/1, HTTP/2 and WebSocket servers use, and functions that close a socket
-//! gracefully. [`Socket`] hides whether a connection uses TCP or a unix socket, and whether it is encrypted. The
+//! gracefully. `Socket` hides whether a connection uses TCP or a unix socket, and whether it is encrypted. The
 //! closing functions make sure that the client can still read the last response.
 
 use std::io;
@@ -19,7 +19,7 @@ pub(crate) const REFUSED_BODY_BYTES_MAX: usize = 64 << 20;
 /// A connection over TCP or a unix socket, encrypted or not.
 pub(crate) type Socket = Box<dyn Stream>;
 
-/// A byte stream that can be read and written. It combines `AsyncRead` and `AsyncWrite`, so that [`Socket`] can be one
+/// A byte stream that can be read and written. It combines `AsyncRead` and `AsyncWrite`, so that `Socket` can be one
 /// trait object.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin {}
 

@@ -1,5 +1,5 @@
 //! Rewrites the TLS errors of rustls into messages for the operator: which side refused which certificate, why, and
-//! what to do about it. The code that accepts and opens connections passes handshake errors through [`explain_client`]
+//! what to do about it. The code that accepts and opens connections passes handshake errors through `explain_client`
 //! or [`explain_peer`] before it logs the errors. The same cause always yields the same text, so that repeated errors
 //! can be recognized and logged only once.
 
