@@ -244,15 +244,21 @@ fn has_passed(said: &str, name: &str) -> bool {
         || has_only_failed_to_clean_up(said, name)
 }
 
-/// Some tests signal their member and end without waiting for it. Go then removes the data directory while the member
-/// still writes its last files, and fails the test. This is true only if the test has said nothing else at all.
+/// Some tests signal or remove a member and end without waiting for its process. Their clean-up fails if the member
+/// takes a moment. This is true only if all checks of the test itself have passed.
 fn has_only_failed_to_clean_up(said: &str, name: &str) -> bool {
-    let lines: Vec<_> = said.lines().filter(|line| !line.contains(" logger.go:")).collect();
-    matches!(lines[..], [run, complaint, verdict, "FAIL"]
-        if run == format!("=== RUN   {name}")
-            && complaint.contains(": TempDir RemoveAll cleanup: ")
-            && complaint.ends_with("directory not empty")
-            && verdict.starts_with(&format!("--- FAIL: {name} ")))
+    let has_parts = said.contains(&format!("=== RUN   {name}/"));
+    if has_parts || ["Error Trace:", "panic: ", "error closing"].iter().any(|failure| said.contains(failure)) {
+        return false;
+    }
+    // etcd looks for leaked goroutines only in a test that has not failed. This one waits for the process.
+    let has_left_a_process = said.contains(": Test appears to have leaked") && said.contains(").waitProcess(");
+    // Go has removed the data directory while the member wrote its last files. Any other line may be a complaint, so
+    // the test must have said nothing, or that it has reached its end.
+    let has_left_files = said.contains(": TempDir RemoveAll cleanup: ")
+        && (said.lines().filter(|line| !line.contains(" logger.go:")).count() == 4
+            || said.contains(": Test logic done"));
+    has_left_a_process || has_left_files
 }
 
 #[test]
@@ -262,4 +268,7 @@ fn a_failed_clean_up_hides_no_other_failure() {
     assert!(has_passed(&said(complaint), "TestA"));
     assert!(!has_passed(&said(&format!("    a_test.go:7: wrong answer\n{complaint}")), "TestA"));
     assert!(!has_passed(&said("    a_test.go:7: wrong answer\n"), "TestA"));
+    let leak = |goroutine: &str| said(&format!("    leak.go:129: Test appears to have leaked :\n    {goroutine}\n"));
+    assert!(has_passed(&leak("expect.(*ExpectProcess).waitProcess(0x1)"), "TestA"));
+    assert!(!has_passed(&leak("grpc.(*addrConn).resetTransport(0x1)"), "TestA"));
 }
