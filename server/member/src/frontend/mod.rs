@@ -17,6 +17,7 @@ mod transport;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
@@ -79,6 +80,8 @@ pub struct SharedWork {
     pub reserved: Arc<Reserved>,
     /// Held while this member, as leader, changes the member list.
     pub member_changes: Arc<Mutex<()>>,
+    /// How many writes that add data were applied when this member last raised the alarm about its quota.
+    pub writes_at_alarm: Arc<AtomicU64>,
     pub defragmentations: LongWork,
     /// Runs compactions that a client has requested with `physical`.
     pub compactions: LongWork,
@@ -165,7 +168,12 @@ impl Frontend {
             expired: shared.work.expired_leases.clone(),
         });
         Rc::new_cyclic(|this: &Weak<Self>| Self {
-            quota: Quota { published: published.clone(), settings: settings.clone(), proposer: proposer.clone() },
+            quota: Quota {
+                published: published.clone(),
+                settings: settings.clone(),
+                proposer: proposer.clone(),
+                writes_at_alarm: shared.work.writes_at_alarm.clone(),
+            },
             kv: Kv {
                 reader: reader.clone(),
                 published: published.clone(),

@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::alarm_request::AlarmAction;
@@ -59,6 +60,8 @@ pub struct Quota {
     pub settings: Arc<Settings>,
     /// Proposes the alarm to Raft.
     pub proposer: Rc<Proposer>,
+    /// How many writes that add data were applied when this member last raised the alarm. All net threads share it.
+    pub writes_at_alarm: Arc<AtomicU64>,
 }
 
 impl Quota {
@@ -80,7 +83,8 @@ impl Quota {
             // The count changes a moment before the size of the data does, so the size is checked after the pause.
             let writes = self.writes_that_add();
             self.published.activity.pause(limits::UPKEEP_INTERVAL).await;
-            if writes == looked_at {
+            // Writes that have raised the alarm already must not raise it again after an operator has disarmed it.
+            if writes == looked_at || writes <= self.writes_at_alarm.load(Ordering::Relaxed) {
                 continue;
             }
             let is_raised = || self.published.alarms.load().iter().any(is_no_space);
@@ -115,8 +119,9 @@ impl Quota {
         );
         let action = AlarmAction::Activate as i32;
         let request = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
-        if let Err(error) = self.proposer.propose_own(Kind::Alarm, &request).await {
-            tracing::warn!(%error, "the alarm about the quota could not be raised, to be tried again");
+        match self.proposer.propose_own(Kind::Alarm, &request).await {
+            Ok(_) => self.writes_at_alarm.store(self.writes_that_add(), Ordering::Relaxed),
+            Err(error) => tracing::warn!(%error, "the alarm about the quota could not be raised, to be tried again"),
         }
     }
 }

@@ -1,0 +1,28 @@
+//! The alarm about the quota, on a real member with its periodic work.
+
+use std::time::Duration;
+
+use daymark_tests::process::{Program, Server};
+
+fn post(server: &Server, path: &str, body: &str) -> String {
+    let url = format!("http://127.0.0.1:{}/v3/{path}", server.client_port());
+    let output = std::process::Command::new("curl").args(["-s", "--noproxy", "*", "-d", body, &url]).output();
+    String::from_utf8(output.expect("curl runs").stdout).expect("text")
+}
+
+#[test]
+fn an_alarm_that_is_disarmed_at_once_stays_disarmed() {
+    let server = Server::start(&Program::daymark(), &["--quota-backend-bytes=100000"]);
+    let put = |key: usize| format!(r#"{{"key":"{key:04}","value":"{}"}}"#, "A".repeat(20_000));
+    assert!((0..100).any(|key| post(&server, "kv/put", &put(key)).contains("space exceeded")));
+    // Roles are not refused, so this takes the data beyond the quota.
+    assert!(post(&server, "auth/role/add", &format!(r#"{{"name":"{}"}}"#, "r".repeat(20_000))).contains("header"));
+    let listed: serde_json::Value = serde_json::from_str(&post(&server, "maintenance/alarm", "{}")).expect("JSON");
+    let disarm =
+        format!(r#"{{"action":"DEACTIVATE","alarm":"NOSPACE","memberID":{}}}"#, listed["alarms"][0]["memberID"]);
+    assert!(post(&server, "maintenance/alarm", &disarm).contains("NOSPACE"));
+    // Longer than two of the member's looks at its size.
+    std::thread::sleep(Duration::from_secs(1));
+    let listed = post(&server, "maintenance/alarm", "{}");
+    assert!(listed.contains("header") && !listed.contains("NOSPACE"), "{listed}");
+}
