@@ -2,6 +2,7 @@
 
 use std::{
     env, fs,
+    io::{Read, Write},
     net::SocketAddr,
     ops::{Deref, DerefMut},
     path::PathBuf,
@@ -14,6 +15,7 @@ use daymark_client::{
 };
 use daymark_tests::cluster::{Members, WAIT_MAX, free_url};
 pub use daymark_tests::process::{Process, Program};
+use rustix::net::{self, AddressFamily, SocketType, netlink};
 
 use crate::link::Link;
 
@@ -173,13 +175,31 @@ impl DerefMut for Cluster {
 
 /// Whether a process has the socket that is connected from one address to another.
 fn owns(pid: u32, from: SocketAddr, to: SocketAddr) -> bool {
-    let ports = [from, to].map(|address| format!(":{:04X}", address.port()));
-    let inode = |line: &str| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        (fields[1].ends_with(&ports[0]) && fields[2].ends_with(&ports[1])).then(|| format!("socket:[{}]", fields[9]))
-    };
-    // The table is read in pieces, and may skip a row while it changes.
-    let found = (0..5).find_map(|_| fs::read_to_string("/proc/net/tcp").ok()?.lines().skip(1).find_map(inode));
-    let (Some(socket), Ok(files)) = (found, fs::read_dir(format!("/proc/{pid}/fd"))) else { return true };
+    let (Some(inode), Ok(files)) = (inode_of(from, to), fs::read_dir(format!("/proc/{pid}/fd"))) else { return true };
+    let socket = format!("socket:[{inode}]");
     files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str()))
+}
+
+/// Asks the kernel for the inode of one TCP socket, see sock_diag(7). `None` if the socket is gone.
+///
+/// A link forwards nothing meanwhile. Reading `/proc/net/tcp` instead would take so long after tests with many
+/// connections that the redials of the isolated member cut off the others, too.
+fn inode_of(from: SocketAddr, to: SocketAddr) -> Option<u32> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    let address = |of: SocketAddr| match of {
+        SocketAddr::V4(of) => [of.ip().octets(), [0; 4], [0; 4], [0; 4]].concat(),
+        SocketAddr::V6(_) => unreachable!("links use IPv4"),
+    };
+    // nlmsghdr: length, type, NLM_F_REQUEST, sequence and sender.
+    let header = [&72_u32.to_ne_bytes()[..], &SOCK_DIAG_BY_FAMILY.to_ne_bytes(), &1_u16.to_ne_bytes(), &[0; 8]];
+    // inet_diag_req_v2: AF_INET, IPPROTO_TCP, all states, the ports and addresses, any interface, no cookie.
+    let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
+    let body = [&[2, 6, 0, 0][..], &[0xff; 4], &ports, &address(from), &address(to), &[0; 4], &[0xff; 8]];
+    let kernel = net::socket(AddressFamily::NETLINK, SocketType::DGRAM, Some(netlink::SOCK_DIAG)).expect("sock_diag");
+    let (mut kernel, mut answer) = (fs::File::from(kernel), [0; 512]);
+    kernel.write_all(&[header.concat(), body.concat()].concat()).expect("the kernel takes the request");
+    let length = kernel.read(&mut answer).expect("the kernel answers");
+    // The inode ends the inet_diag_msg that follows the header.
+    let inode = answer[..length].get(84..88).filter(|_| answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes())?;
+    Some(u32::from_ne_bytes(inode.try_into().expect("four bytes")))
 }
