@@ -6,7 +6,7 @@
 The two servers take turns under each load, on fresh data directories. The table shows medians, the ratio of Daymark to etcd, and
 the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build. Installs etcd and etcd's own load
 generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run,
-but size tiny leaves out the last two:
+but size tiny leaves out the last three:
 
   updates                1,000 and 5,000 guarded updates a second, as Kubernetes makes them, on one member; and their floor
   three-members-updates  1,000 and 3,000 of them a second on three members; and their floor
@@ -24,11 +24,13 @@ but size tiny leaves out the last two:
   progress               progress requests beside puts at full load
   slow-readers           puts and a watcher, without and with 100 watchers that never read
   overwrites             puts of new keys at full load, then of the same keys again
+  soak                   20 times the quota passes through three members: rewrites, queues, leases, locks, lists, watchers
   api-server             a kube-apiserver on three members with TLS creates, then updates 150 objects a second
 """
 import argparse
 import concurrent.futures
 import contextlib
+import json
 import math
 import os
 import pathlib
@@ -80,6 +82,7 @@ class Size(NamedTuple):
     missed_puts: int = 1_000_000
     watch_seconds: int = 60
     overwritten_keys: int = 300_000
+    soak_quota_mib: int = 1024
     rounds: int = 3
     # Every load runs once. It runs again only if that is expected to end within this time.
     minutes: float = 60
@@ -90,10 +93,10 @@ class Size(NamedTuple):
 SIZES = {
     "full": Size(),
     "quick": Size(reads=100_000, one_client_puts=10_000, update_seconds=10, listed_keys=200_000, leases=200_000,
-                  idle_seconds=10, watch_seconds=20, minutes=11),
+                  idle_seconds=10, watch_seconds=20, soak_quota_mib=128, minutes=11),
     # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
     "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, rounds=1,
-                 left_out=("overwrites", "api-server")),
+                 left_out=("overwrites", "soak", "api-server")),
 }
 
 
@@ -158,6 +161,10 @@ ROWS = (
     Row("slow-readers", "growth_mb", "memory that they add, MB", None),
     Row("overwrites", "cpu_times",
         "{overwritten_keys:,} keys put twice: server CPU of an update, times that of an insert", None, value_max=1.2),
+    Row("soak", "size_percent", "soak with a quota of {soak_quota_mib:,} MiB: largest size, % of the quota", 1.0),
+    Row("soak", "disk_mb", "files of a member a minute after the last compaction, MB", 1.0),
+    Row("soak", "p99_us", "highest p99 of any kind of request at the end, us", 1.0),
+    Row("soak", "p99_times", "p99 at the end, times that at the start: the worst kind", None, value_max=1.5),
     Row("api-server", "leader_cpu_us",
         "kube-apiserver on three members, 150 writes a second: leader's CPU for a write, us", 0.4),
     Row("api-server", "create_us", "mean time of a create in the store, as the API server sees it, us", 0.6),
@@ -173,9 +180,9 @@ class Side:
         self.size = SIZES[options.size]
 
     @contextlib.contextmanager
-    def cluster(self, members: int = 1) -> Iterator[list[Server]]:
+    def cluster(self, members: int = 1, quota_bytes: int = 8 << 30) -> Iterator[list[Server]]:
         """A new cluster, removed at the end."""
-        cluster = [Server(self.name, self.binary, self.root, f"m{number}") for number in range(members)]
+        cluster = [Server(self.name, self.binary, self.root, f"m{number}", quota_bytes) for number in range(members)]
         try:
             for member in cluster:
                 member.spawn(cluster)
@@ -367,6 +374,23 @@ def overwrites(side: Side) -> None:
                                 "cpu_times": update_us / insert_us})
 
 
+def soak(side: Side) -> None:
+    quota_bytes = side.size.soak_quota_mib << 20
+    load = os.path.join(os.path.dirname(side.options.daymark), "examples", "soak")
+    if not os.path.exists(load):
+        sys.exit(f"{load} is missing: build it with cargo build --release --workspace --bins --examples")
+    with side.cluster(3, quota_bytes) as cluster:
+        # An alarm would fail a call, and that ends the load.
+        report = json.loads(run([load, ",".join(member.address() for member in cluster), str(quota_bytes), "20"]))
+        time.sleep(60)
+        p99_us = report["p99_us"]
+        side.add("soak", {"size_percent": 100 * report["size_bytes_max"] / quota_bytes, "live_mb": report["live_bytes"] / 1e6,
+                          "disk_mb": max(member.disk_bytes() for member in cluster) / 1e6,
+                          "p99_us": max(end for _, end in p99_us.values()),
+                          "p99_times": max(end / start for start, end in p99_us.values()),
+                          **{f"{kind}_p99_times": end / start for kind, (start, end) in p99_us.items()}})
+
+
 def api_server(side: Side) -> None:
     side.add("api-server", apiserver.measure(side.name, side.binary, side.options.kube_apiserver, side.root,
                                              side.size.update_seconds))
@@ -389,6 +413,7 @@ LOADS: dict[str, Callable[[Side], None]] = {
     "progress": progress,
     "slow-readers": slow_readers,
     "overwrites": overwrites,
+    "soak": soak,
     "api-server": api_server,
 }
 

@@ -3,10 +3,12 @@
 use std::env;
 use std::path::PathBuf;
 
-const SOURCE: &str = "src/backend/rocks/no_waiting.cc";
+const SOURCES: [&str; 2] = ["src/backend/rocks/no_waiting.cc", "src/backend/rocks/quotas.cc"];
 
 fn main() {
-    println!("cargo:rerun-if-changed={SOURCE}");
+    for source in SOURCES {
+        println!("cargo:rerun-if-changed={source}");
+    }
     if env::var_os("CARGO_FEATURE_ROCKSDB").is_none() {
         return;
     }
@@ -28,6 +30,6 @@ fn main() {
         .define("ROCKSDB_PLATFORM_POSIX", None)
         .define("ROCKSDB_LIB_IO_POSIX", None)
         .flag_if_supported("-Wno-unused-parameter")
-        .file(SOURCE)
-        .compile("daymark_no_waiting");
+        .files(SOURCES)
+        .compile("daymark_rocks");
 }

@@ -9,6 +9,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
@@ -24,6 +25,9 @@ use crate::membership;
 use crate::runtime;
 use crate::shared::Shared;
 use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id, raft_log_id, raft_vote, wal_vote};
+
+/// The pause between two looks at a log that has no disk space for an append.
+const FULL_DISK_PAUSE: Duration = Duration::from_millis(100);
 
 /// Writes entries and votes to the log. openraft's core task owns it.
 ///
@@ -105,6 +109,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = self.wal_entries(entries);
+        // A follower cannot refuse what its leader has written, and an error would end the member. While it waits, the
+        // others treat it as a member whose disk hangs.
+        while self.wal.is_too_full_for(&entries) && !*self.shared.stopping.borrow() {
+            runtime::sleep(FULL_DISK_PAUSE).await;
+        }
         let report = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io_error));
         self.wal.append(entries, Box::new(report)).map_err(io_error)
     }

@@ -24,7 +24,7 @@ pub use daymark_member::propose::batcher::{
 pub use daymark_member::propose::deletes::{
     DELETE_READ_FIRST_BYTES, DELETED_KEY_DISK_BYTES, DELETED_KEY_MEMORY_BYTES, LEASE_KEYS_COUNTED_INLINE_MAX,
 };
-pub use daymark_member::read::scan::{TXN_READ_BYTES_PER_STEP, TXN_READ_STEPS_EACH};
+pub use daymark_member::read::rehearsal::{TXN_READ_BYTES_PER_STEP, TXN_READ_STEPS_EACH};
 pub use daymark_member::read::{READ_INDEX_SLOW, READ_TRIES_MAX};
 pub use daymark_member::services::auth::AUTHENTICATE_TRIES_MAX;
 pub use daymark_member::services::cluster::CHANGE_SEEN_TIMEOUT;
@@ -41,6 +41,5 @@ pub use daymark_net::{
     ANSWER_MEMORY_INLINE, INFLATED_BYTES_MAX, PARTIAL_REQUESTS_BYTES_MAX, POOL_STOP_TIMEOUT, STREAMS_OF_THREAD_MAX,
     UNREAD_BYTES_MAX,
 };
-pub use daymark_state::published::MERGE_BYTES_MAX;
 pub use daymark_state::watch::watcher::WATCHER_BYTES;
 pub use daymark_state::watch::{REVISIONS_AT_ONCE_MAX, WATCHERS_OF_STREAM_BYTES_MAX, WATCHERS_OF_THREAD_BYTES_MAX};

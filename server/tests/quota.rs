@@ -13,10 +13,10 @@ fn post(server: &Server, path: &str, body: &str) -> String {
 #[test]
 fn an_alarm_that_is_disarmed_at_once_stays_disarmed() {
     let server = Server::start(&Program::daymark(), &["--quota-backend-bytes=100000"]);
-    let put = |key: usize| format!(r#"{{"key":"{key:04}","value":"{}"}}"#, "A".repeat(20_000));
+    let put = |key: usize| format!(r#"{{"key":"{key:04}{}"}}"#, "A".repeat(20_000));
     assert!((0..100).any(|key| post(&server, "kv/put", &put(key)).contains("space exceeded")));
-    // Roles are not refused, so this takes the data beyond the quota.
-    assert!(post(&server, "auth/role/add", &format!(r#"{{"name":"{}"}}"#, "r".repeat(20_000))).contains("header"));
+    // Deletes are not refused, and their keys count once more. So this takes the data beyond the quota.
+    assert!(post(&server, "kv/deleterange", r#"{"key":"AA==","range_end":"AA=="}"#).contains("deleted"));
     let listed: serde_json::Value = serde_json::from_str(&post(&server, "maintenance/alarm", "{}")).expect("JSON");
     let disarm =
         format!(r#"{{"action":"DEACTIVATE","alarm":"NOSPACE","memberID":{}}}"#, listed["alarms"][0]["memberID"]);

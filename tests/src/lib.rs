@@ -25,6 +25,7 @@ pub mod registers;
 pub mod retry;
 pub mod script;
 pub mod skip;
+pub mod soak;
 pub mod tree;
 pub mod wire;
 

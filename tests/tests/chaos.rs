@@ -128,11 +128,7 @@ async fn a_member_with_a_full_disk_harms_nobody() {
         let meanwhile = registers.checked() - before;
         assert!(meanwhile > 100, "only {meanwhile} calls were answered while one disk was full");
         std::fs::remove_file(ballast).expect("make room");
-        if !cluster.is_running(2) {
-            println!("the member with the full disk had stopped");
-            cluster.kill(2);
-            cluster.restart(2);
-        }
+        cluster.assert_alive(2);
         cluster.wait_healthy(2, HEAL_MAX).await;
     }
     settle(&mut cluster, registers, "full disk").await;

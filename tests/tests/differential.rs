@@ -245,7 +245,7 @@ const NOT_ASKED: &[(&str, &str)] = &[
         "needs a full disk: tests/tests/faults.rs",
     ),
     (
-        "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before",
+        "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read narrower ranges or a newer revision, or read before the transaction",
         "Daymark's own: etcd has no bound; server/member/tests",
     ),
     (

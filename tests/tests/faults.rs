@@ -213,7 +213,7 @@ fn find(log: &Path, needle: &[u8]) -> Place {
 }
 
 /// Takes all free space of the disk, as another process could. Returns the file that holds it.
-fn fill(disk: &LoopDisk) -> PathBuf {
+pub fn fill(disk: &LoopDisk) -> PathBuf {
     let ballast = disk.root().join("ballast");
     let filled = Command::new("dd").arg("if=/dev/zero").arg(format!("of={}", ballast.display())).arg("bs=1M").output();
     assert!(filled.is_ok(), "dd runs until the disk is full");

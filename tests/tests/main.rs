@@ -22,6 +22,7 @@ mod idle;
 mod jobs;
 mod joins;
 mod kubernetes;
+mod long_use;
 mod lost_disks;
 mod maintenance;
 mod measuring;

@@ -4,12 +4,13 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
     time::Duration,
 };
 
+use crate::long_use::metric;
 use crate::released::{
     bookmarks::assert_delivers_recorded,
     contents::contents,
@@ -31,7 +32,7 @@ use daymark_tests::{
     pki::Authority,
     process::{Dialect, Program},
     registers::{Registers, Verdict},
-    skip,
+    skip, soak,
     wire::runtime,
 };
 use tokio::sync::oneshot;
@@ -247,6 +248,51 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
         |released| Cluster::prepare(released, 3, &extra),
         |_| (),
     );
+}
+
+/// The large values of the released members are converted after the last upgrade, while the load rewrites them.
+#[test]
+fn a_cluster_in_long_use_is_upgraded_under_load() {
+    let test = "a_cluster_in_long_use_is_upgraded_under_load";
+    let (Some(released), Some(ctl)) = (released_or_skip(test), etcdctl(test)) else { return };
+    let mut cluster = Cluster::start(&released, 3, &["--election-timeout=3000"]);
+    let (endpoints, all) = ([0, 1, 2].map(|member| cluster.endpoint(member)), [0, 1, 2]);
+    let (written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            let is_done = |bytes| {
+                written.store(bytes, Ordering::Relaxed);
+                // The bound ends the load if the other thread has panicked.
+                is_done.load(Ordering::Relaxed) || bytes > 4 << 30
+            };
+            runtime().block_on(soak::run(&endpoints, 32 << 20, &is_done))
+        });
+        let go_on = || {
+            let before = written.load(Ordering::Relaxed);
+            eventually("the load goes on", || {
+                load.is_finished() || written.load(Ordering::Relaxed) > before + (16 << 20)
+            });
+        };
+        cluster.set_program(&Program::daymark());
+        for member in all {
+            go_on();
+            assert!((0..member).all(|upgraded| metric(cluster.client_port(upgraded), "daymark_format_version") == 1.0));
+            cluster.terminate(member);
+            cluster.restart(member);
+        }
+        eventually("the format is raised", || metric(cluster.client_port(0), "daymark_format_version") == 3.0);
+        go_on();
+        is_done.store(true, Ordering::Relaxed);
+        load.join().expect("no answer is wrong").expect("no call fails");
+    });
+    eventually("all count and hash the same", || {
+        let of = |member| {
+            let hash = cluster.ctl(&ctl, &[member], "endpoint hashkv").stdout;
+            let size = metric(cluster.client_port(member), "etcd_mvcc_db_total_size_in_bytes");
+            (hash.split_once(", ").expect("a hash").1.to_owned(), size)
+        };
+        all.iter().all(|member| of(*member) == of(0))
+    });
 }
 
 /// Creates a bookmark through one member and writes an event for it. Every member must deliver that event. The next

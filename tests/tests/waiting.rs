@@ -50,7 +50,7 @@ int fdatasync(int file) {
 }"#;
 
 /// Daymark with the functions of this C code in place of those of the C library. Its files are put into `directory`.
-fn daymark_with(code: &str, directory: &Path) -> Program {
+pub fn daymark_with(code: &str, directory: &Path) -> Program {
     let [source, library, wrapper] = ["preload.c", "preload.so", "daymark"].map(|name| directory.join(name));
     fs::write(&source, code).expect("written");
     let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();

@@ -46,6 +46,8 @@ pub enum Kind {
     LeaseCheckpoint = 10,
     /// Replaces the peer URLs of a member.
     MemberUpdate = 13,
+    /// Raises the format of the keyspace, and converts a part of the older data.
+    Format = 14,
     AuthEnable = 20,
     AuthDisable = 21,
     /// Creates an auth token of etcd's type `simple` after a login.
@@ -177,6 +179,21 @@ pub struct BookmarkTick {
     /// Seconds since 1970.
     #[prost(int64, tag = "1")]
     pub unix_secs: i64,
+    /// The leader's quota, which bounds what all bookmarks hold together; negative if it has none. 0 changes nothing, and
+    /// is the only value below format 3.
+    #[prost(int64, tag = "2")]
+    pub quota_bytes: i64,
+}
+
+/// The command that raises the format of the keyspace. The leader proposes it only after all members have confirmed that
+/// they know this version.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct FormatStep {
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+    /// Keys whose large values are to be stored separately from now on.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub large_keys: Vec<Bytes>,
 }
 
 /// A decoded command with its message. [`Kind`] describes the variants.
@@ -194,6 +211,7 @@ pub enum Command {
     Alarm(pb::AlarmRequest),
     MemberAttributes(MemberAttributes),
     MemberUpdate(MemberPeerUrls),
+    Format(FormatStep),
     Auth(AuthCommand),
     Bookmark(BookmarkCommand),
 }
@@ -377,6 +395,7 @@ fn decode_one(batch: &mut Bytes) -> Result<(Option<Identity>, Command), Error> {
         9 => Command::MemberAttributes(parse(message)?),
         10 => Command::LeaseCheckpoint(parse(message)?),
         13 => Command::MemberUpdate(parse(message)?),
+        14 => Command::Format(parse(message)?),
         20..=31 => Command::Auth(parse_auth(kind, message)?),
         40 => Command::Bookmark(BookmarkCommand::Create(parse(message)?)),
         41 => Command::Bookmark(BookmarkCommand::Advance(parse(message)?)),

@@ -243,7 +243,7 @@ errors! {
     DowngradeImpossible, FailedPrecondition, "daymark: no earlier version of Daymark can read this data: to go back to etcd, restore a snapshot with etcdutl";
     /// A transaction has both reads and writes, and its reads take too long. Every member would run those reads while
     /// all other writes wait.
-    ReadTooLong, ResourceExhausted, "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read it by itself, before";
+    ReadTooLong, ResourceExhausted, "daymark: what the transaction reads beside its writes takes too long, as all other writes wait for it: read narrower ranges or a newer revision, or read before the transaction";
     /// No bookmark has this name. A bookmark is a named position from which a watch can resume; etcd has no bookmarks.
     BookmarkNotFound, NotFound, "daymark: bookmark not found";
     BookmarkLost, OutOfRange, "daymark: the bookmark is lost, because it exceeded its maximum lag: create it again and list its range";

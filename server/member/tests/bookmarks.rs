@@ -121,9 +121,7 @@ fn the_copies_in_journals_count_for_a_delete() {
     assert_eq!(call(&member, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 })), too_large);
     member.flush();
     let member = member.kill();
-    // A real member takes this measurement at its start.
     let published = member.frontend.shared.published.clone();
-    published.size.begin(&published.keyspace).expect("measured");
     assert_eq!(call(&member, delete_range("k", "l")), too_large, "a start finds the journals again");
     assert_eq!(call(&member, delete_range("a", "b")), Ok(()), "no journal has these keys");
     (2..8).for_each(|n| assert_eq!(call(&member, delete(&n.to_string())), Ok(())));

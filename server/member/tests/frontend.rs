@@ -55,6 +55,18 @@ fn long_list() -> pb::RangeRequest {
     pb::RangeRequest { key: "list/".into(), range_end: "list0".into(), ..Default::default() }
 }
 
+/// Leaves more tombstones below `prefix` than the net thread passes, also for a count. Live keys lie between them, so no
+/// scan can skip them. Returns the number of these.
+async fn leave_tombstones(frontend: &Rc<Frontend>, prefix: &str) -> usize {
+    let (key, kept) = (|n: usize| format!("{prefix}{n:04}"), limits::RANGE_INLINE_STEPS_MAX / 100 + 1);
+    join_all((0..100 * kept).map(|n| revision(frontend, put(key(n))))).await;
+    for n in (0..100 * kept).step_by(100) {
+        let delete = pb::DeleteRangeRequest { key: key(n).into(), range_end: key(n + 99).into(), ..Default::default() };
+        frontend.call(&Context::default(), Request::DeleteRange(delete)).await.expect("deleted");
+    }
+    kept
+}
+
 /// Starts `read`, and runs `meanwhile` before the pool begins with it.
 async fn while_it_waits_for_the_pool(
     frontend: &Rc<Frontend>,
@@ -132,11 +144,7 @@ fn a_count_does_not_wait_for_long_reads() {
 fn a_list_is_complete_at_the_revision_in_its_header() {
     let member = TestMember::new();
     member.wait(async |frontend| {
-        // A count passes the tombstones, too, which are more than the net thread reads.
-        join_all((0..=limits::RANGE_INLINE_STEPS_MAX).map(|n| revision(&frontend, put(format!("list/old{n}"))))).await;
-        let (key, range_end) = ("list/old".into(), "list/ole".into());
-        let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
-        frontend.call(&Context::default(), Request::DeleteRange(delete)).await.expect("deleted");
+        let kept = leave_tombstones(&frontend, "list/old").await;
         let listed = put_long_list(&frontend, b'a').await;
         let requests = [
             long_list(),
@@ -151,7 +159,7 @@ fn a_list_is_complete_at_the_revision_in_its_header() {
             });
             let Ok(Reply::Range(list)) = answer.await else { panic!("{request:?}") };
             assert_eq!(list.header.expect("a header").revision, before, "{request:?}");
-            let keys = LONG + if request.revision > 0 { 0 } else { round };
+            let keys = LONG + kept + if request.revision > 0 { 0 } else { round };
             assert_eq!(list.count, keys as i64, "{request:?}");
         }
     });
@@ -298,7 +306,7 @@ fn a_read_that_passes_many_records_runs_on_the_pool() {
         join_all((0..100).map(|_| revision(&frontend, put("k".into())))).await;
         assert_eq!(at_once(of_key(first)), (1, 1), "a few changes back");
         join_all((0..2000).map(|_| revision(&frontend, put("k".into())))).await;
-        assert_eq!(on_pool(of_key(first)).await, (1, 1), "many changes back");
+        assert_eq!(at_once(of_key(first)), (1, 1), "many changes back, with a shortcut");
         assert_eq!(at_once(of_key(0)), (1, 1));
 
         let list = || pb::RangeRequest { key: "list/".into(), range_end: "list0".into(), ..Default::default() };
@@ -307,16 +315,18 @@ fn a_read_that_passes_many_records_runs_on_the_pool() {
         frontend.call(&context, Request::DeleteRange(delete)).await.expect("deleted");
         assert_eq!(on_pool(list()).await, (0, 0), "the read passes the tombstones");
         revision(&frontend, put("list/9999".into())).await;
-        assert_eq!(on_pool(list()).await, (1, 1));
-        assert_eq!(on_pool(pb::RangeRequest { limit: 1, ..list() }).await, (1, 1));
+        assert_eq!(at_once(list()), (1, 1), "the next read skips them");
+        let keys = leave_tombstones(&frontend, "list/old").await + 1;
+        assert_eq!(on_pool(list()).await, (keys, keys as i64));
+        assert_eq!(on_pool(pb::RangeRequest { limit: 1, ..list() }).await, (1, keys as i64));
     });
     member.stop();
 }
 
 /// All other writes would wait while apply reads, on every member.
 #[test]
-fn a_writing_transaction_may_not_read_far_back() {
-    let member = TestMember::new();
+fn a_writing_transaction_may_read_far_back_but_not_endlessly() {
+    let member = TestMember::with_settings(Settings { max_txn_ops: 100_000, ..Settings::default() });
     member.wait(async |frontend| {
         let first = revision(&frontend, put("k".into())).await;
         join_all((0..2000).map(|_| revision(&frontend, put("k".into())))).await;
@@ -332,9 +342,9 @@ fn a_writing_transaction_may_not_read_far_back() {
             let txn = pb::TxnRequest { success, ..Default::default() };
             frontend.call(&Context::default(), Request::Txn(txn)).await.map(|_| ())
         };
-        assert_eq!(call(100, first).await, Err(Error::ReadTooLong), "200,000 changes");
+        assert_eq!(call(90_000, first).await, Err(Error::ReadTooLong));
         assert_eq!(frontend.shared.published.keyspace.current_revision(), last, "nothing is written");
-        assert_eq!(call(1, first).await, Ok(()));
+        assert_eq!(call(100, first).await, Ok(()), "200,000 changes");
         assert_eq!(call(100, last).await, Ok(()));
         assert_eq!(call(1, last + 100).await, Err(Error::FutureRevision));
     });

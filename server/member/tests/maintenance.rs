@@ -9,7 +9,6 @@ use daymark_core::error::{Code, Error};
 use daymark_core::limits;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_member::config::requests::Settings;
-use daymark_state::published::MERGE_BYTES_MAX;
 
 use crate::member::{MEMBER, TestMember};
 
@@ -33,7 +32,7 @@ fn member(quota_bytes: i64) -> TestMember {
     TestMember::with_settings(Settings { quota_bytes, ..Settings::default() })
 }
 
-/// The writes are refused until the data was deleted, the files were defragmented and the alarm was disarmed.
+/// The writes are refused until the data was deleted, its history was compacted and the alarm was disarmed.
 #[test]
 fn a_full_member_refuses_writes_until_it_is_disarmed() {
     let member = member(200_000);
@@ -47,8 +46,6 @@ fn a_full_member_refuses_writes_until_it_is_disarmed() {
     let Ok(Reply::DeleteRange(deleted)) = member.call(Request::DeleteRange(delete)) else { panic!("refused") };
     let revision = deleted.header.expect("a header").revision;
     member.call(Request::Compact(pb::CompactionRequest { revision, physical: true })).expect("compacted");
-    assert_eq!(member.call(put("k", 1)).err(), Some(Error::NoSpace), "the files have not shrunk yet");
-    member.call(Request::Defragment(pb::DefragmentRequest {})).expect("given back");
     assert_eq!(member.call(put("k", 1)).err(), Some(Error::NoSpace), "the alarm is still active");
     member.call(alarm(AlarmAction::Deactivate)).expect("disarmed");
     member.call(put("k", 10_000)).expect("there is room");
@@ -63,9 +60,9 @@ fn a_defragmentation_needs_enough_disk_space() {
     let member = TestMember::new();
     let defragment = || member.call(Request::Defragment(pb::DefragmentRequest {})).map(|_| ());
     let published = member.frontend.shared.published.clone();
-    published.set_free_bytes(limits::DISK_HARD_RESERVE_BYTES - 1);
+    published.set_free_bytes(1 << 20);
     assert_eq!(defragment(), Err(Error::NoSpaceToMerge));
-    published.set_free_bytes(limits::DISK_HARD_RESERVE_BYTES + MERGE_BYTES_MAX);
+    published.set_free_bytes(limits::DISK_HARD_RESERVE_BYTES);
     assert_eq!(defragment(), Ok(()));
     member.stop();
 }
@@ -103,15 +100,16 @@ fn a_failed_defragmentation_does_not_stop_the_member() {
 #[test]
 fn a_write_that_exceeds_the_quota_raises_the_alarm() {
     let member = member(50_000);
-    member.call(put("k", 20_000)).expect("there is room");
-    // Its own size fits, but history keeps the replaced value in addition.
-    assert_eq!(member.call(put("k", 29_000)).err(), Some(Error::NoSpace));
+    member.call(put("k", 29_000)).expect("there is room");
+    // The request is small, but history keeps the value once more.
+    let again = pb::PutRequest { key: "k".into(), ignore_value: true, ..Default::default() };
+    assert_eq!(member.call(Request::Put(again)).err(), Some(Error::NoSpace));
     let Ok(Reply::Range(range)) =
         member.call(Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() }))
     else {
         panic!("reads go on");
     };
-    assert_eq!(range.kvs[0].value.len(), 29_000);
+    assert_eq!(range.kvs[0].version, 2);
     assert_eq!(alarms(&member), [(MEMBER, 1)]);
     member.stop();
 }
@@ -151,4 +149,28 @@ fn the_quota_is_checked_first_and_can_be_disabled() {
     assert_eq!(status.db_size_quota, -1);
     assert!(status.db_size >= 100_000 && status.db_size_in_use <= status.db_size);
     unlimited.stop();
+}
+
+#[test]
+fn deletes_and_rewrites_count_only_what_they_add() {
+    let member = member(1_000_000);
+    let size = || match member.call(Request::Status(pb::StatusRequest {})) {
+        Ok(Reply::Status(status)) => status.db_size - 4096,
+        other => panic!("{other:?}"),
+    };
+    let compact = || {
+        let revision = member.frontend.shared.published.keyspace.current_revision();
+        member.call(Request::Compact(pb::CompactionRequest { revision, physical: false })).expect("compacted");
+    };
+    for _ in 0..10 {
+        (10..50).for_each(|n| drop(member.call(put(&format!("k{n}"), 10_000)).expect("there is room")));
+        compact();
+        assert_eq!(size(), 40 * (3 + 10_000 + 32));
+    }
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    member.call(Request::DeleteRange(delete)).expect("deleted");
+    assert_eq!(size(), 40 * (3 + 10_000 + 32) + 40 * (3 + 32));
+    compact();
+    assert_eq!(size(), 0);
+    member.stop();
 }

@@ -41,7 +41,7 @@ fn txn(times: usize, read: pb::RangeRequest, written: pb::PutRequest) -> pb::Txn
 fn a_writing_transaction_with_long_reads_is_refused() {
     // Many small pairs, and fewer large ones.
     for (keys, bytes) in [(5_000, 10), (10, 1 << 20)] {
-        let member = TestMember::with_settings(Settings { max_txn_ops: 400, ..Settings::default() });
+        let member = TestMember::with_settings(Settings { max_txn_ops: 2000, ..Settings::default() });
         member.wait(async |frontend| {
             let context = Context::default();
             let puts = (0..keys).map(|n| frontend.call(&context, Request::Put(put(format!("k{n:04}"), bytes))));
@@ -54,14 +54,14 @@ fn a_writing_transaction_with_long_reads_is_refused() {
                 let pb::RangeRequest { key, range_end, .. } = all();
                 pb::Compare { key, range_end, result: result as i32, ..Default::default() }
             };
-            let nested = Op::RequestTxn(txn(300, newest(), small()));
+            let nested = Op::RequestTxn(txn(1200, newest(), small()));
             let refused = [
-                txn(300, newest(), small()),
-                txn(300, pb::RangeRequest { keys_only: true, ..newest() }, small()),
-                txn(300, pb::RangeRequest { max_create_revision: 1, ..all() }, small()),
+                txn(1200, newest(), small()),
+                txn(1200, pb::RangeRequest { keys_only: true, ..newest() }, small()),
+                txn(1200, pb::RangeRequest { max_create_revision: 1, ..all() }, small()),
                 // Another write may create that revision in time.
-                txn(300, pb::RangeRequest { revision: before + 1, ..newest() }, small()),
-                pb::TxnRequest { compare: vec![compare(CompareResult::Greater); 300], ..txn(0, all(), small()) },
+                txn(1200, pb::RangeRequest { revision: before + 1, ..newest() }, small()),
+                pb::TxnRequest { compare: vec![compare(CompareResult::Greater); 1200], ..txn(0, all(), small()) },
                 pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(nested) }], ..Default::default() },
             ];
             for txn in refused {
@@ -82,10 +82,22 @@ fn a_writing_transaction_with_long_reads_is_refused() {
 /// The measurement finds nothing in the store, but the reads find the values that the transaction puts.
 #[test]
 fn the_puts_of_a_transaction_count_for_its_reads() {
-    let member = TestMember::with_settings(Settings { max_txn_ops: 1_000, ..Settings::default() });
+    let member = TestMember::with_settings(Settings { max_txn_ops: 4_000, ..Settings::default() });
     let call = |times| member.call(Request::Txn(txn(times, newest(), put("k".into(), 1 << 20)))).map(|_| ());
-    assert_eq!(call(900), Err(Error::ReadTooLong));
+    assert_eq!(call(3600), Err(Error::ReadTooLong));
     assert_eq!(call(100), Ok(()));
+    let elsewhere = pb::RangeRequest { key: "x".into(), range_end: "y".into(), ..newest() };
+    assert!(member.call(Request::Txn(txn(3600, elsewhere, put("k".into(), 1 << 20)))).is_ok(), "no read finds the put");
+    member.stop();
+}
+
+/// Each branch alone is within the bound, and only one of them runs.
+#[test]
+fn only_the_costlier_branch_counts() {
+    let member = TestMember::with_settings(Settings { max_txn_ops: 4_000, ..Settings::default() });
+    let success = txn(1500, newest(), put("k".into(), 1 << 19)).success;
+    let both = pb::TxnRequest { success: success.clone(), failure: success, ..Default::default() };
+    assert_eq!(member.call(Request::Txn(both)).map(|_| ()), Ok(()));
     member.stop();
 }
 

@@ -323,11 +323,10 @@ fn check_replacement(commands: &[Generated], behind: usize, at: usize) -> Result
         to.write(turn, place, &made.read(place, file.bytes as usize).expect("read")).expect("written");
     }
     let received = to.complete(turn).and_then(|received| to.check(received)).expect("whole");
-    follower.published.size.measure_uncompressed(&follower.published.keyspace).expect("measured");
     follower.applier.install(received).expect("installed");
     let keyspace = &follower.published.keyspace;
-    let bytes = keyspace.backend().uncompressed_bytes().expect("known");
-    prop_assert!(follower.published.size.uncompressed_bytes(keyspace) >= bytes, "the old measurement is void");
+    prop_assert_eq!(keyspace.usage(), ahead.published.keyspace.usage());
+    prop_assert_eq!(follower.published.size.data_bytes(), ahead.published.size.data_bytes());
     prop_assert_eq!(follower.published.applied_index(), at as u64 + 1);
     prop_assert_eq!(follower.applier.applied(), Applied { log_end: Some(0), ..ahead.applier.applied() });
     prop_assert_eq!(

@@ -29,8 +29,8 @@ use daymark_api::mvccpb;
 
 /// A state of the keyspace that a query can read: a [`ReadTxn`], or a write transaction through [`InTxn`].
 pub trait View {
-    /// The value and metadata of `key`.
-    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError>;
+    /// The metadata of `key`, and its value if that is wanted.
+    fn get(&mut self, key: &[u8], wants_value: bool) -> Result<Option<KeyValue>, ReadError>;
     /// The keys in `range`, with their values.
     fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError>;
     /// The number of keys in `range`.
@@ -54,8 +54,8 @@ pub trait Meter {
 }
 
 impl View for ReadTxn {
-    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError> {
-        ReadTxn::get(self, key)
+    fn get(&mut self, key: &[u8], wants_value: bool) -> Result<Option<KeyValue>, ReadError> {
+        if wants_value { ReadTxn::get(self, key) } else { self.get_head(key) }
     }
 
     fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError> {
@@ -75,12 +75,13 @@ pub struct InTxn<'a, 'w> {
 }
 
 impl View for InTxn<'_, '_> {
-    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError> {
+    fn get(&mut self, key: &[u8], wants_value: bool) -> Result<Option<KeyValue>, ReadError> {
         if self.revision == 0 {
-            return Ok(self.txn.get(key)?);
+            return Ok(self.txn.get_with(key, wants_value)?);
         }
         let range = KeyRange::point(Bytes::copy_from_slice(key));
-        Ok(self.txn.range(&range, &RangeOptions::default(), self.revision)?.kvs.pop())
+        let options = RangeOptions { keys_only: !wants_value, ..RangeOptions::default() };
+        Ok(self.txn.range(&range, &options, self.revision)?.kvs.pop())
     }
 
     fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError> {
@@ -276,56 +277,6 @@ pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revis
     }
 }
 
-/// The reads of a transaction that may take long, from all its branches. All other writes wait for these reads while a
-/// transaction that writes is applied. So the KV service tries out the reads before proposing such a transaction.
-#[derive(Default)]
-pub struct LongReads {
-    /// Reads of key ranges and of earlier revisions.
-    pub ranges: Vec<pb::RangeRequest>,
-    /// Compares that cover a key range instead of a single key.
-    pub compares: Vec<pb::Compare>,
-    /// The number of puts in the transaction. Puts make the reads longer, because a read may also return the keys that
-    /// were put.
-    pub puts: usize,
-    /// The total bytes of the keys and values of those puts.
-    pub put_bytes: usize,
-}
-
-impl LongReads {
-    /// Collects the long reads of `txn` and its nested transactions.
-    pub fn of(txn: &pb::TxnRequest) -> Self {
-        let mut reads = Self::default();
-        reads.add_compares(txn);
-        for op in all_ops(txn) {
-            match op {
-                Op::RequestRange(range) if range.revision > 0 || !range.range_end.is_empty() => {
-                    reads.ranges.push(range.clone());
-                }
-                Op::RequestPut(put) => {
-                    reads.puts += 1;
-                    reads.put_bytes += put.key.len() + put.value.len();
-                }
-                _ => {}
-            }
-        }
-        reads
-    }
-
-    /// Whether the transaction has no long reads.
-    pub fn is_empty(&self) -> bool {
-        self.ranges.is_empty() && self.compares.is_empty()
-    }
-
-    fn add_compares(&mut self, txn: &pb::TxnRequest) {
-        self.compares.extend(txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).cloned());
-        for op in txn.success.iter().chain(&txn.failure) {
-            if let Some(Op::RequestTxn(nested)) = &op.request {
-                self.add_compares(nested);
-            }
-        }
-    }
-}
-
 /// Counts the puts and single-key deletes in all branches of a request. Deletes of key ranges do not count.
 pub fn written_keys(request: &Request) -> usize {
     match request {
@@ -421,13 +372,19 @@ const COMPARE_CHUNK_BYTES: usize = 1 << 20;
 
 fn holds(view: &mut impl View, compare: &pb::Compare) -> Result<bool, ReadError> {
     let mut range = KeyRange::from_wire(&compare.key, &compare.range_end);
+    let wants_value = compare.target == CompareTarget::Value as i32;
     if range.end == RangeEnd::Point {
-        return Ok(match view.get(&compare.key)? {
+        return Ok(match view.get(&compare.key, wants_value)? {
             Some(kv) => holds_for(compare, &kv),
             None => holds_for_missing(compare),
         });
     }
-    let options = RangeOptions { bytes_max: COMPARE_CHUNK_BYTES, without_count: true, ..RangeOptions::default() };
+    let options = RangeOptions {
+        keys_only: !wants_value,
+        bytes_max: COMPARE_CHUNK_BYTES,
+        without_count: true,
+        ..RangeOptions::default()
+    };
     let mut found_any = false;
     loop {
         let result = view.range(&range, &options)?;

@@ -25,8 +25,9 @@ use daymark_core::version::CLUSTER_VERSION;
 use daymark_storage::StorageError;
 use daymark_storage::bbolt::{BboltWriter, BucketWriter, Extent, Key, Record, Sorted, Sorter};
 use daymark_storage::disk::Disk;
-use daymark_storage::mvcc::{Event, EventKind, HistoryChunk, KeyRange, Keyspace, Pin, PinnedTables};
+use daymark_storage::mvcc::{Event, EventKind, HistoryChunk, KeyRange, Keyspace, KvRef, Pin, PinnedTables, Revision};
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, int64};
 
 use crate::apply::state::{alarms, auth, lease};
 use crate::published::members::MemberList;
@@ -36,8 +37,12 @@ use crate::query;
 const PIECE_BYTES: usize = 4 << 20;
 /// The writer checks for cancellation after this many records.
 const CHECK_RECORDS: u64 = 4096;
+/// It also checks after each record of this size.
+const CHECK_BYTES: usize = 64 << 10;
 /// Values up to this size are sorted with their keys. A second read would cost more than their space.
 const SMALL_VALUE_BYTES: usize = 128;
+/// History takes at most this many times its counted size in the temporary files, because a record there has more fields.
+const SORTED_HISTORY_FACTOR: u64 = 3;
 
 /// The input of an export: the state to write, and the memory and disk space that the export may use.
 pub struct Export<'a> {
@@ -123,46 +128,43 @@ impl Export<'_> {
         Ok(Exported { content, extent })
     }
 
-    /// Returns the first records of the bucket `key`, as many as `disk_bytes_max` allows, and the first revision that
-    /// they do not include. Each pass reads the rest from the history.
+    /// Returns the first records of the bucket `key`, and the first revision that they do not include. The bucket has the
+    /// records in the order of their revisions, and they are found in another one, so they must be sorted.
+    ///
+    /// Normally these are all records. If there is no space to sort history, they are only the keys from before the
+    /// compact revision. Each pass then reads history by revision, which takes several lookups for each change.
     fn keys(&self, pin: &Pin, revision: i64, compact: i64) -> Result<(Sorted, i64), Error> {
         let mut sorter = Sorter::new(self.disk, self.dir, self.memory_bytes, self.disk_bytes_max);
-        if compact > 0 {
-            self.keys_before(pin, compact, &mut sorter)?;
-        }
-        let (mut next, mut buffer) = (compact.max(2), Vec::new());
-        while next <= revision && sorter.has_space_for(PIECE_BYTES) {
-            (self.check_cancelled)()?;
-            // Read less than `PIECE_BYTES`: in memory, small changes take several times the bytes of their keys and
-            // values.
-            let chunk = pin.history(next, revision, PIECE_BYTES / 4)?;
-            next = chunk.next_revision;
-            for (key, kv) in changes(chunk) {
-                encode(kv, &mut buffer);
-                sorter.push(key, &buffer, buffer.len()).map_err(file_error)?;
-            }
-        }
-        Ok((sorter.finish().map_err(file_error)?, next))
-    }
-
-    /// Adds the keys at the compact revision whose last change is older. The bucket has them in the order of
-    /// their changes, and they are read in the order of keys, so they must be sorted.
-    fn keys_before(&self, pin: &Pin, compact: i64, sorter: &mut Sorter<'_>) -> Result<(), Error> {
         let (mut buffer, mut failed, mut count) = (Vec::new(), None, 0_u64);
-        pin.read(compact).for_each(&KeyRange::all(), &mut |key, kv| {
+        let mut add = |at: Revision, key: &[u8], kv: Option<KvRef<'_>>| {
             count += 1;
-            if count.is_multiple_of(CHECK_RECORDS) {
+            let length = encode_version(key, kv, &mut buffer);
+            let kept = match kv.filter(|kv| kv.value.len() > SMALL_VALUE_BYTES) {
+                Some(kv) => length - bytes_from_value(&kv),
+                None => buffer.len(),
+            };
+            let pushed = sorter.push_beginning(sort_key(at.main, at.sub, kv.is_none()), &buffer, kept, length);
+            failed = pushed.err().map(file_error);
+            // A large record takes as long as many small ones.
+            if failed.is_none() && (count.is_multiple_of(CHECK_RECORDS) || length >= CHECK_BYTES) {
                 failed = (self.check_cancelled)().err();
             }
-            if kv.mod_revision < compact && failed.is_none() {
-                let before_value = encode(query::pair(kv.to_pair(key)), &mut buffer);
-                let is_small = buffer.len() - before_value <= SMALL_VALUE_BYTES;
-                let kept = if is_small { buffer.len() } else { before_value };
-                failed = sorter.push(sort_key(kv.mod_revision, kv.sub, false), &buffer, kept).err().map(file_error);
-            }
             if failed.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        failed.map_or(Ok(()), Err)
+        };
+        let usage = self.keyspace.usage();
+        let sorted_bytes = if compact > 0 { usage.history_bytes } else { usage.bytes() } * SORTED_HISTORY_FACTOR;
+        let has_space =
+            sorted_bytes <= self.disk_bytes_max || usage.bytes() <= self.memory_bytes as u64 / SORTED_HISTORY_FACTOR;
+        if has_space {
+            pin.for_each_version(compact, revision, &mut add)?;
+        } else if compact > 0 {
+            pin.read(compact).for_each_head(&KeyRange::all(), &mut |key, kv| match kv.mod_revision < compact {
+                true => add(Revision { main: kv.mod_revision, sub: kv.sub }, key, Some(kv)),
+                false => ControlFlow::Continue(()),
+            })?;
+        }
+        failed.map_or(Ok(()), Err)?;
+        Ok((sorter.finish().map_err(file_error)?, if has_space { revision + 1 } else { compact.max(2) }))
     }
 
     fn small_buckets(&self, tables: &PinnedTables<'_>) -> Result<Vec<(&'static str, Rows)>, Error> {
@@ -296,7 +298,7 @@ impl Content {
             let chunk = self.pin.history(next, self.revision, PIECE_BYTES / 16)?;
             next = chunk.next_revision;
             for (key, kv) in changes(chunk) {
-                encode(kv, &mut buffer);
+                encode(&kv, &mut buffer);
                 bucket.put(&revision_key(key), &buffer);
                 last = Some(key.0);
                 out.pass(bucket)?;
@@ -314,16 +316,17 @@ impl Content {
         out: &mut PageWriter<'_>,
     ) -> Result<(), Error> {
         let mut cut = Vec::new();
-        for (_, length, record) in batch.records.iter_mut().filter(|(_, length, record)| record.len() < *length) {
+        for ((main, sub), length, record) in
+            batch.records.iter_mut().filter(|(_, length, record)| record.len() < *length)
+        {
             let beginning = mvccpb::KeyValue::decode(&record[..]).map_err(|error| Error::File(error.to_string()))?;
-            cut.push((beginning.key, *length, record));
+            cut.push((beginning.key, Revision { main: *main, sub: (*sub >> 1).into() }, *length, record));
         }
         cut.sort_unstable_by(|(a, ..), (b, ..)| a.cmp(b));
-        let at_compact = self.pin.read(self.compact);
-        for (key, length, record) in cut {
+        for (key, at, length, record) in cut {
             out.look()?;
-            let kv = at_compact.get(&key)?.ok_or_else(|| changed("a key"))?;
-            encode(query::pair(kv), record);
+            let kv = self.pin.pair_of(self.compact, at, &key)?.ok_or_else(|| changed("a key"))?;
+            encode(&query::pair(kv), record);
             if record.len() != length {
                 return Err(changed("a key"));
             }
@@ -404,16 +407,45 @@ fn change(main: i64, event: Event) -> (Key, mvccpb::KeyValue) {
     (sort_key(main, event.sub, is_delete), kv)
 }
 
-/// Encodes a pair into `out`. Returns the number of bytes before the value.
-fn encode(mut kv: mvccpb::KeyValue, out: &mut Vec<u8>) -> usize {
+/// Encodes a pair into `out`.
+fn encode(kv: &mvccpb::KeyValue, out: &mut Vec<u8>) {
+    let mvccpb::KeyValue { create_revision, mod_revision, version, lease, .. } = *kv;
+    let (value, value_len) = (&kv.value[..], kv.value.len());
+    encode_version(
+        &kv.key,
+        Some(KvRef { create_revision, mod_revision, sub: 0, version, lease, value, value_len }),
+        out,
+    );
+}
+
+/// Encodes a put, or a delete if `kv` is `None`, into `out` as a `KeyValue`. Returns the length of the whole record, which
+/// is more than that of `out` if the value was not read.
+fn encode_version(key: &[u8], kv: Option<KvRef<'_>>, out: &mut Vec<u8>) -> usize {
     out.clear();
-    // The value and the lease have the highest field numbers. So two messages in a row equal one message.
-    let (value, lease) = (std::mem::take(&mut kv.value), std::mem::take(&mut kv.lease));
-    let rest = mvccpb::KeyValue { value, lease, ..Default::default() };
-    kv.encode(out).expect("a vector has room");
-    let before_value = out.len();
-    rest.encode(out).expect("a vector has room");
-    before_value
+    encode_bytes(1, key, out);
+    let Some(kv) = kv else { return out.len() };
+    let encode_number = |tag, number: i64, out: &mut Vec<u8>| (number != 0).then(|| int64::encode(tag, &number, out));
+    for (tag, number) in [(2, kv.create_revision), (3, kv.mod_revision), (4, kv.version)] {
+        encode_number(tag, number, out);
+    }
+    encode_bytes(5, kv.value, out);
+    encode_number(6, kv.lease, out);
+    let is_unread = kv.value.len() < kv.value_len;
+    out.len() + if is_unread { 1 + encoded_len_varint(kv.value_len as u64) + kv.value_len } else { 0 }
+}
+
+/// The bytes that the value and the lease, which follows it, take in a record.
+fn bytes_from_value(kv: &KvRef<'_>) -> usize {
+    let lease_bytes = if kv.lease == 0 { 0 } else { int64::encoded_len(6, &kv.lease) };
+    1 + encoded_len_varint(kv.value_len as u64) + kv.value_len + lease_bytes
+}
+
+fn encode_bytes(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
+    if !bytes.is_empty() {
+        encode_key(tag, WireType::LengthDelimited, out);
+        encode_varint(bytes.len() as u64, out);
+        out.extend_from_slice(bytes);
+    }
 }
 
 /// The sort key of a change: its revision, and in the last bit whether it is a delete.

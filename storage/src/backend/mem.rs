@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::{Backend, BackendSize, CopyMode, Cursor, Direction, Family, Span, View, WriteBatch};
+use super::{Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, WriteBatch};
 use crate::codec::{put_varint, take_varint};
 use crate::disk::{Disk, OpenMode, RealDisk};
 use crate::error::{Result, StorageError};
@@ -30,6 +30,7 @@ type IterationHook = (Family, Box<dyn FnOnce() + Send>);
 #[derive(Default)]
 pub struct MemBackend {
     state: RwLock<Families>,
+    dead_values: DeadValues,
     looked_up: AtomicU64,
     rows_visited: AtomicU64,
     before_next_iteration: Mutex<Option<IterationHook>>,
@@ -38,12 +39,12 @@ pub struct MemBackend {
 
 #[derive(Default)]
 struct Families {
-    live: [Map; 5],
-    durable: [Map; 5],
+    live: [Map; Family::ALL.len()],
+    durable: [Map; Family::ALL.len()],
     history_floor: i64,
     /// The durable maps before the last flush. The next `stale_reads_left` calls of
     /// [`Backend::get_durable`] still read them.
-    before: [Map; 5],
+    before: [Map; Family::ALL.len()],
     stale_reads_left: usize,
 }
 
@@ -149,14 +150,16 @@ impl Backend for MemBackend {
         Ok(())
     }
 
-    /// Also drops those tombstones and rows of `Family::Next` that [`Backend::set_history_floor`] allows it to drop.
-    /// RocksDB drops them only some time later.
+    /// Also drops those tombstones and rows of `Family::Next` that [`Backend::set_history_floor`] allows it to drop,
+    /// and the dead values. RocksDB drops them only some time later.
     fn flush(&self) -> Result<()> {
         let mut state = self.state.write();
         let floor = state.history_floor;
         Arc::make_mut(&mut state.live[Family::Current as usize])
             .retain(|_, value| !layout::is_old_tombstone(value, floor));
         Arc::make_mut(&mut state.live[Family::Next as usize]).retain(|key, _| !layout::is_below_floor(key, floor));
+        Arc::make_mut(&mut state.live[Family::Meta as usize]).retain(|key, _| !layout::is_old_shortcut(key, floor));
+        Arc::make_mut(&mut state.live[Family::Large as usize]).retain(|key, _| !self.dead_values.contains(key));
         let live = state.live.clone();
         state.before = std::mem::replace(&mut state.durable, live);
         Ok(())
@@ -176,6 +179,10 @@ impl Backend for MemBackend {
         self.state.write().history_floor = revision;
     }
 
+    fn dead_values(&self) -> &DeadValues {
+        &self.dead_values
+    }
+
     fn merge(&self, _family: Family, _span: Span<'_>) -> Result<()> {
         self.flush()
     }
@@ -189,16 +196,11 @@ impl Backend for MemBackend {
 
     fn size(&self) -> Result<BackendSize> {
         let state = self.state.read();
-        let sum =
-            |maps: &[Map; 5]| maps.iter().flat_map(|map| map.iter()).map(|(k, v)| (k.len() + v.len()) as u64).sum();
-        let newest = &state.durable[Family::Current as usize];
-        let newest_bytes = newest.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
+        let sum = |maps: &[Map; Family::ALL.len()]| {
+            maps.iter().flat_map(|map| map.iter()).map(|(k, v)| (k.len() + v.len()) as u64).sum()
+        };
         let (on_disk_bytes, memtable_bytes) = (sum(&state.durable), sum(&state.live));
-        Ok(BackendSize { on_disk_bytes, newest_bytes, memtable_bytes, cache_bytes: 0 })
-    }
-
-    fn uncompressed_bytes(&self) -> Result<u64> {
-        Ok(self.size()?.on_disk_bytes)
+        Ok(BackendSize { on_disk_bytes, memtable_bytes, cache_bytes: 0, merge_bytes: on_disk_bytes })
     }
 
     /// Writes one file with all rows.
@@ -227,7 +229,7 @@ impl Backend for MemBackend {
         let mut bytes = vec![0; file.len()? as usize];
         let count = file.read_at(&mut bytes, 0)?;
         let mut rest = &bytes[..count];
-        let mut live: [Map; 5] = Default::default();
+        let mut live: [Map; Family::ALL.len()] = Default::default();
         while !rest.is_empty() {
             let row = take_row(&mut rest);
             let (family, key, value) = row.ok_or_else(|| StorageError::corrupt(&path, 0, "a row is cut short"))?;
@@ -254,7 +256,7 @@ fn take_row(rest: &mut &[u8]) -> Option<(usize, Bytes, Bytes)> {
 }
 
 struct MemView<'a> {
-    live: [Map; 5],
+    live: [Map; Family::ALL.len()],
     rows_visited: &'a AtomicU64,
 }
 

@@ -1,4 +1,4 @@
-//! The interface to the database that stores a member's state. A [`Backend`] is an ordered key-value store with five
+//! The interface to the database that stores a member's state. A [`Backend`] is an ordered key-value store with six
 //! column families ([`Family`]), changed by atomic [`WriteBatch`]es. The module `mvcc` builds etcd's revisioned
 //! keyspace on top of a backend. `RocksBackend` is the implementation for production, and [`MemBackend`] the one for
 //! tests.
@@ -10,6 +10,7 @@
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
 
+mod dead_values;
 pub mod mem;
 mod write_batch;
 
@@ -19,6 +20,7 @@ use std::sync::Arc;
 
 use crate::error::Result;
 
+pub use dead_values::{DeadValue, DeadValues};
 pub use mem::MemBackend;
 #[cfg(feature = "rocksdb")]
 pub use rocks::{RocksBackend, RocksOptions};
@@ -47,11 +49,14 @@ pub enum Family {
     /// Small rows: the id of the last applied Raft log entry, the current and the compact revision, the format version,
     /// and the server's tables, such as users.
     Meta = 4,
+    /// Maps the revision of a put to its value, if that is large.
+    Large = 5,
 }
 
 impl Family {
     /// Every family, in the order of its number.
-    pub const ALL: [Family; 5] = [Family::Current, Family::Undo, Family::Next, Family::Lease, Family::Meta];
+    pub const ALL: [Family; 6] =
+        [Family::Current, Family::Undo, Family::Next, Family::Lease, Family::Meta, Family::Large];
 
     /// The name of the column family on disk. These names must never change.
     pub fn name(self) -> &'static str {
@@ -61,6 +66,8 @@ impl Family {
             Family::Next => "fwd",
             Family::Lease => "lease",
             Family::Meta => "meta",
+            // Every RocksDB has this family. Older programs, which leave it empty, would refuse another one.
+            Family::Large => "default",
         }
     }
 }
@@ -121,8 +128,19 @@ pub struct BackendSize {
     pub memtable_bytes: u64,
     /// The memory of the block cache. RocksDB charges the memtables to the cache, so they are included.
     pub cache_bytes: u64,
-    /// The part of `on_disk_bytes` that belongs to [`Family::Current`]. It may include overwritten records.
-    pub newest_bytes: u64,
+    /// The free space that a merge needs at most, because it writes new files before it removes the old ones.
+    pub merge_bytes: u64,
+}
+
+/// One data file of a backend.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DataFile {
+    pub family: Family,
+    /// The least key in the file.
+    pub first: Vec<u8>,
+    /// The greatest key in the file.
+    pub last: Vec<u8>,
+    pub bytes: u64,
 }
 
 impl BackendSize {
@@ -154,7 +172,7 @@ pub trait Backend: Send + Sync + 'static {
     fn view(&self) -> Box<dyn View + '_>;
     /// Applies all changes of `batch` atomically, across families. The call empties `batch` as it reads the changes, so
     /// that a large batch need not be in memory twice. The batch is empty even if the write fails. The changes are
-    /// visible on return and durable after a flush.
+    /// visible on return and durable after a flush. While the disk is full, the call may wait.
     fn write(&self, batch: &mut WriteBatch) -> Result<()>;
     /// Makes everything written so far durable. Fails with [`StorageError::Full`](crate::StorageError::Full) if the
     /// disk lacks the space; the call may be repeated later.
@@ -166,6 +184,16 @@ pub trait Backend: Send + Sync + 'static {
     /// [`Family::Undo`] and [`Family::Next`] below `revision`. As with [`Backend::drop_files_below`], this cannot be
     /// undone.
     fn set_history_floor(&self, revision: i64);
+    /// The rows of [`Family::Large`] that the backend may drop.
+    fn dead_values(&self) -> &DeadValues;
+    /// The data files, in no order. A backend that needs no merges lists none.
+    fn files(&self) -> Result<Vec<DataFile>> {
+        Ok(Vec::new())
+    }
+    /// Estimates how many bytes of the files belong to the keys of `family` below `key`.
+    fn bytes_below(&self, _family: Family, _key: &[u8]) -> u64 {
+        0
+    }
     /// Merges the files that overlap with `span` (RocksDB calls this a compaction), and so discards overwritten rows
     /// and rows below the history floor. Slow; reads and writes continue.
     fn merge(&self, family: Family, span: Span<'_>) -> Result<()>;
@@ -174,9 +202,6 @@ pub trait Backend: Send + Sync + 'static {
     fn reclaim(&self) -> Result<()>;
     /// The current sizes.
     fn size(&self) -> Result<BackendSize>;
-    /// Returns the uncompressed size of the keys and values in all files, including overwritten ones. This is an upper
-    /// bound for what a read can return from the files. The call may open every file.
-    fn uncompressed_bytes(&self) -> Result<u64>;
     /// Writes a checkpoint, a consistent copy of everything written so far, into the new directory `dir`.
     fn checkpoint(&self, dir: &Path) -> Result<()>;
     /// Whether a checkpoint in the new directory `dir` would copy the data files, because hard links to them are not
@@ -189,6 +214,14 @@ pub trait Backend: Send + Sync + 'static {
     /// Marks the backend as obsolete, because a Raft snapshot has replaced the member's state. When the last reference
     /// to the backend is dropped, its files are removed and unflushed changes are discarded.
     fn retire(&self);
+    /// Whether a write waits for free space now. The free space need not show that, because a quota may be the cause.
+    fn is_waiting_for_space(&self) -> bool {
+        false
+    }
+    /// Makes writes fail instead of waiting for free space, now and later. A member calls this when it begins to stop.
+    fn stop_waiting(&self) {}
+    /// Aborts the running merges, and waits for that. Afterwards the backend can only be read and dropped.
+    fn stop_merging(&self) {}
 }
 
 /// How [`Backend::open_copy`] opens a checkpoint.

@@ -8,40 +8,44 @@
 #![allow(clippy::disallowed_methods, reason = "RocksDB has its own files")]
 
 mod copy;
+mod filters;
 mod options;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBRawIterator, ErrorKind, FlushOptions, Options,
-    ReadOptions, ReadTier, Snapshot, WaitForCompactOptions, WriteBufferManager, WriteOptions,
+    Range, ReadOptions, ReadTier, Snapshot, WaitForCompactOptions, WriteBufferManager, WriteOptions,
 };
 
-use super::{Backend, BackendSize, CopyMode, Cursor, Direction, FLUSH_SPARE_BYTES, Family, Span, View, WriteBatch};
+use super::{
+    Backend, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family, Span, View,
+    WriteBatch,
+};
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Result, StorageError};
 use crate::mvcc::{Revision, layout};
 
 pub use options::RocksOptions;
 
-use options::{database_options, family_options};
+use filters::Droppable;
+use options::{Sizes, database_options, family_options};
 
 /// Checks for free space before a flush, and the pause between them. A compaction that fills the
 /// disk fails and frees its files within a second or two.
 const SPACE_CHECKS_MAX: u32 = 100;
 const SPACE_CHECK_PAUSE: Duration = Duration::from_millis(100);
 
-/// Size of the end of a table file, which contains its description.
-const TABLE_END_BYTES: usize = 8 << 10;
+/// A write batch up to this size is kept while RocksDB writes its copy, so that the write can be repeated after the disk
+/// was full. A larger one would double the memory of a large delete, for which the member has reserved disk space.
+const REPEATABLE_BYTES_MAX: usize = 64 << 20;
 
 /// Memory budget to read a few rows of a copy.
 const READ_ONLY_BUDGET_BYTES: usize = 8 << 20;
@@ -57,10 +61,13 @@ pub struct RocksBackend {
     read_durable: ReadOptions,
     write: WriteOptions,
     // Shared with the compaction filters.
-    history_floor: Arc<AtomicI64>,
+    droppable: Arc<Droppable>,
     options: RocksOptions,
-    /// Size of the files, and their uncompressed size, which is computed again when the former changes.
-    uncompressed: Mutex<(u64, u64)>,
+    sizes: Sizes,
+    /// Whether a write waits while RocksDB has stopped for lack of disk space.
+    waits_for_space: AtomicBool,
+    /// The number of writes that wait now.
+    waiting_writes: AtomicUsize,
     /// Declared after `db`, so that the database is closed before its files are removed.
     retired: Retired,
 }
@@ -101,13 +108,14 @@ impl RocksBackend {
         let dir = options.dir.clone();
         let cache = Cache::new_hyper_clock_cache(options.memory_budget_bytes, 0);
         let volume_bytes = RealDisk::new().volume_bytes(&dir).unwrap_or(u64::MAX);
-        let memtable_bytes = options.memtable_bytes(volume_bytes);
-        let memtables = WriteBufferManager::new_write_buffer_manager_with_cache(memtable_bytes, false, cache.clone());
-        let history_floor = Arc::new(AtomicI64::new(0));
+        let sizes = options.sizes(volume_bytes);
+        let memtables =
+            WriteBufferManager::new_write_buffer_manager_with_cache(sizes.memtable_bytes, false, cache.clone());
+        let droppable = Arc::<Droppable>::default();
         let database = database_options(&options, &memtables).map_err(|error| explain(&dir, error))?;
         let mut families = Vec::new();
         for family in Family::ALL {
-            let options = family_options(&options, family, memtable_bytes, &cache, &history_floor);
+            let options = family_options(&options, family, &sizes, &cache, &droppable);
             let options = options.map_err(|error| explain(&dir, error))?;
             families.push(ColumnFamilyDescriptor::new(family.name(), options));
         }
@@ -130,9 +138,11 @@ impl RocksBackend {
             read,
             read_durable,
             write,
-            history_floor,
+            droppable,
+            waits_for_space: options.waits_for_space.into(),
+            waiting_writes: AtomicUsize::new(0),
             options,
-            uncompressed: Mutex::default(),
+            sizes,
             retired,
         }))
     }
@@ -160,7 +170,8 @@ impl RocksBackend {
 
     /// Drops every family with its memtables. Otherwise closing the database would write them to disk.
     fn drop_families(&mut self) {
-        for family in Family::ALL {
+        // RocksDB does not drop its default family.
+        for family in Family::ALL.into_iter().filter(|family| *family != Family::Large) {
             if let Err(error) = self.db.drop_cf(family.name()) {
                 tracing::debug!(%error, "a replaced state is closed like any other");
             }
@@ -213,6 +224,7 @@ impl RocksBackend {
         // Automatic compactions continue meanwhile.
         options.set_exclusive_manual_compaction(false);
         let start = (!span.start.is_empty()).then_some(span.start);
+        self.check_running()?;
         // RocksDB does not report whether a manual compaction has succeeded.
         let before = self.failures()?;
         self.db.compact_range_cf_opt(self.family(family), start, span.end, &options);
@@ -224,6 +236,56 @@ impl RocksBackend {
             return Err(StorageError::Backend { what });
         }
         Ok(())
+    }
+
+    /// Writes the changes of `batch`. With `drains`, the batch is freed while it is copied.
+    fn write_copy(&self, batch: &mut WriteBatch, drains: bool) -> Result<()> {
+        // The 12 bytes of each change are a tag, the family's number and two lengths.
+        let mut native = rocksdb::WriteBatch::with_capacity_bytes(batch.byte_len() + 12 * batch.len() + 16);
+        let mut families = [None; Family::ALL.len()];
+        let add = |(family, key, value): super::ChangeRef<'_>| {
+            let handle = families[family as usize].get_or_insert_with(|| self.family(family));
+            match value {
+                Some(value) => native.put_cf(handle, key, value),
+                None => native.delete_cf(handle, key),
+            }
+        };
+        if drains {
+            batch.drain(add)
+        } else {
+            batch.changes().for_each(add)
+        }
+        self.db.write_opt(native, &self.write).map_err(|error| explain(&self.dir, error))
+    }
+
+    /// Repeats `write` while it fails for lack of space. After a flush has found the disk full, RocksDB refuses each
+    /// write before it begins it. It looks for free space every five seconds, and then goes on by itself.
+    fn until_written(&self, mut write: impl FnMut() -> Result<()>) -> Result<()> {
+        let mut has_waited = false;
+        loop {
+            match write() {
+                Err(StorageError::Full { .. }) if self.waits_for_space.load(Ordering::Relaxed) => {
+                    if !std::mem::replace(&mut has_waited, true) {
+                        self.waiting_writes.fetch_add(1, Ordering::Relaxed);
+                        let remedy = "free space on its volume, or make that larger";
+                        tracing::warn!(directory = %self.dir.display(), remedy, "the disk is full: the state waits for space");
+                    }
+                    thread::park_timeout(SPACE_CHECK_PAUSE);
+                }
+                written => {
+                    if has_waited {
+                        self.waiting_writes.fetch_sub(1, Ordering::Relaxed);
+                    }
+                    return written;
+                }
+            }
+        }
+    }
+
+    /// Fails while RocksDB has stopped after an error. No flush may be requested then: RocksDB goes on only once its queue
+    /// of flushes is empty, and takes a second to refuse each one.
+    fn check_running(&self) -> Result<()> {
+        self.write_copy(&mut WriteBatch::default(), false)
     }
 
     /// Number of flushes and compactions that have failed since the start.
@@ -240,32 +302,6 @@ impl RocksBackend {
         let value = self.db.property_int_value_cf(self.family(family), name);
         Ok(value.map_err(|error| explain(&self.dir, error))?.unwrap_or(0))
     }
-}
-
-/// Reads the ends of all table files into the page cache. RocksDB opens tables under a lock that
-/// all reads need, and must not wait for the disk there.
-fn read_table_ends(dir: &Path) {
-    let mut end = [0; TABLE_END_BYTES];
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if path.extension().is_none_or(|extension| extension != "sst") {
-            continue;
-        }
-        // The file may have been removed meanwhile. Other errors will be reported by RocksDB.
-        if let (Ok(file), Ok(metadata)) = (File::open(&path), entry.metadata()) {
-            let _ = file.read_at(&mut end, metadata.len().saturating_sub(TABLE_END_BYTES as u64));
-        }
-    }
-}
-
-/// The size of all keys and values in RocksDB's description of its tables; the maximum if it cannot be parsed.
-fn uncompressed_bytes(properties: &str) -> u64 {
-    let number = |name| {
-        let property = properties.split(';').find_map(|property| property.trim().strip_prefix(name))?;
-        property.strip_prefix('=')?.parse::<u64>().ok()
-    };
-    let sum = number("raw key size").zip(number("raw value size")).map(|(keys, values)| keys.saturating_add(values));
-    sum.unwrap_or(u64::MAX)
 }
 
 impl Drop for RocksBackend {
@@ -312,18 +348,16 @@ impl Backend for RocksBackend {
     }
 
     fn write(&self, batch: &mut WriteBatch) -> Result<()> {
-        // The 12 bytes of each change are a tag, the family's number and two lengths.
-        let mut native = rocksdb::WriteBatch::with_capacity_bytes(batch.byte_len() + 12 * batch.len() + 16);
-        let families = Family::ALL.map(|family| self.family(family));
         // RocksDB's memtable searches for each key from the place of the previous one, which is
         // faster if the keys are sorted.
         batch.sort(Family::Next);
         batch.sort(Family::Current);
-        batch.drain(|(family, key, value)| match value {
-            Some(value) => native.put_cf(&families[family as usize], key, value),
-            None => native.delete_cf(&families[family as usize], key),
-        });
-        self.db.write_opt(native, &self.write).map_err(|error| explain(&self.dir, error))
+        let written = match batch.byte_len() <= REPEATABLE_BYTES_MAX {
+            true => self.until_written(|| self.write_copy(batch, false)),
+            false => self.until_written(|| self.check_running()).and_then(|()| self.write_copy(batch, true)),
+        };
+        batch.clear();
+        written
     }
 
     fn flush(&self) -> Result<()> {
@@ -334,6 +368,7 @@ impl Backend for RocksBackend {
         if !disk.has_space(&self.dir, self.size()?.flush_bytes_min()) {
             return Err(StorageError::Full { path: self.dir.clone() });
         }
+        self.check_running()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = Family::ALL.map(|family| self.family(family));
@@ -348,18 +383,38 @@ impl Backend for RocksBackend {
     }
 
     fn set_history_floor(&self, revision: i64) {
-        self.history_floor.store(revision, Ordering::Release);
+        self.droppable.floor.store(revision, Ordering::Release);
+    }
+
+    fn dead_values(&self) -> &DeadValues {
+        &self.droppable.values
+    }
+
+    fn files(&self) -> Result<Vec<DataFile>> {
+        let files = self.db.live_files().map_err(|error| explain(&self.dir, error))?;
+        let known = |file: rocksdb::LiveFile| {
+            let family = Family::ALL.into_iter().find(|family| family.name() == file.column_family_name)?;
+            Some(DataFile { family, first: file.start_key?, last: file.end_key?, bytes: file.size as u64 })
+        };
+        Ok(files.into_iter().filter_map(known).collect())
+    }
+
+    fn bytes_below(&self, family: Family, key: &[u8]) -> u64 {
+        self.db.get_approximate_sizes_cf(self.family(family), &[Range::new(b"", key)]).into_iter().sum()
     }
 
     fn merge(&self, family: Family, span: Span<'_>) -> Result<()> {
-        // Flush first, because RocksDB would otherwise flush without a check for free space.
-        self.flush()?;
+        // Flush first, because RocksDB would otherwise flush without a check for free space. The large values that
+        // are worth a merge have been flushed long ago.
+        if family != Family::Large {
+            self.flush()?;
+        }
         self.rewrite(family, span)
     }
 
     fn reclaim(&self) -> Result<()> {
         self.flush()?;
-        let floor = self.history_floor.load(Ordering::Acquire);
+        let floor = self.droppable.floor.load(Ordering::Acquire);
         let above_floor = layout::revision_key(Revision::first_of(floor + 1));
         for family in Family::ALL {
             // Of history, rewrite only the files with records at or below the floor.
@@ -372,29 +427,14 @@ impl Backend for RocksBackend {
     fn size(&self) -> Result<BackendSize> {
         Ok(BackendSize {
             on_disk_bytes: self.sum_property("rocksdb.live-sst-files-size")?,
-            newest_bytes: self.property(Family::Current, "rocksdb.live-sst-files-size")?,
             memtable_bytes: self.memtables.get_usage() as u64,
             cache_bytes: self.cache.get_usage() as u64,
+            merge_bytes: 2 * self.sizes.level_bytes,
         })
     }
 
-    fn uncompressed_bytes(&self) -> Result<u64> {
-        let on_disk_bytes = self.sum_property("rocksdb.live-sst-files-size")?;
-        let mut known = self.uncompressed.lock();
-        if known.0 != on_disk_bytes {
-            read_table_ends(&self.dir);
-            let mut sum = 0u64;
-            for family in Family::ALL {
-                let properties = self.db.property_value_cf(self.family(family), "rocksdb.aggregated-table-properties");
-                let properties = properties.map_err(|error| explain(&self.dir, error))?.unwrap_or_default();
-                sum = sum.saturating_add(uncompressed_bytes(&properties));
-            }
-            *known = (on_disk_bytes, sum);
-        }
-        Ok(known.1)
-    }
-
     fn checkpoint(&self, dir: &Path) -> Result<()> {
+        self.check_running()?;
         match Checkpoint::new(&self.db).and_then(|checkpoint| checkpoint.create_checkpoint(dir)) {
             Err(error) if copy::is_link_refused(error.as_ref()) => self.checkpoint_by_copying(dir),
             made => made.map_err(|error| explain(&self.dir, error)),
@@ -418,6 +458,18 @@ impl Backend for RocksBackend {
 
     fn retire(&self) {
         self.retired.is_set.store(true, Ordering::Release);
+    }
+
+    fn is_waiting_for_space(&self) -> bool {
+        self.waiting_writes.load(Ordering::Relaxed) > 0
+    }
+
+    fn stop_waiting(&self) {
+        self.waits_for_space.store(false, Ordering::Relaxed);
+    }
+
+    fn stop_merging(&self) {
+        self.db.cancel_all_background_work(true);
     }
 }
 
@@ -504,7 +556,7 @@ fn last_below(key: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Waits for free space before a flush, but not forever. If a flush finds no space, RocksDB refuses all writes for
-/// seconds, which ends the member; a compaction may have taken the space only for a moment.
+/// seconds; a compaction may have taken the space only for a moment.
 fn wait_for_space(mut has_space: impl FnMut() -> bool) {
     for _ in 0..SPACE_CHECKS_MAX {
         if has_space() {
@@ -531,7 +583,7 @@ fn check_families(dir: &Path) -> Result<()> {
         (false, true) => format("the file CURRENT is missing; restore the member from its peers or a snapshot".into()),
         (true, _) => {
             let found = DB::list_cf(&Options::default(), dir).map_err(|error| explain(dir, error))?;
-            let known = |name: &str| name == "default" || Family::ALL.iter().any(|family| family.name() == name);
+            let known = |name: &str| Family::ALL.iter().any(|family| family.name() == name);
             if let Some(unknown) = found.iter().find(|name| !known(name)) {
                 return format(format!("it has a family {unknown}, which this version does not know"));
             }
@@ -614,25 +666,6 @@ mod tests {
     }
 
     #[test]
-    fn uncompressed_bytes_counts_keys_and_values() {
-        let dir = tempfile::tempdir().unwrap();
-        let backend = RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
-        assert_eq!(backend.uncompressed_bytes().unwrap(), 0);
-        let mut batch = WriteBatch::default();
-        for key in 0..100u8 {
-            batch.put(Family::Current, &[key], &[0; 100_000]);
-        }
-        backend.write(&mut batch).unwrap();
-        backend.flush().unwrap();
-        // What was just flushed is not compressed yet.
-        backend.drop_old_tombstones();
-        assert!(backend.size().unwrap().on_disk_bytes < 1_000_000);
-        let bytes = backend.uncompressed_bytes().unwrap();
-        assert!((10_000_000..11_000_000).contains(&bytes), "{bytes}");
-        assert_eq!(uncompressed_bytes("something else"), u64::MAX);
-    }
-
-    #[test]
     fn the_memtables_of_a_replaced_state_are_discarded() {
         let tables_after = |close: fn(&mut RocksBackend)| {
             let dir = tempfile::tempdir().unwrap();
@@ -647,7 +680,7 @@ mod tests {
             files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).count()
         };
         assert_eq!(tables_after(|_| {}), Family::ALL.len());
-        assert_eq!(tables_after(RocksBackend::drop_families), 0);
+        assert_eq!(tables_after(RocksBackend::drop_families), 1, "only the large values");
     }
 
     #[test]

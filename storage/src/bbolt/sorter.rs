@@ -85,6 +85,8 @@ struct BufferedRecord<K> {
     length: u32,
     /// The number of leading bytes that are written even if disk space is short.
     kept: u32,
+    /// The number of leading bytes that the sorter was given.
+    given: u32,
 }
 
 /// The result of a [`Sorter`]: its records in the order of their keys. They can be read any number of times.
@@ -123,11 +125,17 @@ impl<'a, K: SortKey> Sorter<'a, K> {
     /// Adds a record. If disk space is short, only its first `kept` bytes are stored. `kept` must not exceed the length
     /// of the record.
     pub fn push(&mut self, key: K, record: &[u8], kept: usize) -> Result<()> {
+        self.push_beginning(key, record, kept, record.len())
+    }
+
+    /// As [`Sorter::push`], but `record` is only the beginning of a record of `length` bytes.
+    pub fn push_beginning(&mut self, key: K, record: &[u8], kept: usize, length: usize) -> Result<()> {
         if !self.places.is_empty() && self.waiting_bytes() + record.len() > self.memory_bytes {
             self.write_run()?;
         }
         self.key_bytes += key.heap_bytes();
-        self.places.push(BufferedRecord { key, at: self.bytes.len(), length: record.len() as u32, kept: kept as u32 });
+        let (length, kept, given) = (length as u32, kept as u32, record.len() as u32);
+        self.places.push(BufferedRecord { key, at: self.bytes.len(), length, kept, given });
         self.bytes.extend_from_slice(record);
         Ok(())
     }
@@ -173,8 +181,8 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         let file = unnamed_file(self.disk, &self.dir)?;
         let (mut out, mut offset) = (Vec::with_capacity(READ_AHEAD_BYTES * 2), 0);
         let mut encoded = Vec::new();
-        for BufferedRecord { key, at, length, kept } in self.places.drain(..) {
-            let written = if is_whole { length } else { kept };
+        for BufferedRecord { key, at, length, kept, given } in self.places.drain(..) {
+            let written = if is_whole { given } else { kept };
             encoded.clear();
             key.encode(&mut encoded);
             for field in [encoded.len() as u32, length, written] {
@@ -205,8 +213,8 @@ impl<K: SortKey> Sorted<K> {
     }
 
     fn record(&self, place: &BufferedRecord<K>) -> Record<'_, K> {
-        let length = place.length as usize;
-        Record { key: place.key.clone(), bytes: &self.bytes[place.at..][..length], length }
+        let bytes = &self.bytes[place.at..][..place.given as usize];
+        Record { key: place.key.clone(), bytes, length: place.length as usize }
     }
 }
 

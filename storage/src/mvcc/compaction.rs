@@ -3,8 +3,8 @@
 //!
 //! That call raises the *history floor*, the oldest revision whose records are kept. It deletes the files that lie
 //! wholly below the floor. RocksDB drops the remaining old records when it merges files. ("Merge" is RocksDB's
-//! compaction here; "compaction" is etcd's.) A deleted key leaves a record called a tombstone. Where many tombstones
-//! slow down reads, this module asks for a merge.
+//! compaction here; "compaction" is etcd's.) The module `garbage` asks for such merges. A deleted key
+//! leaves a record called a tombstone.
 //!
 //! The comments name three column families of the backend (RocksDB). `cur` has the newest record of each key. `log` has
 //! an undo record for each change, which holds the key's previous record. `fwd` links each put to the next change of
@@ -15,12 +15,15 @@ use std::time::Duration;
 
 use super::layout::{self, Record, UndoRecord};
 use super::revision::Revision;
-use super::{Keyspace, KeyspaceState};
+use super::{Keyspace, KeyspaceState, large};
 use crate::backend::{Direction, Family, Span, WriteBatch};
 use crate::error::{Result, StorageError};
 
 /// Size in bytes at which `forget_before` writes its batch.
 const FORGET_BATCH_BYTES: usize = 1 << 20;
+/// `forget_before` leaves previous records alone that together are smaller than this. Its rows are older than all kept
+/// history, so RocksDB would rewrite that history to merge them.
+const FORGET_BYTES_MIN: usize = 1 << 20;
 
 /// Attempts to read the durable compact revision after a flush, and the pause between them.
 /// RocksDB's flush may return a moment before reads see the new files.
@@ -38,7 +41,8 @@ impl Keyspace {
     /// - the previous record inside each undo record at `F`: only a read below `F` would need it;
     /// - links of `fwd` from below `F`: they serve only to find the values of events below `F`;
     /// - tombstones of `cur` at or below `F`: at `R >= F` the key is deleted with or without them.
-    ///   Watchers get the deletion at `F` from `log`.
+    ///   Watchers get the deletion at `F` from `log`;
+    /// - the separate values that only the dropped records refer to.
     ///
     /// The backend drops data durably and at once, whereas the compact revision becomes durable only with a flush. So
     /// the floor never exceeds the durable compact revision. Otherwise a crash could bring back a state that still
@@ -85,7 +89,9 @@ impl Keyspace {
         shared.backend.drop_files_below(Family::Undo, &first_kept)?;
         shared.backend.drop_files_below(Family::Next, &first_kept)?;
         forget_before(&shared, floor)?;
+        large::release(&shared, shared.dropped_below.load(Ordering::Acquire), floor)?;
         shared.dropped_below.fetch_max(floor, Ordering::AcqRel);
+        shared.garbage.note_new();
         Ok(())
     }
 
@@ -104,33 +110,10 @@ impl Keyspace {
     pub fn reclaim(&self) -> Result<()> {
         self.drop_history()?;
         let shared = self.shared();
+        let floor = self.history_floor();
         shared.backend.reclaim()?;
-        shared.old_tombstones.store(None);
-        Ok(())
-    }
-
-    /// Whether [`Keyspace::merge_tombstones`] is worthwhile. That is the case once a read or a delete has met and
-    /// reported a long run of old tombstones. A tombstone is old if it is at or below the history floor.
-    pub fn has_tombstones_to_merge(&self) -> bool {
-        self.shared.load().old_tombstones.load().is_some()
-    }
-
-    /// Discards the report of a run of old tombstones, and merges nothing. The next read or delete that meets the run
-    /// reports it again.
-    pub fn discard_tombstone_report(&self) {
-        self.shared.load().old_tombstones.store(None);
-    }
-
-    /// Makes RocksDB rewrite the part of `cur` with the longest reported run of old tombstones. The rewrite drops these
-    /// tombstones. Reads and writes continue, but share the disk with this work. The call may take minutes.
-    pub fn merge_tombstones(&self) -> Result<()> {
-        let shared = self.shared();
-        let Some(run) = shared.old_tombstones.load_full() else { return Ok(()) };
-        let behind_last = [&run.last[..], &[0]].concat();
-        let merged = shared.backend.merge(Family::Current, Span { start: &run.first, end: Some(&behind_last) });
-        // Includes runs that were reported meanwhile. Most of them are gone, and the rest will be reported again.
-        shared.old_tombstones.store(None);
-        merged
+        shared.forget_tombstones(Span::ALL, floor);
+        large::forget_dropped(&shared, Span::ALL)
     }
 
     /// Returns the history floor: records below this revision may have been dropped. The floor follows the compact
@@ -151,18 +134,19 @@ fn forget_before(shared: &KeyspaceState, floor: i64) -> Result<()> {
     let [start, end] = [floor, floor + 1].map(|main| layout::revision_key(Revision::first_of(main)));
     let span = Span { start: &start, end: Some(&end) };
     let mut cursor = shared.backend.iterate(Family::Undo, span, Direction::Forward)?;
-    let (mut batch, mut shorter) = (WriteBatch::default(), Vec::new());
+    let (mut batch, mut shorter, mut saved_bytes) = (WriteBatch::default(), Vec::new(), 0);
     while let Some((key, bytes)) = cursor.item() {
         let undo = shared.decode_undo(shared.decode_revision(key)?, bytes)?;
         if matches!(undo.previous, Record::Live(meta, _) if meta.modified.main < floor) {
             shorter.clear();
             layout::encode_undo(&UndoRecord { previous: Record::None, ..undo }, &mut shorter);
             batch.put(Family::Undo, key, &shorter);
+            saved_bytes += bytes.len() - shorter.len();
         }
         if batch.byte_len() >= FORGET_BATCH_BYTES {
             shared.backend.write(&mut batch)?;
         }
         cursor.advance()?;
     }
-    if batch.is_empty() { Ok(()) } else { shared.backend.write(&mut batch) }
+    if batch.is_empty() || saved_bytes < FORGET_BYTES_MIN { Ok(()) } else { shared.backend.write(&mut batch) }
 }

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! hash of a state  = sum of the hashes of its live records, modulo 2^128
-//! hash of a record = XXH3-128 of: length of the key (u32, little-endian), key, record as `cur` holds it
+//! hash of a record = XXH3-128 of: length of the key (u32, little-endian), key, record with its value inline
 //! ```
 //! A sum does not depend on the order of its parts, so a change subtracts the hash of the old record and adds that of
 //! the new one. The hash at an older revision is computed from the kept hash by undoing the changes after that
@@ -18,9 +18,9 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use rustc_hash::FxBuildHasher;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64, xxh3_128};
 
-use super::layout::{self, Op, Record};
+use super::layout::{self, Meta, Op, Record, Value};
 use super::range::KeyRange;
 use super::revision::Revision;
 use super::rewind::{Source, undecodable};
@@ -61,11 +61,30 @@ impl KeyspaceHash {
 /// Returns the hash of one live record. `record` is encoded as in `cur`. `scratch` is a reusable buffer, whose content
 /// is overwritten.
 pub fn of_record(key: &[u8], record: &[u8], scratch: &mut Vec<u8>) -> u128 {
+    if let Some(hash) = layout::referenced_hash(record) {
+        return hash;
+    }
     scratch.clear();
     scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
     scratch.extend_from_slice(key);
     scratch.extend_from_slice(record);
     xxh3_128(scratch)
+}
+
+/// As [`of_record`], for the record with `meta` and `value`. It does not copy the value, which may be large.
+pub(super) fn of_pair(key: &[u8], meta: Meta, value: &[u8], scratch: &mut Vec<u8>) -> u128 {
+    scratch.clear();
+    scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
+    scratch.extend_from_slice(key);
+    layout::encode_record(&Record::Live(meta, Value::Inline(b"")), scratch);
+    if value.len() < layout::LARGE_VALUE_BYTES_MIN {
+        scratch.extend_from_slice(value);
+        return xxh3_128(scratch);
+    }
+    let mut hasher = Xxh3Default::new();
+    hasher.update(scratch);
+    hasher.update(value);
+    hasher.digest128()
 }
 
 impl Keyspace {
@@ -103,7 +122,7 @@ impl Keyspace {
                 }
                 let is_left_out = match family {
                     Family::Current => layout::is_old_tombstone(value, i64::MAX),
-                    Family::Meta => layout::OWN_KEYS.contains(&key),
+                    Family::Meta => layout::is_own_key(key),
                     _ => false,
                 };
                 if !is_left_out {
@@ -185,12 +204,11 @@ fn stored(shared: &KeyspaceState) -> Result<Option<(i64, u128)>> {
 /// Computes the hash of all records at `revision`; none if `give_up` returned true.
 fn of_state(source: &Source<'_>, revision: i64, give_up: &GiveUp<'_>) -> ReadResult<Option<u128>> {
     let (mut sum, mut count, mut given_up) = (0_u128, 0_u64, false);
-    let (mut rewound, mut record, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
-    source.newest_in(&KeyRange::all(), Direction::Forward, &mut |key, newest| {
+    let (mut rewound, mut separate, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
+    source.newest_in(&KeyRange::all(), Direction::Forward, revision, &mut |key, newest| {
         if let Some((meta, value)) = source.at_revision(key, newest, revision, &mut rewound)? {
-            record.clear();
-            layout::encode_record(&Record::Live(meta, value), &mut record);
-            sum = sum.wrapping_add(of_record(key, &record, &mut scratch));
+            let value = source.value(&meta, value, revision, &mut separate)?;
+            sum = sum.wrapping_add(of_pair(key, meta, value, &mut scratch));
         }
         count += 1;
         given_up = count.is_multiple_of(GIVE_UP_RECORDS) && give_up();

@@ -173,20 +173,21 @@ impl Reader<'_> {
             return Ok(None);
         }
         let mut scratch = Vec::new();
-        let value = match undo.op {
-            Op::Put(_) => self.source.record_written_by(at, undo.key, at.main, &mut scratch)?.value(),
-            Op::Delete => &[],
+        let written = match undo.op {
+            Op::Put(_) => self.source.record_written_by(at, undo.key, at.main, &mut scratch)?,
+            Op::Delete => Record::Tombstone(at),
         };
-        self.event_with_value(at, &undo, value).map(Some)
+        self.event_with_record(at, &undo, &written).map(Some)
     }
 
-    /// Builds the event of the change at revision `at` from its undo record. `value` is the value that a put has
-    /// written; `value` is ignored for a delete.
-    pub fn event_with_value(&self, at: Revision, undo: &UndoRecord<'_>, value: &[u8]) -> ReadResult<Event> {
+    /// Builds the event of the change at revision `at` from its undo record and the record that it has `written`.
+    pub fn event_with_record(&self, at: Revision, undo: &UndoRecord<'_>, written: &Record<'_>) -> ReadResult<Event> {
         let key = Bytes::copy_from_slice(undo.key);
-        let (kind, kv) = match undo.op {
-            Op::Put(meta) => (EventKind::Put, meta.pair(key.clone(), Bytes::copy_from_slice(value))),
-            Op::Delete => {
+        let (kind, kv) = match *written {
+            Record::Live(meta, value) => {
+                (EventKind::Put, meta.pair(key.clone(), self.source.owned_value(&meta, value, at.main)?))
+            }
+            Record::Tombstone(_) | Record::None => {
                 (EventKind::Delete, KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() })
             }
         };
@@ -205,7 +206,11 @@ impl Reader<'_> {
             previous = self.source.rewind(&key, modified, at.main - 1, &mut scratch)?;
         }
         Ok(match previous {
-            Record::Live(meta, value) => Some(meta.pair(key, Bytes::copy_from_slice(value))),
+            Record::Live(meta, value) => match self.source.owned_value(&meta, value, at.main - 1) {
+                // A compaction at this very revision has come in between. The event stays, without its previous pair.
+                Err(ReadError::Compacted) => None,
+                value => Some(meta.pair(key, value?)),
+            },
             Record::Tombstone(_) | Record::None => None,
         })
     }

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::layout::{self, Meta, Op, Position, Record, UndoRecord};
+use super::layout::{self, Meta, Op, Position, Record, UndoRecord, Value};
 use super::revision::Revision;
+use super::usage::Meter;
 use super::{Keyspace, hash};
 use crate::backend::{Backend, Direction, Family, Span, WriteBatch};
 use crate::error::{Result, StorageError};
@@ -57,6 +58,7 @@ pub struct Import {
     /// The live keys that have a lease.
     leased: BTreeMap<Bytes, i64>,
     hash: u128,
+    meter: Meter,
     largest_record_bytes: usize,
     // Buffers.
     before: Vec<u8>,
@@ -84,6 +86,7 @@ impl Import {
             newest: HashMap::new(),
             leased: BTreeMap::new(),
             hash: 0,
+            meter: Meter::default(),
             largest_record_bytes: 0,
             before: Vec::new(),
             record: Vec::new(),
@@ -96,6 +99,9 @@ impl Import {
     /// above the compact revision.
     pub fn change(&mut self, at: Revision, key: &[u8], change: Imported<'_>) -> Result<()> {
         self.check(at, key, &change)?;
+        if at.sub == 0 && self.meter.is_note_due() {
+            self.note_usage(at.main - 1, self.compact_revision);
+        }
         self.read_before(key)?;
         let before = std::mem::take(&mut self.before);
         let previous = layout::decode_record(&before).expect("this import has written it");
@@ -174,6 +180,10 @@ impl Import {
         let current_revision = revision.checked_add(bump).ok_or_else(too_large)?;
         let compact_revision = if bump > 0 { current_revision } else { self.compact_revision };
         let position = Position { applied: Some(applied), current_revision, compact_revision };
+        if bump > 0 {
+            self.meter.usage.history_bytes = 0;
+        }
+        self.note_usage(current_revision, compact_revision);
         self.batch.put(Family::Meta, layout::POSITION_KEY, &layout::encode_position(&position));
         self.batch.put(Family::Meta, layout::HASH_KEY, &layout::encode_hash(current_revision, self.hash));
         self.batch.put(Family::Meta, layout::LARGEST_KEY, &(self.largest_record_bytes as u64).to_le_bytes());
@@ -231,7 +241,7 @@ impl Import {
         let (newest, op) = match change {
             Imported::Put { value, create_revision, version, lease } => {
                 let meta = Meta { modified: at, create_revision, version, lease };
-                (Record::Live(meta, value), Op::Put(meta))
+                (Record::Live(meta, Value::Inline(value)), Op::Put(meta))
             }
             // No read needs the tombstone, because none is below the compact revision.
             Imported::Delete if at.main <= self.compact_revision => (Record::None, Op::Delete),
@@ -240,6 +250,12 @@ impl Import {
         self.replace(key, &previous, &newest);
         if at.main < self.compact_revision {
             return;
+        }
+        if at.main > self.compact_revision {
+            self.meter.release(key, op != Op::Delete, &previous);
+            if matches!(previous, Record::Live(..)) && layout::has_shortcut(at) {
+                self.batch.put(Family::Meta, &layout::shortcut_key(key, at), b"");
+            }
         }
         let from = match previous {
             Record::Live(meta, _) if meta.modified.main >= self.compact_revision => Some(meta.modified),
@@ -257,6 +273,7 @@ impl Import {
 
     /// Sets the newest record of a key.
     fn replace(&mut self, key: &[u8], previous: &Record<'_>, newest: &Record<'_>) {
+        self.meter.replace(key, newest, previous);
         if let Record::Live(..) = previous {
             self.record.clear();
             layout::encode_record(previous, &mut self.record);
@@ -277,6 +294,10 @@ impl Import {
             _ => drop(self.batch.put(Family::Current, key, &self.record)),
         }
         self.newest.insert(Bytes::copy_from_slice(key), self.record.clone());
+    }
+
+    fn note_usage(&mut self, revision: i64, compact: i64) {
+        self.meter.note(revision, compact, |key, value| _ = self.batch.put(Family::Meta, key, value));
     }
 
     fn write(&mut self) -> Result<()> {
@@ -325,6 +346,13 @@ mod tests {
             import.finish(LogId { term: 1, index: 1 }, bump).unwrap();
             let (keyspace, _writer) = Keyspace::open(backend).unwrap();
             hash::verify(&keyspace, 0).unwrap();
+            let usage = keyspace.usage();
+            prop_assert_eq!(usage.live_bytes, live.values().map(|(_, length)| 33 + *length as u64).sum::<u64>());
+            // Without its row, the usage is counted from the records.
+            let mut batch = WriteBatch::default();
+            batch.delete(Family::Meta, layout::USAGE_KEY);
+            keyspace.backend().write(&mut batch).unwrap();
+            prop_assert_eq!(Keyspace::open(keyspace.backend()).unwrap().0.usage(), usage);
             prop_assert!(live.values().all(|(_, length)| keyspace.largest_record_bytes() > *length as u64));
         }
     }

@@ -17,6 +17,7 @@
 
 pub(super) mod changes;
 mod intervals;
+mod pages;
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -36,6 +37,7 @@ use crate::error::Result;
 
 use changes::{ChangeFeed, PublishedChanges};
 use intervals::{Interval, Intervals};
+use pages::PageCounts;
 
 /// Keys in a new interval.
 const KEYS_PER_INTERVAL: usize = 256;
@@ -77,6 +79,7 @@ pub(super) struct KeyCounts {
     /// Revision of the stored index. A thread that replaces the index holds this lock, and takes it
     /// before that of `state`.
     stored: Mutex<i64>,
+    pages: PageCounts,
     keys_per_interval: AtomicUsize,
     /// Number of times that the index was found wrong and rebuilt. Anything but 0 is a bug.
     rebuilt: AtomicU64,
@@ -115,6 +118,7 @@ impl Default for KeyCounts {
             feed: ChangeFeed::default(),
             state: Mutex::new(IndexState::at(0, Arc::new(Intervals::unknown()))),
             stored: Mutex::default(),
+            pages: PageCounts::default(),
             keys_per_interval: AtomicUsize::new(KEYS_PER_INTERVAL),
             rebuilt: AtomicU64::new(0),
         }
@@ -156,6 +160,24 @@ impl KeyCounts {
     /// Returns the exact number of keys in `range` at `revision`, which must be neither compacted nor in the future.
     /// Keys and history are read through `source`.
     pub fn count(&self, source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
+        let keys_at_most = |range: &KeyRange| self.state.lock().intervals.around(range);
+        self.pages.count(source, range, revision, &keys_at_most, &|| self.count_by_intervals(source, range, revision))
+    }
+
+    /// Calls `visit` with each key that was created after the revision `after`, up to the committed revision `to`.
+    /// Returns false, without a call, if these keys are not known any more.
+    pub fn visit_created(&self, after: i64, to: i64, visit: &mut dyn FnMut(&[u8])) -> bool {
+        let mut state = self.state.lock();
+        state.catch_up(&self.feed, to);
+        if after < state.since || state.reached < to {
+            return false;
+        }
+        let changes = state.between(after, to).flat_map(|batch| batch.changes.iter());
+        changes.filter(|(at, _, change)| after < *at && *at <= to && *change > 0).for_each(|(_, key, _)| visit(key));
+        true
+    }
+
+    fn count_by_intervals(&self, source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
         let Some(RangeCount { mut count, at, covered, gaps }) = self.look_up(source, range, revision)? else {
             return read::count_by_reading(source, range, revision);
         };
@@ -408,17 +430,17 @@ fn read_intervals(
 ) -> ReadResult<(Vec<Interval>, Option<Bytes>, usize)> {
     let mut intervals = vec![Interval::new(range.start.clone(), 0)];
     let (mut reads, mut next) = (0, None);
-    read::scan(source, range, Direction::Forward, revision, &mut |key, kv| {
+    read::scan(source, range, Direction::Forward, revision, &mut |key, _, value| {
         if reads >= reads_max {
             next = Some(Bytes::copy_from_slice(key));
-            return ControlFlow::Break(());
+            return Ok(ControlFlow::Break(()));
         }
         match intervals.last_mut() {
             Some(last) if last.count < keys as i64 => last.count += 1,
             _ => intervals.push(Interval::new(Bytes::copy_from_slice(key), 1)),
         }
-        reads += 1 + kv.value.len() / BYTES_PER_READ;
-        ControlFlow::Continue(())
+        reads += 1 + value.inline().len() / BYTES_PER_READ;
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok((intervals, next, reads))
 }

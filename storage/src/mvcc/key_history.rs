@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 
 use super::event::Event;
 use super::history::Reader;
+use super::layout;
 use super::range::KeyRange;
 use super::rewind::Source;
 use super::{Keyspace, ReadError, ReadResult};
@@ -23,7 +24,7 @@ const BYTES_PER_UNCHANGED_KEY: usize = 8 << 10;
 /// revision order may be cheaper then.
 #[derive(Copy, Clone, Debug)]
 pub struct KeyHistoryBounds {
-    /// The maximum number of unchanged keys in the range, including deleted keys. A key is unchanged if its last change
+    /// The maximum number of unchanged keys in the range. A key is unchanged if its last change
     /// is before the first requested revision. A key with a large value counts as several, because the value is read
     /// with the key.
     pub unchanged_keys_max: usize,
@@ -60,7 +61,7 @@ impl Keyspace {
         }
         let reader = Reader { source: &Source::new(&shared, None), compact, with_prev };
         let mut events = Vec::new();
-        let read = reader.source.newest_in(range, Direction::Forward, &mut |key, record| {
+        let read = reader.source.newest_in(range, Direction::Forward, from - 1, &mut |key, record| {
             reader.read_changes(key, record, &revisions, &mut bounds, &mut events).map(ControlFlow::Continue)
         });
         self.history_records_read.fetch_add(reader.source.records_read(), Ordering::Relaxed);
@@ -90,7 +91,7 @@ impl Reader<'_> {
         if change.is_none() {
             return spend(&mut bounds.unchanged_keys_max, 1 + record.len() / BYTES_PER_UNCHANGED_KEY);
         }
-        let (mut value, mut scratch) = (newest.value().to_vec(), Vec::new());
+        let (mut written, mut scratch) = (record.to_vec(), Vec::new());
         while let Some(at) = change {
             spend(&mut bounds.changes_max, 1)?;
             let undo = self.source.undo(at, from - 1, &mut scratch)?;
@@ -98,13 +99,13 @@ impl Reader<'_> {
                 return Err(self.source.broken(format!("undo record {at} does not lead back from its key")));
             }
             if revisions.contains(&at.main) {
-                let event = self.event_with_value(at, &undo, &value)?;
+                let event = self.event_with_record(at, &undo, &self.source.shared.decode_record(key, &written)?)?;
                 spend(&mut bounds.bytes_max, event.byte_len() + size_of::<Event>())?;
                 events.push(event);
             }
             change = undo.previous.modified().filter(|at| at.main >= from);
-            value.clear();
-            value.extend_from_slice(undo.previous.value());
+            written.clear();
+            layout::encode_record(&undo.previous, &mut written);
         }
         Ok(())
     }

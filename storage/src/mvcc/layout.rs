@@ -4,22 +4,32 @@
 //! The column family `cur` maps each key to its newest [`Record`]. `log` maps the revision of each change to an
 //! [`UndoRecord`], which says what the change replaced. (`log` is not the raft log.) `fwd` maps the revision of a put
 //! to that of the next change of the same key. `meta` has a few rows of bookkeeping, such as the [`Position`].
+//! From format 3 on, `default` maps the revision of a put to its value if that is large, see [`Value`].
 //!
 //! The encoding is frozen: any other encoding needs a new format version. See `docs/formats/keyspace.md`.
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::event::KeyValue;
 use super::revision::Revision;
-use crate::codec::{VARINT_BYTES_MAX, put_varint, take_varint};
+use crate::codec::{VARINT_BYTES_MAX, put_varint, take_varint, u32_at};
 use crate::log_id::LogId;
 
 /// Format version of a new keyspace.
 pub const FORMAT_VERSION: u32 = 1;
-/// The newest format version that this program opens. A keyspace gets this version when its first bookmark is created.
-/// A bookmark is a stored position from which a client can resume a watch. Both versions have the same encoding, but
-/// older programs must refuse such a keyspace, because they would not keep the bookmarks up to date.
-pub const FORMAT_VERSION_MAX: u32 = 2;
+/// The format version from the first bookmark on. A bookmark is a stored position from which a client can resume a
+/// watch. The encoding is that of version 1, but older programs would not keep the bookmarks up to date.
+pub const FORMAT_BOOKMARKS: u32 = 2;
+/// The format version from which large values are stored separately, see [`Value::Separate`].
+pub const FORMAT_LARGE_VALUES: u32 = 3;
+/// The format version from which the server bounds what all bookmarks hold together.
+pub const FORMAT_BOOKMARK_BOUND: u32 = 3;
+/// The newest format version that this program opens.
+pub const FORMAT_VERSION_MAX: u32 = 3;
+/// A value of this size or more is large. A large value costs each read of it one more lookup. A smaller one is copied
+/// by the next change of its key, is rewritten by merges, and is read by lists that want only keys.
+pub const LARGE_VALUE_BYTES_MIN: usize = 16 << 10;
 /// Key in `meta` of the format version: four bytes, little-endian.
 pub const FORMAT_KEY: &[u8] = b"mvcc/format";
 /// Key in `meta` of the [`Position`].
@@ -33,8 +43,15 @@ pub const LOG_END_KEY: &[u8] = b"mvcc/log-end";
 /// Key in `meta` of a size: that of the largest record that `cur` has ever had, including the record's key. The size
 /// has eight bytes, little-endian.
 pub const LARGEST_KEY: &[u8] = b"mvcc/largest";
-/// Keys of the rows in `meta` that are not replicated. These rows are ignored when members compare their data.
-pub const OWN_KEYS: [&[u8]; 3] = [KEY_COUNTS_KEY, LOG_END_KEY, LARGEST_KEY];
+/// Key in `meta` of the sizes of the live keys and of history at some revision, see the module `usage`.
+pub const USAGE_KEY: &[u8] = b"mvcc/own/usage";
+/// Prefix of the rows in `meta` that note the size of history at a revision. The revision follows.
+pub const USAGE_NOTE_PREFIX: &[u8] = b"mvcc/own/n";
+/// Prefix of the rows in `meta` that name a separate value which a change has replaced. The revision of the change
+/// follows.
+pub const REPLACED_PREFIX: &[u8] = b"mvcc/own/r";
+/// Prefix of the rows in `meta` that lead into the history of a key, see [`shortcut_key`].
+const SHORTCUT_PREFIX: &[u8] = b"mvcc/own/s";
 /// Prefix of the keys in `meta` that belong to the keyspace.
 pub const RESERVED_PREFIX: &[u8] = b"mvcc/";
 
@@ -42,6 +59,7 @@ pub const RESERVED_PREFIX: &[u8] = b"mvcc/";
 const NONE: u8 = 0;
 const TOMBSTONE: u8 = 1;
 const LIVE: u8 = 2;
+const LIVE_SEPARATE: u8 = 3;
 
 // First byte of a record in `log`.
 const OP_PUT: u8 = 1;
@@ -68,6 +86,47 @@ impl Meta {
     }
 }
 
+/// The value in a live [`Record`].
+#[derive(Copy, Clone, PartialEq, Eq, Debug)]
+pub enum Value<'a> {
+    /// The record contains the value.
+    Inline(&'a [u8]),
+    /// The value is a row of [`Family::Large`](crate::backend::Family::Large), under the revision of its put. So it is
+    /// written once, however often the record is copied.
+    Separate(&'a Reference),
+}
+
+/// What a record has in place of a separate value: the value's length (u32), and the hash that the record would have
+/// with the value inline (u128). Both are little-endian. So the hash of a keyspace does not depend on where its values
+/// are, and a change need not read the value that it replaces.
+pub type Reference = [u8; 20];
+
+/// Encodes a [`Reference`].
+pub fn reference(value_len: usize, hash: u128) -> Reference {
+    let mut bytes = [0; 20];
+    bytes[..4].copy_from_slice(&u32::try_from(value_len).expect("values are far below 4 GiB").to_le_bytes());
+    bytes[4..].copy_from_slice(&hash.to_le_bytes());
+    bytes
+}
+
+impl<'a> Value<'a> {
+    /// The length of the value, wherever it is.
+    pub fn byte_len(&self) -> usize {
+        match self {
+            Value::Inline(value) => value.len(),
+            Value::Separate(reference) => u32_at(*reference, 0) as usize,
+        }
+    }
+
+    /// The value if it is in the record, and otherwise an empty slice.
+    pub fn inline(&self) -> &'a [u8] {
+        match self {
+            Value::Inline(value) => value,
+            Value::Separate(_) => b"",
+        }
+    }
+}
+
 /// The record of a key at some revision, borrowed from its stored bytes.
 #[derive(Copy, Clone, PartialEq, Eq, Debug)]
 pub enum Record<'a> {
@@ -77,17 +136,17 @@ pub enum Record<'a> {
     /// The key was deleted at this revision.
     Tombstone(Revision),
     /// The key exists, with this metadata and this value.
-    Live(Meta, &'a [u8]),
+    Live(Meta, Value<'a>),
 }
 
-/// Maximum size in bytes of an encoded [`Record`] without its value.
-pub const HEAD_BYTES_MAX: usize = 1 + 5 * VARINT_BYTES_MAX;
+/// Maximum size in bytes of an encoded [`Record`] without an inline value.
+pub const HEAD_BYTES_MAX: usize = 1 + 5 * VARINT_BYTES_MAX + size_of::<Reference>();
 
 impl<'a> Record<'a> {
-    /// Returns the value, or an empty slice if the key does not exist.
-    pub fn value(&self) -> &'a [u8] {
+    /// Returns the value that is in the record itself. It is empty if the key does not exist or its value is separate.
+    pub fn inline(&self) -> &'a [u8] {
         match self {
-            Record::Live(_, value) => value,
+            Record::Live(_, value) => value.inline(),
             Record::Tombstone(_) | Record::None => b"",
         }
     }
@@ -156,10 +215,14 @@ pub fn encode_record(record: &Record<'_>, out: &mut Vec<u8>) {
             encode_revision(*revision, out);
         }
         Record::Live(meta, value) => {
-            out.push(LIVE);
+            let (kind, rest) = match *value {
+                Value::Inline(value) => (LIVE, value),
+                Value::Separate(reference) => (LIVE_SEPARATE, &reference[..]),
+            };
+            out.push(kind);
             encode_revision(meta.modified, out);
             encode_meta(meta, out);
-            out.extend_from_slice(value);
+            out.extend_from_slice(rest);
         }
     }
 }
@@ -175,7 +238,11 @@ pub fn decode_record(bytes: &[u8]) -> Option<Record<'_>> {
         }
         LIVE => {
             let modified = decode_revision(&mut rest)?;
-            Some(Record::Live(decode_meta(modified, &mut rest)?, rest))
+            Some(Record::Live(decode_meta(modified, &mut rest)?, Value::Inline(rest)))
+        }
+        LIVE_SEPARATE => {
+            let modified = decode_revision(&mut rest)?;
+            Some(Record::Live(decode_meta(modified, &mut rest)?, Value::Separate(rest.try_into().ok()?)))
         }
         _ => None,
     }
@@ -230,8 +297,58 @@ pub fn decode_revision_key(key: &[u8]) -> Option<Revision> {
 /// tombstone can be dropped: every possible read finds the key deleted with or without it, and watchers get the
 /// deletion from `log`.
 pub fn is_old_tombstone(record: &[u8], floor: i64) -> bool {
-    matches!(record.first(), Some(&TOMBSTONE))
-        && matches!(decode_record(record), Some(Record::Tombstone(revision)) if revision.main <= floor)
+    deleted_at(record).is_some_and(|revision| revision <= floor)
+}
+
+/// The main revision of the encoded `record`, if that is a tombstone.
+pub fn deleted_at(record: &[u8]) -> Option<i64> {
+    match record.first() {
+        Some(&TOMBSTONE) => Some(decode_record(record)?.modified()?.main),
+        _ => None,
+    }
+}
+
+/// The hash in the [`Reference`] of the encoded `record`, if its value is separate.
+pub fn referenced_hash(record: &[u8]) -> Option<u128> {
+    match record.first() {
+        Some(&LIVE_SEPARATE) => record.last_chunk().copied().map(u128::from_le_bytes),
+        _ => None,
+    }
+}
+
+/// Whether the row `key` of `meta` is not replicated. Such rows are ignored when members compare their data.
+pub fn is_own_key(key: &[u8]) -> bool {
+    key.starts_with(b"mvcc/own/") || [KEY_COUNTS_KEY, LOG_END_KEY, LARGEST_KEY].contains(&key)
+}
+
+/// The key of a row in `meta` that belongs to a revision: `prefix`, then the [`revision_key`].
+pub fn revision_row(prefix: &[u8], revision: Revision) -> Vec<u8> {
+    [prefix, &revision_key(revision)].concat()
+}
+
+/// The revision at the end of a key that [`revision_row`] or [`shortcut_key`] has made.
+pub fn revision_of_row(key: &[u8]) -> Option<Revision> {
+    decode_revision_key(key.last_chunk::<12>()?)
+}
+
+/// Whether the change `at` gets a shortcut, if it replaces a live record. That is one change in 16. The choice looks
+/// random, so that no pattern of writes leaves a key without shortcuts.
+pub fn has_shortcut(at: Revision) -> bool {
+    const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+    let mixed = (at.main as u64 ^ (at.sub as u64) << 40).wrapping_mul(ODD);
+    (mixed ^ mixed >> 32).wrapping_mul(ODD) >> 60 == 0
+}
+
+/// The key of a *shortcut*: an empty row of `meta` which says that `key` was changed `at`. The shortcuts of a key are
+/// sorted by revision, so a read of the past can skip the newer changes. They are only hints: any of them may be
+/// missing, and two keys may have the same hash.
+pub fn shortcut_key(key: &[u8], at: Revision) -> Vec<u8> {
+    [SHORTCUT_PREFIX, &xxh3_64(key).to_be_bytes(), &revision_key(at)].concat()
+}
+
+/// Whether `key` of `meta` is a shortcut that no read needs, because its change is at or below `floor`.
+pub fn is_old_shortcut(key: &[u8], floor: i64) -> bool {
+    key.starts_with(SHORTCUT_PREFIX) && revision_of_row(key).is_some_and(|at| at.main <= floor)
 }
 
 /// Whether a key of `log` or `fwd` is a revision below `floor`, the oldest revision whose history is kept.
@@ -349,7 +466,10 @@ mod tests {
     proptest! {
         #[test]
         fn records_round_trip(meta in meta(), value: Vec<u8>, key: Vec<u8>) {
-            for record in [Record::None, Record::Tombstone(meta.modified), Record::Live(meta, &value)] {
+            let reference = reference(value.len(), 7 << 90);
+            let [inline, separate] = [Value::Inline(&value), Value::Separate(&reference)].map(|value| Record::Live(meta, value));
+            prop_assert_eq!([inline, separate].map(|record| referenced_hash(&encoded(&record))), [None, Some(7 << 90)]);
+            for record in [Record::None, Record::Tombstone(meta.modified), inline, separate] {
                 let bytes = encoded(&record);
                 prop_assert_eq!(decode_record(&bytes), Some(record));
                 for op in [Op::Put(meta), Op::Delete] {
@@ -380,7 +500,7 @@ mod tests {
         let tombstone = encoded(&Record::Tombstone(Revision { main: 7, sub: 1 }));
         assert!(is_old_tombstone(&tombstone, 7) && !is_old_tombstone(&tombstone, 6));
         let meta = Meta { modified: Revision::first_of(7), create_revision: 7, version: 1, lease: 0 };
-        assert!(!is_old_tombstone(&encoded(&Record::Live(meta, b"")), 9));
+        assert!(!is_old_tombstone(&encoded(&Record::Live(meta, Value::Inline(b""))), 9));
         let link = revision_key(Revision { main: 7, sub: 3 });
         assert!(is_below_floor(&link, 8) && !is_below_floor(&link, 7));
     }
@@ -410,14 +530,16 @@ mod tests {
         assert_eq!((decode_hash(&unknown), decode_hash(&bytes[..24])), (None, None));
     }
 
-    /// The bytes of format version 1, so that a change by accident is noticed.
+    /// The stored bytes, so that a change by accident is noticed.
     #[test]
     fn frozen_bytes() {
         let modified = Revision { main: 300, sub: 2 };
         let meta = Meta { modified, create_revision: 299, version: 2, lease: -1 };
         let lease = [0xff; 9].into_iter().chain([1]);
         let live: Vec<u8> = [2, 0xac, 2, 2, 1, 2].into_iter().chain(lease).chain(*b"v").collect();
-        assert_eq!(encoded(&Record::Live(meta, b"v")), live);
+        assert_eq!(encoded(&Record::Live(meta, Value::Inline(b"v"))), live);
+        let separate = [&[3], &live[1..live.len() - 1], &[1, 2, 0, 0, 9], &[0; 15]].concat();
+        assert_eq!(encoded(&Record::Live(meta, Value::Separate(&reference(513, 9)))), separate);
         assert_eq!(encoded(&Record::Tombstone(modified)), [1, 0xac, 2, 2]);
         let mut undo = Vec::new();
         let previous = Record::Tombstone(Revision::first_of(4));

@@ -6,8 +6,8 @@
 //! visible to readers. Replication, lease expiry and watches are implemented elsewhere.
 //!
 //! Reading order: `revision`, `event`, `range`, `layout` (the stored bytes), `rewind` and `read` (reads at a revision),
-//! `write` with `overlay`, `history` with `key_history`, `pin`, `hash`, `compaction` with `tombstones`, `key_counts`,
-//! `import`.
+//! `write` with `overlay`, `usage`, `large`, `history` with `key_history`, `pin`, `hash`, `compaction` with `garbage`,
+//! `key_counts`, `live_cursor` with `deleted_runs`, `import`.
 
 pub mod event;
 pub mod hash;
@@ -17,19 +17,23 @@ pub mod range;
 pub mod revision;
 
 mod compaction;
+mod deleted_runs;
+mod garbage;
 mod history;
 mod key_counts;
 mod key_history;
+mod large;
+mod live_cursor;
 mod overlay;
 mod pin;
 mod read;
 mod rewind;
-mod tombstones;
+mod usage;
 mod write;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
@@ -39,18 +43,22 @@ use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
 
 pub use event::{Event, EventKind, KeyValue};
+pub use garbage::{Merge, Merges};
 pub use history::HistoryChunk;
 pub use key_history::KeyHistoryBounds;
-pub use pin::{Pin, PinnedTables};
+pub use pin::{Pin, PinnedTables, VisitVersion};
 pub use range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
 pub use read::{KvRef, ReadTxn};
 pub use revision::Revision;
 pub use rewind::IsWanted;
-pub use write::{TxnChanges, TxnOptions, WriteTxn, Writer};
+pub use usage::{ENTRY_BYTES, Usage};
+pub use write::{TxnChanges, TxnOptions, UnreadValue, WriteTxn, Writer};
 
+use deleted_runs::DeletedRuns;
+use garbage::Garbage;
 use key_counts::KeyCounts;
 use layout::Position;
-use tombstones::TombstoneRun;
+use usage::{Meter, PublishedUsage};
 
 /// Why a read failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -125,6 +133,10 @@ struct KeyspaceState {
     current_revision: AtomicI64,
     compact_revision: AtomicI64,
     applied: ArcSwapOption<LogId>,
+    usage: PublishedUsage,
+    format: AtomicU32,
+    /// The newest revision that is in the backend and known to the key count index. It may not be published yet.
+    committed_revision: AtomicI64,
     /// See [`Keyspace::largest_record_bytes`].
     largest_record_bytes: AtomicU64,
     // Raised before history is dropped.
@@ -134,8 +146,8 @@ struct KeyspaceState {
     dropped_below: AtomicI64,
     /// Revisions that the history floor must not pass, with the number of pins at each. Locked while the floor moves.
     pins: Mutex<BTreeMap<i64, usize>>,
-    /// The longest run of old tombstones that a read or a delete has met.
-    old_tombstones: ArcSwapOption<TombstoneRun>,
+    deleted_runs: DeletedRuns,
+    garbage: Garbage,
     // The writer only adds to its queue. Readers and maintenance share the rest.
     key_counts: KeyCounts,
 }
@@ -155,12 +167,12 @@ impl Keyspace {
 
     /// Like [`Keyspace::open`], with another size of the writer's cache.
     pub fn open_with(backend: Arc<dyn Backend>, cache_bytes_max: usize) -> Result<(Arc<Self>, Writer)> {
-        let (shared, position, hash) = KeyspaceState::open(backend)?;
+        let (shared, position, hash, meter) = KeyspaceState::open(backend)?;
         let (shared, replaced) = (ArcSwap::from_pointee(shared), Mutex::default());
         let (written_bytes, history_records_read) = Default::default();
         let keyspace = Arc::new(Self { shared, replaced, written_bytes, history_records_read, cache_bytes_max });
         let shared = keyspace.shared();
-        Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, cache_bytes_max)))
+        Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, meter, cache_bytes_max)))
     }
 
     /// Replaces the state by the one in `backend`, which must be a later state of the same keyspace. The server
@@ -168,7 +180,7 @@ impl Keyspace {
     /// have begun continue in the old state. [`Keyspace::close_replaced`] removes the files of the old state
     /// afterwards.
     pub fn replace(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Result<Writer> {
-        let (shared, position, hash) = KeyspaceState::open(backend)?;
+        let (shared, position, hash, meter) = KeyspaceState::open(backend)?;
         let current = self.current_revision();
         if position.current_revision < current || position.compact_revision < self.compact_revision() {
             let what = format!(
@@ -182,7 +194,7 @@ impl Keyspace {
         let before = self.shared.swap(shared.clone());
         before.backend.retire();
         self.replaced.lock().push(before);
-        Ok(Writer::new(self.clone(), shared, position, hash, self.cache_bytes_max))
+        Ok(Writer::new(self.clone(), shared, position, hash, meter, self.cache_bytes_max))
     }
 
     /// Closes replaced states that have no readers left, and removes their files. Call this
@@ -294,6 +306,7 @@ impl Keyspace {
     /// there is more to do. Without maintenance counts are correct but slow.
     pub fn maintain_key_counts(&self, reads_max: usize) -> Result<bool> {
         let shared = self.shared();
+        shared.deleted_runs.maintain(&shared, shared.current_revision.load(Ordering::Acquire));
         shared.key_counts.maintain(&shared, reads_max)
     }
 
@@ -315,15 +328,14 @@ impl Keyspace {
         self.shared().backend.size()
     }
 
-    /// Returns an upper bound for the bytes on disk that are in use, given the result of [`Keyspace::size`]. For the
-    /// column family `cur`, the bound counts no more than the number of keys times the size of the largest record,
-    /// because RocksDB soon frees the space of overwritten records.
-    pub fn in_use_bytes(&self, size: &BackendSize) -> u64 {
-        let live_bytes = match self.keys_at_most(&KeyRange::all()) {
-            Some(keys) => keys.unsigned_abs().saturating_mul(self.largest_record_bytes()),
-            None => u64::MAX,
-        };
-        size.on_disk_bytes.saturating_sub(size.newest_bytes) + size.newest_bytes.min(live_bytes)
+    /// The size of the data at the published revision. The call is cheap.
+    pub fn usage(&self) -> Usage {
+        self.shared.load().usage.load()
+    }
+
+    /// The published format version, see [`Writer::raise_format`].
+    pub fn format(&self) -> u32 {
+        self.shared.load().format.load(Ordering::Relaxed)
     }
 
     /// Bytes of keys and values in all published write batches since the keyspace was opened. The number never
@@ -332,7 +344,8 @@ impl Keyspace {
         self.written_bytes.load(Ordering::Acquire)
     }
 
-    /// The size of the largest record that `cur` has ever had, including its key. The call is cheap.
+    /// The size of the largest record that `cur` has ever had, including its key, and its value even if that is
+    /// separate. The call is cheap.
     pub fn largest_record_bytes(&self) -> u64 {
         self.shared.load().largest_record_bytes.load(Ordering::Relaxed)
     }
@@ -358,18 +371,22 @@ impl Keyspace {
 }
 
 impl KeyspaceState {
-    fn open(backend: Arc<dyn Backend>) -> Result<(Self, Position, u128)> {
-        check_format(&*backend)?;
+    fn open(backend: Arc<dyn Backend>) -> Result<(Self, Position, u128, Meter)> {
+        let format = check_format(&*backend)?;
         let shared = Self {
             backend,
             current_revision: AtomicI64::new(0),
             compact_revision: AtomicI64::new(0),
             applied: ArcSwapOption::empty(),
+            usage: PublishedUsage::default(),
+            format: AtomicU32::new(format),
+            committed_revision: AtomicI64::new(0),
             largest_record_bytes: AtomicU64::new(0),
             history_floor: AtomicI64::new(0),
             dropped_below: AtomicI64::new(0),
             pins: Mutex::default(),
-            old_tombstones: ArcSwapOption::empty(),
+            deleted_runs: DeletedRuns::default(),
+            garbage: Garbage::default(),
             key_counts: KeyCounts::default(),
         };
         let mut bytes = Vec::new();
@@ -385,7 +402,10 @@ impl KeyspaceState {
         shared.largest_record_bytes.store(largest_record_bytes(&shared)?, Ordering::Relaxed);
         let hash = hash::open(&shared, position.current_revision)?;
         shared.key_counts.open(&shared, position.current_revision)?;
-        Ok((shared, position, hash))
+        shared.committed_revision.store(position.current_revision, Ordering::Release);
+        let meter = Meter::open(&shared, &position)?;
+        shared.usage.store(&meter.usage);
+        Ok((shared, position, hash, meter))
     }
 
     /// A current revision and a compact revision that is not above it.
@@ -434,14 +454,14 @@ impl KeyspaceState {
     }
 }
 
-/// Checks the format version. A store without one is new and gets ours.
-fn check_format(backend: &dyn Backend) -> Result<()> {
+/// Checks and returns the format version. A store without one is new and gets the first.
+fn check_format(backend: &dyn Backend) -> Result<u32> {
     let refuse = |what: String| Err(StorageError::Format { path: backend.path().into(), what });
     let mut bytes = Vec::new();
     if backend.get(Family::Meta, layout::FORMAT_KEY, &mut bytes)? {
         let ours = layout::FORMAT_VERSION_MAX;
         return match <[u8; 4]>::try_from(&bytes[..]).map(u32::from_le_bytes) {
-            Ok(version) if (layout::FORMAT_VERSION..=ours).contains(&version) => Ok(()),
+            Ok(version) if (layout::FORMAT_VERSION..=ours).contains(&version) => Ok(version),
             Ok(version) => refuse(format!("its format version is {version}, this program reads up to {ours}")),
             Err(_) => refuse("its format version cannot be read".into()),
         };
@@ -453,7 +473,8 @@ fn check_format(backend: &dyn Backend) -> Result<()> {
     }
     let mut batch = WriteBatch::default();
     batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_VERSION.to_le_bytes());
-    backend.write(&mut batch)
+    backend.write(&mut batch)?;
+    Ok(layout::FORMAT_VERSION)
 }
 
 /// The stored size of the largest record. If an older version has written the store, the size is

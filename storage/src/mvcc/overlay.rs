@@ -12,7 +12,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::key_counts::changes::KeyChanges;
-use super::layout::{self, Op, Record, UndoRecord};
+use super::large;
+use super::layout::{self, Op, Record, UndoRecord, Value};
 use super::range::{KeyRange, RangeEnd};
 use super::revision::Revision;
 use crate::backend::{Family, Mark, ValueRef, WriteBatch};
@@ -40,6 +41,8 @@ struct Change {
     revision: Revision,
     record: ValueRef,
     undo: ValueRef,
+    /// The new value, if it is separate.
+    separate: Option<ValueRef>,
     /// Whether the key had a record before this change, in the backend or in this batch.
     had_record: bool,
 }
@@ -77,19 +80,27 @@ impl Overlay {
     /// Adds a change of `key` from the state `previous` to `newest`; `op` says whether the change is a put or a delete.
     /// Adds the new record and the undo record to the batch. If the key existed, also adds a row to the column family
     /// [`Family::Next`]. That row maps the revision of the previous change to the revision of this one. Returns the new
-    /// record as it is stored.
-    pub fn change(&mut self, key: &Bytes, newest: &Record<'_>, op: Op, previous: &Record<'_>) -> &[u8] {
+    /// record as it is stored. `value` is the value of `newest`; it gets a row of its own if `newest` only refers to it.
+    pub fn change(&mut self, key: &Bytes, newest: &Record<'_>, value: &[u8], op: Op, previous: &Record<'_>) -> &[u8] {
         let revision = newest.modified().expect("a change leads to a live key or a tombstone");
         let undo = UndoRecord { key, op, previous: *previous };
         let encode_record = |out: &mut Vec<u8>| layout::encode_record(newest, out);
         let encode_undo = |out: &mut Vec<u8>| layout::encode_undo(&undo, out);
-        let record_bytes_max = newest.value().len() + layout::HEAD_BYTES_MAX;
-        let undo_bytes_max = key.len() + previous.value().len() + 2 * layout::HEAD_BYTES_MAX;
+        let record_bytes_max = newest.inline().len() + layout::HEAD_BYTES_MAX;
+        let undo_bytes_max = key.len() + previous.inline().len() + 2 * layout::HEAD_BYTES_MAX;
         let record = self.batch.put_with(Family::Current, key, record_bytes_max, encode_record);
         let undo_at = self.batch.put_with(Family::Undo, &layout::revision_key(revision), undo_bytes_max, encode_undo);
-        if let Record::Live(meta, _) = previous {
+        let separate = matches!(newest, Record::Live(_, Value::Separate(_)))
+            .then(|| self.batch.put(Family::Large, &layout::revision_key(revision), value));
+        if let Record::Live(meta, replaced) = previous {
             let [from, to] = [meta.modified, revision].map(layout::revision_key);
             self.batch.put(Family::Next, &from, &to);
+            if layout::has_shortcut(revision) {
+                self.batch.put(Family::Meta, &layout::shortcut_key(key, revision), b"");
+            }
+            if let Value::Separate(_) = replaced {
+                large::note_replaced(&mut self.batch, revision, meta.modified, replaced.byte_len());
+            }
         }
         match undo.key_count_change() {
             0 => {}
@@ -97,7 +108,7 @@ impl Overlay {
         }
         self.newest.insert(key.clone(), self.changes.len());
         let had_record = !matches!(previous, Record::None);
-        self.changes.push(Change { revision, record, undo: undo_at, had_record });
+        self.changes.push(Change { revision, record, undo: undo_at, separate, had_record });
         self.batch.value(record)
     }
 
@@ -110,6 +121,18 @@ impl Overlay {
     pub fn undo(&self, revision: Revision) -> Option<&[u8]> {
         let place = self.place_of(revision).ok()?;
         Some(self.batch.value(self.changes[place].undo))
+    }
+
+    /// The undo records of the changes after the revision `after`, up to and including `to`.
+    pub fn undos(&self, after: i64, to: i64) -> impl Iterator<Item = UndoRecord<'_>> {
+        let first = self.changes.partition_point(|change| change.revision.main <= after);
+        let inside = self.changes[first..].iter().take_while(move |change| change.revision.main <= to);
+        inside.map(|change| decode_undo(&self.batch, change))
+    }
+
+    /// The separate value of the put at `revision`, if that put is in the batch.
+    pub fn separate(&self, revision: Revision) -> Option<&[u8]> {
+        Some(self.batch.value(self.changes[self.place_of(revision).ok()?].separate?))
     }
 
     /// The changed keys of `range` with their newest records, in order.
@@ -186,11 +209,12 @@ mod tests {
         let meta = Meta { modified: revision, create_revision: 1, version: 1, lease: 0 };
         let before = overlay.newest(key.as_bytes()).map(<[u8]>::to_vec);
         let previous = before.as_deref().map_or(Record::None, |before| layout::decode_record(before).unwrap());
-        overlay.change(&key.into(), &Record::Live(meta, value.as_bytes()), Op::Put(meta), &previous);
+        let newest = Record::Live(meta, Value::Inline(value.as_bytes()));
+        overlay.change(&key.into(), &newest, value.as_bytes(), Op::Put(meta), &previous);
     }
 
     fn newest(overlay: &Overlay) -> Vec<String> {
-        let value = |record| String::from_utf8_lossy(layout::decode_record(record).unwrap().value()).into_owned();
+        let value = |record| String::from_utf8_lossy(layout::decode_record(record).unwrap().inline()).into_owned();
         let all = KeyRange::all();
         overlay.newest_in(&all).map(|(key, record)| format!("{key:?} {}", value(record))).collect()
     }

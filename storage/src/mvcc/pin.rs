@@ -8,11 +8,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
+
+use super::event::KeyValue;
 use super::history::{self, HistoryChunk};
-use super::layout::{self, Position};
-use super::read::ReadTxn;
+use super::layout::{self, Op, Position, Record};
+use super::range::KeyRange;
+use super::read::{KvRef, ReadTxn};
+use super::revision::Revision;
 use super::rewind::{self, Source};
-use super::{Keyspace, KeyspaceState, ReadResult};
+use super::{Keyspace, KeyspaceState, ReadError, ReadResult};
 use crate::backend::{Direction, Family, Span, View, VisitRow};
 use crate::error::Result;
 use crate::log_id::LogId;
@@ -31,6 +36,9 @@ pub struct PinnedTables<'a> {
     view: Box<dyn View + 'a>,
     position: Position,
 }
+
+/// The callback of [`Pin::for_each_version`]. It gets the revision and the key of a change, and the pair of a put.
+pub type VisitVersion<'a> = dyn FnMut(Revision, &[u8], Option<KvRef<'_>>) -> ControlFlow<()> + 'a;
 
 impl Keyspace {
     /// Returns a [`Pin`]. Every revision that can be read now stays readable through the pin, regardless of later
@@ -77,6 +85,57 @@ impl Pin {
         assert!(from_revision >= self.floor, "a pin holds what is above {}", self.floor);
         let options = history::Scan { wants: &|_| true, with_prev: false, bytes_max, compact: self.floor };
         history::scan(&Source::new(&self.shared, None), from_revision, to_revision_inclusive, &options)
+    }
+
+    /// Calls `visit` for all that etcd stores at `revision` after a compaction at `compact`, until `visit` breaks: the
+    /// pairs that exist at `compact`, and all changes from `compact` on. They come in no order, because then each file is
+    /// read once, from its start to its end. Values that are stored separately are left empty.
+    pub fn for_each_version(&self, compact: i64, revision: i64, visit: &mut VisitVersion<'_>) -> ReadResult<()> {
+        assert!(compact >= self.floor, "a pin holds what is above {}", self.floor);
+        let (mut flow, mut last) = (ControlFlow::Continue(()), None);
+        self.shared.visit_undos(compact - 1, revision, &mut |at, undo| {
+            // An imported store may lack changes of the compact revision. Otherwise a hole is lost data.
+            let next = |last: Revision| [Revision { sub: last.sub + 1, ..last }, Revision::first_of(last.main + 1)];
+            let follows =
+                last.is_some_and(|last| next(last).contains(&at)) || at == Revision::first_of(compact.max(1) + 1);
+            if at.main > compact && !follows {
+                return Err(Source::uncached(&self.shared)
+                    .broken(format!("history has no record before that of revision {at}")));
+            }
+            last = Some(at);
+            if let Record::Live(meta, value) = undo.previous
+                && (at.main > compact || meta.modified.main >= compact)
+            {
+                flow = visit(meta.modified, undo.key, Some(KvRef::new(&meta, value)));
+            }
+            if undo.op == Op::Delete && flow.is_continue() {
+                flow = visit(at, undo.key, None);
+            }
+            Ok::<_, ReadError>(flow)
+        })?;
+        if flow.is_break() {
+            return Ok(());
+        }
+        if revision > compact.max(1) && last.is_none_or(|last| last.main != revision) {
+            return Err(Source::uncached(&self.shared).broken(format!("history ends before revision {revision}")));
+        }
+        let visit =
+            &mut |key: &[u8], kv: KvRef<'_>| visit(Revision { main: kv.mod_revision, sub: kv.sub }, key, Some(kv));
+        self.read(revision).for_each_head(&KeyRange::all(), visit)
+    }
+
+    /// The pair that the put `at` has given `key`, for a put that [`Pin::for_each_version`] has visited with `compact`.
+    pub fn pair_of(&self, compact: i64, at: Revision, key: &[u8]) -> ReadResult<Option<KeyValue>> {
+        if at.main < compact {
+            return self.read(compact).get(key);
+        }
+        let (source, mut scratch) = (Source::new(&self.shared, None), Vec::new());
+        match source.record_written_by(at, key, compact, &mut scratch)? {
+            Record::Live(meta, value) => {
+                Ok(Some(meta.pair(Bytes::copy_from_slice(key), source.owned_value(&meta, value, compact)?)))
+            }
+            Record::Tombstone(_) | Record::None => Ok(None),
+        }
     }
 }
 

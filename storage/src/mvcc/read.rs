@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::event::KeyValue;
-use super::layout::Meta;
+use super::layout::{Meta, Value};
 use super::range::{KeyRange, RangeOptions, RangeResult};
 use super::rewind::{self, IsWanted, Source};
 use super::{KeyspaceState, ReadResult};
@@ -33,6 +33,8 @@ pub struct ReadTxn {
     steps_max: usize,
     /// Decides whether a read may take more steps.
     is_wanted: Option<Arc<IsWanted>>,
+    /// See [`ReadTxn::as_rehearsal`].
+    is_rehearsal: bool,
 }
 
 /// The value and the metadata of a key, borrowed during a scan. The key itself is passed separately.
@@ -48,18 +50,23 @@ pub struct KvRef<'a> {
     pub version: i64,
     /// The id of the key's lease, or 0 for none.
     pub lease: i64,
+    /// The value. It is empty if the scan does not read it, see [`ReadTxn::for_each_head`].
     pub value: &'a [u8],
+    /// The length of the value, whether or not it was read.
+    pub value_len: usize,
 }
 
 impl<'a> KvRef<'a> {
-    fn new(meta: &Meta, value: &'a [u8]) -> Self {
+    /// A separate value is left empty.
+    pub(super) fn new(meta: &Meta, value: Value<'a>) -> Self {
         Self {
             create_revision: meta.create_revision,
             mod_revision: meta.modified.main,
             sub: meta.modified.sub,
             version: meta.version,
             lease: meta.lease,
-            value,
+            value: value.inline(),
+            value_len: value.byte_len(),
         }
     }
 
@@ -82,7 +89,7 @@ impl ReadTxn {
     pub const STEPS_PER_CHECK: usize = rewind::STEPS_PER_CHECK;
 
     pub(super) fn new(shared: Arc<KeyspaceState>, revision: i64) -> Self {
-        Self { shared, revision, steps_max: usize::MAX, is_wanted: None }
+        Self { shared, revision, steps_max: usize::MAX, is_wanted: None, is_rehearsal: false }
     }
 
     /// Limits the work of each read to `steps` steps; a longer read fails with [`TooLong`](super::ReadError::TooLong).
@@ -99,6 +106,12 @@ impl ReadTxn {
         Self { steps_max: Self::STEPS_PER_CHECK, is_wanted: Some(is_wanted), ..self }
     }
 
+    /// Makes the steps of a read stand for the time that it takes when it is repeated. Tombstones then count no steps,
+    /// because the next scan skips them. The bytes of records count more.
+    pub fn as_rehearsal(self) -> Self {
+        Self { is_rehearsal: true, ..self }
+    }
+
     /// The revision that is read.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -112,7 +125,12 @@ impl ReadTxn {
 
     /// Returns the key-value pair of `key`; `None` if the key does not exist at this revision.
     pub fn get(&self, key: &[u8]) -> ReadResult<Option<KeyValue>> {
-        get(&self.source(), key, self.revision)
+        get(&self.source(), key, self.revision, true)
+    }
+
+    /// As [`ReadTxn::get`], but the value may be left empty. Then the cost does not depend on its size.
+    pub fn get_head(&self, key: &[u8]) -> ReadResult<Option<KeyValue>> {
+        get(&self.source(), key, self.revision, false)
     }
 
     /// Returns the key-value pairs in `range`, filtered, ordered and limited as `options` say.
@@ -133,22 +151,39 @@ impl ReadTxn {
         range: &KeyRange,
         visit: &mut dyn FnMut(&[u8], KvRef<'_>) -> ControlFlow<()>,
     ) -> ReadResult<()> {
+        let (source, mut scratch) = (self.source(), Vec::new());
+        scan(&source, range, Direction::Forward, self.revision, &mut |key, meta, value| {
+            let read = source.value(meta, value, self.revision, &mut scratch)?;
+            Ok(visit(key, KvRef::new(meta, Value::Inline(read))))
+        })
+    }
+
+    /// As [`ReadTxn::for_each`], but leaves the values empty that are stored separately, because they are large.
+    pub fn for_each_head(
+        &self,
+        range: &KeyRange,
+        visit: &mut dyn FnMut(&[u8], KvRef<'_>) -> ControlFlow<()>,
+    ) -> ReadResult<()> {
+        let visit = &mut |key: &[u8], meta: &Meta, value: Value<'_>| Ok(visit(key, KvRef::new(meta, value)));
         scan(&self.source(), range, Direction::Forward, self.revision, visit)
     }
 
     fn source(&self) -> Source<'_> {
-        Source::new(&self.shared, None).within(self.steps_max, self.is_wanted.as_deref())
+        let mut source = Source::new(&self.shared, None).within(self.steps_max, self.is_wanted.as_deref());
+        source.counts_tombstones = !self.is_rehearsal;
+        if self.is_rehearsal { source.counting() } else { source }
     }
 }
 
-/// Returns the key-value pair of `key` at `revision`; `None` if the key did not exist then.
-pub(super) fn get(source: &Source<'_>, key: &[u8], revision: i64) -> ReadResult<Option<KeyValue>> {
-    let mut newest = Vec::new();
-    let mut found = None;
-    if source.newest(key, &mut newest)? {
-        let mut scratch = Vec::new();
-        let state = source.at_revision(key, &newest, revision, &mut scratch)?;
-        found = state.map(|(meta, value)| meta.pair(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+/// Returns the key-value pair of `key` at `revision`; `None` if the key did not exist then. Without `wants_value`, the
+/// value is left empty.
+pub(super) fn get(source: &Source<'_>, key: &[u8], revision: i64, wants_value: bool) -> ReadResult<Option<KeyValue>> {
+    let (mut newest, mut scratch, mut found) = (Vec::new(), Vec::new(), None);
+    if source.newest(key, &mut newest)?
+        && let Some((meta, value)) = source.at_revision(key, &newest, revision, &mut scratch)?
+    {
+        let value = if wants_value { source.owned_value(&meta, value, revision)? } else { Bytes::new() };
+        found = Some(meta.pair(Bytes::copy_from_slice(key), value));
     }
     source.shared.check_floor(revision)?;
     Ok(found)
@@ -167,24 +202,24 @@ pub(super) fn read_range(
     let mut result = RangeResult::default();
     let mut bytes = 0;
     let direction = if options.descending { Direction::Backward } else { Direction::Forward };
-    scan(source, range, direction, revision, &mut |key, kv| {
+    scan(source, range, direction, revision, &mut |key, meta, value| {
         result.count += 1;
-        if result.more || !options.admits(kv.create_revision, kv.mod_revision) {
-            return ControlFlow::Continue(());
+        if result.more || !options.admits(meta.create_revision, meta.modified.main) {
+            return Ok(ControlFlow::Continue(()));
         }
-        let value = if options.keys_only { &[] } else { kv.value };
-        let size = key.len() + value.len();
+        let value = if options.keys_only { Value::Inline(b"") } else { value };
+        let size = key.len() + value.byte_len();
         let full = options.limit > 0 && result.kvs.len() == options.limit;
         result.cut_by_bytes =
             !full && options.bytes_max > 0 && !result.kvs.is_empty() && bytes + size > options.bytes_max;
         result.more = full || result.cut_by_bytes;
         if !result.more {
             bytes += size;
-            result.kvs.push(KvRef { value, ..kv }.to_pair(key));
+            result.kvs.push(meta.pair(Bytes::copy_from_slice(key), source.owned_value(meta, value, revision)?));
         } else if options.without_count {
-            return ControlFlow::Break(());
+            return Ok(ControlFlow::Break(()));
         }
-        ControlFlow::Continue(())
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(result)
 }
@@ -204,12 +239,15 @@ pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> Rea
 /// Like [`count`], but visits every key of `range` and does not use the index.
 pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
     let mut count = 0;
-    scan(source, range, Direction::Forward, revision, &mut |_, _| {
+    scan(source, range, Direction::Forward, revision, &mut |_, _, _| {
         count += 1;
-        ControlFlow::Continue(())
+        Ok(ControlFlow::Continue(()))
     })?;
     Ok(count)
 }
+
+/// The callback of [`scan`].
+pub(super) type VisitLive<'a> = dyn FnMut(&[u8], &Meta, Value<'_>) -> ReadResult<ControlFlow<()>> + 'a;
 
 /// Calls `visit` for each key that exists in `range` at `revision`, in the order `direction`, until `visit` breaks. If
 /// `scan` returns an error, the caller must discard the pairs that were visited.
@@ -218,12 +256,12 @@ pub(super) fn scan(
     range: &KeyRange,
     direction: Direction,
     revision: i64,
-    visit: &mut dyn FnMut(&[u8], KvRef<'_>) -> ControlFlow<()>,
+    visit: &mut VisitLive<'_>,
 ) -> ReadResult<()> {
     let mut scratch = Vec::new();
-    source.newest_in(range, direction, &mut |key, record| {
+    source.newest_in(range, direction, revision, &mut |key, record| {
         let state = source.at_revision(key, record, revision, &mut scratch)?;
-        Ok(state.map_or(ControlFlow::Continue(()), |(meta, value)| visit(key, KvRef::new(&meta, value))))
+        state.map_or(Ok(ControlFlow::Continue(())), |(meta, value)| visit(key, &meta, value))
     })?;
     // If a tombstone was dropped meanwhile, the scan has missed a key that may have existed at `revision`.
     source.shared.check_floor(revision)

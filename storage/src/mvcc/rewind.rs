@@ -9,12 +9,15 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
-use super::layout::{self, Meta, Record, UndoRecord};
+use bytes::Bytes;
+
+use super::layout::{self, Meta, Record, UndoRecord, Value};
+use super::live_cursor::LiveCursor;
 use super::overlay::Overlay;
 use super::range::KeyRange;
 use super::revision::Revision;
 use super::{KeyspaceState, ReadError, ReadResult};
-use crate::backend::{Cursor, Direction, Family};
+use crate::backend::{Cursor, Direction, Family, Span};
 use crate::error::{Result, StorageError};
 
 /// A cancellation check that a long read calls regularly. It returns false if nobody waits for the result any more.
@@ -27,8 +30,14 @@ pub(super) const STEPS_PER_CHECK: usize = 256;
 /// error.
 pub(super) type Visit<'a, E> = dyn FnMut(&[u8], &[u8]) -> std::result::Result<ControlFlow<()>, E> + 'a;
 
+/// Like [`Visit`], for undo records with the revisions of their changes.
+pub(super) type VisitUndo<'a, E> = dyn FnMut(Revision, &UndoRecord<'_>) -> std::result::Result<ControlFlow<()>, E> + 'a;
+
 /// Steps for an undo record. It costs more than the next record of `cur`, because it has to be looked up.
 const STEPS_PER_UNDO: usize = 16;
+
+/// A rewind looks for a shortcut after this many undo records. Looking costs about as much as these.
+const UNDOS_BEFORE_SHORTCUT: usize = 4;
 
 /// Bytes of a record that count as another step: about what is read from a file at once.
 const BYTES_PER_STEP: usize = 8 << 10;
@@ -52,7 +61,12 @@ pub(super) struct Source<'a> {
     pub overlay: Option<&'a Overlay>,
     /// Whether the blocks that the read loads should enter the backend's cache.
     pub fills_cache: bool,
+    /// Whether the writer reads, so that the backend has no revision above the committed one.
+    pub is_writer: bool,
+    /// Whether the tombstones that a scan passes count as steps.
+    pub counts_tombstones: bool,
     steps_left: Cell<usize>,
+    steps_taken: Cell<usize>,
     /// Bytes of a record that count as another step.
     bytes_per_step: usize,
     /// Decides whether the read may take more steps.
@@ -70,7 +84,10 @@ impl<'a> Source<'a> {
             shared,
             overlay,
             fills_cache: true,
+            is_writer: overlay.is_some(),
+            counts_tombstones: true,
             steps_left,
+            steps_taken: Cell::new(0),
             bytes_per_step,
             is_wanted: None,
             records_read: Cell::new(0),
@@ -103,7 +120,31 @@ impl<'a> Source<'a> {
             left += STEPS_PER_CHECK;
         }
         self.steps_left.set(left - steps);
+        self.steps_taken.set(self.steps_taken.get() + steps);
         Ok(())
+    }
+
+    /// The steps of this read so far.
+    pub fn steps_taken(&self) -> usize {
+        self.steps_taken.get()
+    }
+
+    /// Like [`Source::pass`], for a tombstone that a scan hides. It counts twice, because RocksDB may have to step over
+    /// the value that was deleted.
+    pub fn pass_tombstone(&self) -> ReadResult<()> {
+        self.count_scanned();
+        self.step(2 * usize::from(self.counts_tombstones))
+    }
+
+    /// Like [`Source::pass`], for a jump over a run of tombstones.
+    pub fn pass_run(&self) -> ReadResult<()> {
+        self.step(STEPS_PER_UNDO)
+    }
+
+    fn count_scanned(&self) {
+        if self.fills_cache {
+            self.count_record();
+        }
     }
 
     /// Charges the steps for visiting `record`. Fails with `TooLong` if the read may take no more steps.
@@ -142,12 +183,13 @@ impl<'a> Source<'a> {
         self.look_up(Family::Current, key, out)
     }
 
-    /// Calls `visit` with the newest record of each key in `range`, including tombstones, in the order `direction`,
-    /// until `visit` breaks.
+    /// Calls `visit` with the newest record of each key in `range`, in the order `direction`, until `visit` breaks. The
+    /// tombstones of keys that were deleted up to `revision` may be left out.
     pub fn newest_in(
         &self,
         range: &KeyRange,
         direction: Direction,
+        revision: i64,
         visit: &mut Visit<'_, ReadError>,
     ) -> ReadResult<()> {
         let Some(span) = range.span() else {
@@ -162,23 +204,53 @@ impl<'a> Source<'a> {
         }
         let own = self.overlay.into_iter().flat_map(|overlay| overlay.newest_in(range));
         let own = own.map(|(key, record)| (&key[..], Some(record)));
-        let cursor = match self.fills_cache {
-            true => self.shared.backend.iterate(Family::Current, span, direction)?,
-            false => self.shared.backend.iterate_once(Family::Current, span, direction)?,
-        };
-        // Background work does not scan the same keys again soon, so the tombstones that it meets are not worth a
-        // merge.
-        if !self.fills_cache {
-            return merge(cursor, own, direction, visit);
-        }
-        let mut tombstones = self.shared.tombstones();
-        let walked = merge(cursor, own, direction, &mut |key, record| {
-            self.count_record();
-            tombstones.pass(key, record);
+        merge(LiveCursor::open(self, span, direction, revision)?, own, direction, &mut |key, record| {
+            self.count_scanned();
             visit(key, record)
-        });
-        self.shared.note_tombstones(tombstones);
-        walked
+        })
+    }
+
+    /// Returns `value`, which belongs to the record with `meta`. A separate value is read into `scratch`. `revision` is
+    /// used as in [`Source::undo`].
+    pub fn value<'b>(
+        &self,
+        meta: &Meta,
+        value: Value<'b>,
+        revision: i64,
+        scratch: &'b mut Vec<u8>,
+    ) -> ReadResult<&'b [u8]> {
+        if let Value::Inline(value) = value {
+            return Ok(value);
+        }
+        self.step(STEPS_PER_UNDO + value.byte_len() / self.bytes_per_step)?;
+        self.read_separate(meta.modified, revision, scratch)?;
+        if scratch.len() != value.byte_len() {
+            return Err(
+                self.broken(format!("the value of the put {} has another length than its record says", meta.modified))
+            );
+        }
+        Ok(scratch)
+    }
+
+    /// As [`Source::value`], for a caller that keeps the value.
+    pub fn owned_value(&self, meta: &Meta, value: Value<'_>, revision: i64) -> ReadResult<Bytes> {
+        if let Value::Inline(value) = value {
+            return Ok(Bytes::copy_from_slice(value));
+        }
+        let mut read = Vec::new();
+        self.value(meta, value, revision, &mut read)?;
+        Ok(read.into())
+    }
+
+    /// Reads the separate value of the put `at` into `out`. `revision` is used as in [`Source::undo`].
+    pub fn read_separate(&self, at: Revision, revision: i64, out: &mut Vec<u8>) -> ReadResult<()> {
+        if let Some(value) = self.overlay.and_then(|overlay| overlay.separate(at)) {
+            value.clone_into(out);
+        } else if !self.look_up(Family::Large, &layout::revision_key(at), out)? {
+            self.shared.check_floor(revision)?;
+            return Err(self.broken(format!("the value of the put {at} is missing for a read at revision {revision}")));
+        }
+        Ok(())
     }
 
     /// Returns the metadata and the value of `key` at `revision`; `None` if the key did not exist then. `record` is the
@@ -190,7 +262,7 @@ impl<'a> Source<'a> {
         record: &'b [u8],
         revision: i64,
         scratch: &'b mut Vec<u8>,
-    ) -> ReadResult<Option<(Meta, &'b [u8])>> {
+    ) -> ReadResult<Option<(Meta, Value<'b>)>> {
         self.pass(record)?;
         let newest = self.shared.decode_record(key, record)?;
         let record = match newest.modified() {
@@ -214,7 +286,10 @@ impl<'a> Source<'a> {
         scratch: &'b mut Vec<u8>,
     ) -> ReadResult<Record<'b>> {
         let mut at = from;
-        loop {
+        for undone in 0.. {
+            if undone == UNDOS_BEFORE_SHORTCUT {
+                at = self.shortcut(key, revision, at, scratch)?.unwrap_or(at);
+            }
             let undo = self.undo(at, revision, scratch)?;
             if undo.key != key {
                 return Err(self.broken(format!("undo record {at} is of another key than {}", key.escape_ascii())));
@@ -229,6 +304,23 @@ impl<'a> Source<'a> {
         }
         // Decoded again, because a borrow cannot leave the loop that overwrites the buffer.
         Ok(layout::decode_undo(at, scratch).map_or(Record::None, |undo| undo.previous))
+    }
+
+    /// Returns the oldest change of `key` that has a shortcut, among those above `revision` and before `before`. Some 16
+    /// changes lie between `revision` and that one.
+    fn shortcut(
+        &self,
+        key: &[u8],
+        revision: i64,
+        before: Revision,
+        scratch: &mut Vec<u8>,
+    ) -> ReadResult<Option<Revision>> {
+        self.step(UNDOS_BEFORE_SHORTCUT * STEPS_PER_UNDO)?;
+        let [start, end] = [Revision::first_of(revision + 1), before].map(|at| layout::shortcut_key(key, at));
+        let span = Span { start: &start, end: Some(&end) };
+        let cursor = self.shared.backend.iterate(Family::Meta, span, Direction::Forward)?;
+        let Some(at) = cursor.item().and_then(|(row, _)| layout::revision_of_row(row)) else { return Ok(None) };
+        Ok((self.undo(at, revision, scratch)?.key == key).then_some(at))
     }
 
     /// Returns the record that the put at the revision `at` wrote for `key`. The record stays in `cur` until another
@@ -282,6 +374,23 @@ impl<'a> Source<'a> {
 }
 
 impl KeyspaceState {
+    /// Calls `visit` with the stored undo records after the revision `after`, up to and including `to`, until it breaks.
+    /// The caller must keep that history from being dropped.
+    pub(super) fn visit_undos<E: From<StorageError>>(
+        &self,
+        after: i64,
+        to: i64,
+        visit: &mut VisitUndo<'_, E>,
+    ) -> std::result::Result<(), E> {
+        let [start, end] = [after + 1, to + 1].map(|main| layout::revision_key(Revision::first_of(main)));
+        let cursor =
+            self.backend.iterate_once(Family::Undo, Span { start: &start, end: Some(&end) }, Direction::Forward)?;
+        merge(cursor, std::iter::empty(), Direction::Forward, &mut |key, record| {
+            let at = self.decode_revision(key)?;
+            visit(at, &self.decode_undo(at, record)?)
+        })
+    }
+
     /// Decodes a record of `cur`.
     pub(super) fn decode_record<'b>(&self, key: &[u8], bytes: &'b [u8]) -> Result<Record<'b>> {
         layout::decode_record(bytes).ok_or_else(|| undecodable(self, "record of", key))
@@ -305,11 +414,27 @@ pub(super) fn undecodable(shared: &KeyspaceState, kind: &str, whose: &[u8]) -> S
     StorageError::corrupt(shared.backend.path(), 0, format!("{kind} {} cannot be decoded", whose.escape_ascii()))
 }
 
+/// Like a [`Cursor`], but with errors of the type `E`.
+pub(super) trait Rows<E> {
+    fn row(&self) -> Option<(&[u8], &[u8])>;
+    fn move_on(&mut self) -> std::result::Result<(), E>;
+}
+
+impl<E: From<StorageError>> Rows<E> for Box<dyn Cursor + '_> {
+    fn row(&self) -> Option<(&[u8], &[u8])> {
+        self.item()
+    }
+
+    fn move_on(&mut self) -> std::result::Result<(), E> {
+        Ok(self.advance()?)
+    }
+}
+
 /// Calls `visit` for the stored rows of `cursor` combined with the uncommitted rows `own`, in the order `direction`.
 /// `cursor` must already move in that direction, whereas `own` always ascends. A row of `own` replaces the stored row
 /// with the same key. If the value in `own` is `None`, the key is skipped.
-pub(super) fn merge<'o, E: From<StorageError>>(
-    mut cursor: Box<dyn Cursor + '_>,
+pub(super) fn merge<'o, E>(
+    mut cursor: impl Rows<E>,
     mut own: impl DoubleEndedIterator<Item = (&'o [u8], Option<&'o [u8]>)>,
     direction: Direction,
     visit: &mut Visit<'_, E>,
@@ -317,7 +442,7 @@ pub(super) fn merge<'o, E: From<StorageError>>(
     let mut next_own = || if direction == Direction::Forward { own.next() } else { own.next_back() };
     let mut own_item = next_own();
     loop {
-        let (stored_first, own_first) = match (cursor.item(), &own_item) {
+        let (stored_first, own_first) = match (cursor.row(), &own_item) {
             (None, None) => return Ok(()),
             (Some(_), None) => (true, false),
             (None, Some(_)) => (false, true),
@@ -330,7 +455,7 @@ pub(super) fn merge<'o, E: From<StorageError>>(
             let (key, value) = own_item.expect("it was compared");
             value.map_or(Ok(ControlFlow::Continue(())), |value| visit(key, value))?
         } else {
-            let (key, value) = cursor.item().expect("the cursor stands on an item");
+            let (key, value) = cursor.row().expect("the cursor stands on an item");
             visit(key, value)?
         };
         if flow.is_break() {
@@ -340,7 +465,7 @@ pub(super) fn merge<'o, E: From<StorageError>>(
             own_item = next_own();
         }
         if stored_first {
-            cursor.advance()?;
+            cursor.move_on()?;
         }
     }
 }

@@ -17,11 +17,13 @@ use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
 use super::event::{Event, EventKind, KeyValue};
-use super::layout::{self, Meta, Op, Position, Record};
+use super::layout::{self, Meta, Op, Position, Record, Value};
+use super::live_cursor::LiveCursor;
 use super::overlay::{Overlay, TxnMark};
 use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
 use super::revision::Revision;
 use super::rewind::{self, Source};
+use super::usage::{Meter, Usage};
 use super::{Keyspace, KeyspaceState, ReadError, ReadResult, hash, read};
 use crate::backend::{Direction, Family, Span, VisitRow};
 use crate::error::{Result, StorageError};
@@ -29,6 +31,10 @@ use crate::log_id::LogId;
 
 /// Memory that a cached record takes in addition to the bytes of its key and value.
 const CACHE_OVERHEAD_BYTES: usize = 128;
+
+/// A transaction reads at most this many bytes of separate values for the previous pairs of its events. So a delete of
+/// many large values does not make all other writes wait, see [`TxnChanges::unread`].
+const PREVIOUS_BYTES_MAX: usize = 8 << 20;
 
 /// The only way to change a keyspace.
 ///
@@ -60,6 +66,14 @@ pub struct Writer {
     unpublished_bytes: u64,
     /// Hash of the latest state, see [`hash`].
     hash: u128,
+    /// The size of the latest state, and that of the committed one.
+    meter: Meter,
+    committed_usage: Usage,
+    /// The latest format version, and the committed one.
+    format: u32,
+    committed_format: u32,
+    /// See [`Writer::separate_values`].
+    to_separate: Vec<Bytes>,
     /// See [`Keyspace::largest_record_bytes`].
     largest_record_bytes: u64,
     /// The error of a batch that could not be written. The state in the backend is unknown since then.
@@ -93,6 +107,17 @@ pub struct TxnChanges {
     pub events: Vec<Event>,
     /// Bytes of the keys and values that the transaction has put.
     pub put_bytes: u64,
+    /// The events whose previous pair lacks its value, in order. Only a transaction that replaces many large values has
+    /// any. [`Writer::read_previous`] completes an event.
+    pub unread: Vec<UnreadValue>,
+}
+
+/// The value of a previous pair that a transaction has not read.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct UnreadValue {
+    /// The index in [`TxnChanges::events`].
+    pub event: usize,
+    written: Revision,
 }
 
 /// A transaction in progress. Its reads see its writes. If the transaction is dropped without [`WriteTxn::finish`], its
@@ -105,6 +130,11 @@ pub struct WriteTxn<'a> {
     changes: i64,
     /// What the changes add to the hash of the keyspace.
     hash: u128,
+    /// The writer's meter, with the changes.
+    meter: Meter,
+    unread: Vec<UnreadValue>,
+    /// What is left of [`PREVIOUS_BYTES_MAX`].
+    previous_bytes_left: usize,
     /// Size of the largest record that the changes have written.
     largest_record_bytes: u64,
     /// One event for each change, or none at all.
@@ -116,15 +146,17 @@ pub struct WriteTxn<'a> {
 
 impl Writer {
     /// Creates the writer. `shared` is the current state of `keyspace`. `position` holds the revisions and the last
-    /// applied entry of that state, and `hash` is the hash of its keys and values.
+    /// applied entry of that state, `hash` is the hash of its keys and values, and `meter` has their size.
     pub(super) fn new(
         keyspace: Arc<Keyspace>,
         shared: Arc<KeyspaceState>,
         position: Position,
         hash: u128,
+        meter: Meter,
         cache_bytes_max: usize,
     ) -> Self {
         let largest_record_bytes = shared.largest_record_bytes.load(Ordering::Relaxed);
+        let format = shared.format.load(Ordering::Relaxed);
         Self {
             keyspace,
             shared,
@@ -135,6 +167,11 @@ impl Writer {
             latest: position,
             committed: position,
             hash,
+            meter,
+            committed_usage: meter.usage,
+            format,
+            committed_format: format,
+            to_separate: Vec::new(),
             largest_record_bytes,
             unpublished_bytes: 0,
             failed: None,
@@ -155,6 +192,11 @@ impl Writer {
     /// The compact revision, including compactions that are not committed yet.
     pub fn latest_compact_revision(&self) -> i64 {
         self.latest.compact_revision
+    }
+
+    /// What counts against the quota, including changes that are not committed yet.
+    pub fn latest_bytes(&self) -> u64 {
+        self.meter.usage.bytes()
     }
 
     /// Bytes in the write batch so far.
@@ -193,6 +235,9 @@ impl Writer {
         let mark = self.overlay.mark();
         let main = self.latest.current_revision + 1;
         WriteTxn {
+            meter: self.meter,
+            unread: Vec::new(),
+            previous_bytes_left: PREVIOUS_BYTES_MAX,
             writer: self,
             mark,
             main,
@@ -216,8 +261,8 @@ impl Writer {
         if revision > self.latest.current_revision {
             return Err(ReadError::Future);
         }
-        self.latest.compact_revision = revision;
-        Ok(())
+        let before = mem::replace(&mut self.latest.compact_revision, revision);
+        Ok(self.meter.compact(&self.shared, &mut self.overlay, before, &self.latest)?)
     }
 
     /// Sets a row of one of the server's tables, as part of the batch. `family` must be `Lease` or `Meta`. Keys of
@@ -227,10 +272,30 @@ impl Writer {
         self.overlay.table_change(family, key, Some(value));
     }
 
-    /// Raises the store's format version to the newest one, as part of the batch. Older versions of Daymark then refuse
-    /// to open the store.
-    pub fn raise_format(&mut self) {
-        self.overlay.batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_VERSION_MAX.to_le_bytes());
+    /// Raises the store's format version to at least `version`, as part of the batch. Older programs then refuse to open
+    /// the store, so every member must know that version.
+    pub fn raise_format(&mut self, version: u32) {
+        assert!(version <= layout::FORMAT_VERSION_MAX, "this program does not know the format {version}");
+        if version > self.format {
+            self.format = version;
+            self.overlay.batch.put(Family::Meta, layout::FORMAT_KEY, &version.to_le_bytes());
+        }
+    }
+
+    /// Makes the next commit store the values of `keys` separately, where they are large and the format allows it. That
+    /// changes no revision and no hash. [`Keyspace::large_inline_keys`] finds such keys.
+    pub fn separate_values(&mut self, keys: impl IntoIterator<Item = Bytes>) {
+        if self.format >= layout::FORMAT_LARGE_VALUES {
+            self.to_separate.extend(keys);
+        }
+    }
+
+    /// Fills in the value that the previous pair of `event` lacks. Call this before the next transaction or compaction.
+    pub fn read_previous(&self, event: &mut Event, unread: UnreadValue) -> Result<()> {
+        let mut value = Vec::new();
+        self.source().read_separate(unread.written, self.latest.current_revision, &mut value)?;
+        event.prev.as_mut().expect("the event has a previous pair").value = value.into();
+        Ok(())
     }
 
     /// Removes a row of a table, as part of the batch.
@@ -293,11 +358,13 @@ impl Writer {
             // Stored before any reader can see the record.
             self.shared.largest_record_bytes.store(self.largest_record_bytes, Ordering::Relaxed);
         }
+        let separated = self.write_separated().inspect_err(|error| self.failed = Some(error.clone()))?;
         // This comes before the write, so that the memory of a large batch is free before the backend makes its copy.
         self.overlay.finish(|key, record| {
             // Copied, because the given bytes belong to much larger buffers.
             self.cache.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record));
         });
+        separated.iter().for_each(|key| drop(self.cache.remove(key)));
         self.counted_changes = 0;
         self.ahead.clear();
         let bytes = self.overlay.batch.byte_len() as u64;
@@ -308,16 +375,54 @@ impl Writer {
         self.unpublished_bytes += bytes;
         // Pushed before the revision is published, so that a reader of that revision finds it.
         self.shared.key_counts.feed().push(self.latest.current_revision, &mut self.overlay.key_changes);
-        self.committed = self.latest;
+        self.shared.committed_revision.store(self.latest.current_revision, Ordering::Release);
+        (self.committed, self.committed_usage, self.committed_format) = (self.latest, self.meter.usage, self.format);
+        if !separated.is_empty() {
+            self.shared.garbage.note_new();
+        }
         Ok(())
+    }
+
+    /// Adds the rows for [`Writer::separate_values`] to the batch, and returns the keys that have new records. The overlay
+    /// does not index these records, so nothing but the commit may follow.
+    fn write_separated(&mut self) -> Result<Vec<Bytes>> {
+        let mut keys = mem::take(&mut self.to_separate);
+        keys.sort_unstable();
+        keys.dedup();
+        let mut separated = Vec::new();
+        for key in keys {
+            let Some(stored) = self.newest(&key)? else { continue };
+            let inline = self.shared.decode_record(&key, &stored)?;
+            let Record::Live(meta, Value::Inline(value)) = inline else { continue };
+            if value.len() < layout::LARGE_VALUE_BYTES_MIN {
+                continue;
+            }
+            let reference = layout::reference(value.len(), hash::of_pair(&key, meta, value, &mut self.scratch));
+            let record = Record::Live(meta, Value::Separate(&reference));
+            let batch = &mut self.overlay.batch;
+            batch.put(Family::Large, &layout::revision_key(meta.modified), value);
+            batch.put_with(Family::Current, &key, layout::HEAD_BYTES_MAX, |out| layout::encode_record(&record, out));
+            self.meter.replace(&key, &record, &inline);
+            separated.push(key);
+        }
+        if !separated.is_empty() {
+            self.meter.note_in(&mut self.overlay, &self.latest);
+        }
+        Ok(separated)
     }
 
     /// Makes what was committed visible to readers.
     pub fn publish(&mut self) {
+        self.shared.usage.store(&self.committed_usage);
+        self.shared.format.store(self.committed_format, Ordering::Relaxed);
         self.shared.publish(&self.committed);
         // This comes last, so that a thread that sees the new number also sees the new state.
         let bytes = std::mem::take(&mut self.unpublished_bytes);
         self.keyspace.written_bytes.fetch_add(bytes, Ordering::Release);
+    }
+
+    fn source(&self) -> Source<'_> {
+        Source::new(&self.shared, Some(&self.overlay))
     }
 
     /// The newest record of `key`, including the changes of this batch.
@@ -349,9 +454,18 @@ impl WriteTxn<'_> {
 
     /// The current pair of `key`, including the transaction's own writes.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
-        let stored = self.writer.newest(key)?;
-        let record = self.decode(key, stored.as_deref())?;
-        Ok(pair(&Bytes::copy_from_slice(key), record, stored.as_ref()))
+        self.get_with(key, true)
+    }
+
+    /// As [`WriteTxn::get`]. Without `wants_value`, the value may be left empty.
+    pub fn get_with(&mut self, key: &[u8], wants_value: bool) -> Result<Option<KeyValue>> {
+        let Some(stored) = self.writer.newest(key)? else { return Ok(None) };
+        let Record::Live(meta, value) = self.writer.shared.decode_record(key, &stored)? else { return Ok(None) };
+        let value = match value {
+            Value::Separate(_) if wants_value => self.writer.source().owned_value(&meta, value, self.main)?,
+            value => stored.slice_ref(value.inline()),
+        };
+        Ok(Some(meta.pair(Bytes::copy_from_slice(key), value)))
     }
 
     /// Returns the pairs of `range` at `revision`, which must be older than the transaction. A `revision` of 0 or less
@@ -366,7 +480,7 @@ impl WriteTxn<'_> {
         if options.count_only && range.end != RangeEnd::Point {
             return Ok(RangeResult { count: self.count(range, revision)?, ..RangeResult::default() });
         }
-        read::read_range(&self.source(), range, options, revision)
+        read::read_range(&self.writer.source(), range, options, revision)
     }
 
     /// Number of keys of `range`: the count of the committed ones, and the changes of the batch.
@@ -382,6 +496,11 @@ impl WriteTxn<'_> {
     /// Creates or overwrites `key`, and attaches it to `lease` (0 for no lease). Returns the replaced pair, or `None`
     /// if the key is new. The replaced pair may come from an earlier write of this transaction.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<Option<KeyValue>> {
+        self.put_with(key, value, lease, true)
+    }
+
+    /// As [`WriteTxn::put`]. Without `wants_value`, the value of the replaced pair may be left empty.
+    pub fn put_with(&mut self, key: Bytes, value: Bytes, lease: i64, wants_value: bool) -> Result<Option<KeyValue>> {
         assert!(!key.is_empty(), "keys are checked before they are proposed");
         let stored = self.writer.newest(&key)?;
         let previous = self.decode(&key, stored.as_deref())?;
@@ -392,8 +511,21 @@ impl WriteTxn<'_> {
         };
         let meta = Meta { modified, create_revision, version, lease };
         self.put_bytes += (key.len() + value.len()) as u64;
-        self.change(&key, Record::Live(meta, &value), Op::Put(meta), previous, stored.as_deref());
-        let replaced = pair(&key, previous, stored.as_ref());
+        let reference;
+        let placed =
+            if value.len() >= layout::LARGE_VALUE_BYTES_MIN && self.writer.format >= layout::FORMAT_LARGE_VALUES {
+                reference = layout::reference(value.len(), hash::of_pair(&key, meta, &value, &mut self.writer.scratch));
+                Value::Separate(&reference)
+            } else {
+                Value::Inline(&value)
+            };
+        self.change(&key, Record::Live(meta, placed), &value, previous, stored.as_deref());
+        let replaced = match (previous, &stored) {
+            (Record::Live(meta, value), Some(stored)) => {
+                Some(self.replaced(&key, meta, value, wants_value, |inline| stored.slice_ref(inline))?)
+            }
+            _ => None,
+        };
         if !self.options.without_events {
             self.push_event(EventKind::Put, meta.pair(key, value), modified.sub, replaced.clone())?;
         }
@@ -402,29 +534,37 @@ impl WriteTxn<'_> {
 
     /// Deletes `key`; returns the deleted pair, or none if there was no such key.
     pub fn delete(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
-        let (key, stored) = (Bytes::copy_from_slice(key), self.writer.newest(key)?);
-        let record = self.decode(&key, stored.as_deref())?;
-        let deleted = pair(&key, record, stored.as_ref());
-        if let Some(deleted) = &deleted {
-            self.delete_live(key, record, stored.as_deref(), deleted)?;
-        }
-        Ok(deleted)
+        self.delete_with(key, true)
+    }
+
+    /// As [`WriteTxn::delete`]. Without `wants_value`, the value of the deleted pair may be left empty.
+    pub fn delete_with(&mut self, key: &[u8], wants_value: bool) -> Result<Option<KeyValue>> {
+        let Some(stored) = self.writer.newest(key)? else { return Ok(None) };
+        self.delete_stored(key, &stored, wants_value, |inline| stored.slice_ref(inline))
     }
 
     /// Deletes every key of `range`, in key order; returns the deleted pairs.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<Vec<KeyValue>> {
         let mut deleted = Vec::new();
-        self.delete_each(range, true, &mut |kv| deleted.push(kv))?;
+        self.delete_each(range, true, &mut |kv| {
+            deleted.push(kv);
+            true
+        })?;
         Ok(deleted)
     }
 
     /// Deletes every key of `range`, in key order, and passes each deleted pair to `visit`. If `want_values` is false,
-    /// the values may be missing. Returns the number of deleted keys. The method builds no list of the deleted pairs,
+    /// the values may be missing. `visit` returns whether it wants further values. Returns the number of deleted keys. The method builds no list of the deleted pairs,
     /// so a large range needs little memory besides the batch and the events.
-    pub fn delete_each(&mut self, range: &KeyRange, want_values: bool, visit: &mut dyn FnMut(KeyValue)) -> Result<i64> {
+    pub fn delete_each(
+        &mut self,
+        range: &KeyRange,
+        mut want_values: bool,
+        visit: &mut dyn FnMut(KeyValue) -> bool,
+    ) -> Result<i64> {
         let before = self.changes;
         let Some(span) = range.span() else {
-            self.delete(&range.start)?.into_iter().for_each(visit);
+            self.delete_with(&range.start, want_values)?.map(visit);
             return Ok(self.changes - before);
         };
         if span.is_empty() {
@@ -435,25 +575,19 @@ impl WriteTxn<'_> {
         let own = own.iter().map(|key| (&key[..], Some(&b""[..])));
         let shared = self.writer.shared.clone();
         // Deleted records need not be cached.
-        let cursor = shared.backend.iterate_once(Family::Current, span, Direction::Forward)?;
-        let has_values = want_values || !self.options.without_events;
-        let mut tombstones = shared.tombstones();
+        let mut source = Source::uncached(&shared);
+        source.is_writer = true;
+        let cursor = LiveCursor::open(&source, span, Direction::Forward, self.main)?;
         rewind::merge(cursor, own, Direction::Forward, &mut |key, stored| {
-            let key = Bytes::copy_from_slice(key);
             // For a key in the batch `stored` is empty or an older record.
-            let own = self.writer.overlay.newest(&key).map(<[u8]>::to_vec);
-            let stored = own.as_deref().unwrap_or(stored);
-            tombstones.pass(&key, stored);
-            let record = shared.decode_record(&key, stored)?;
-            if let Record::Live(meta, value) = record {
-                let value = if has_values { Bytes::copy_from_slice(value) } else { Bytes::new() };
-                let deleted = meta.pair(key.clone(), value);
-                self.delete_live(key, record, Some(stored), &deleted)?;
-                visit(deleted);
+            let own = self.writer.overlay.newest(key).map(<[u8]>::to_vec);
+            let has_values = want_values || !self.options.without_events;
+            let own_value = |inline: &[u8]| if has_values { Bytes::copy_from_slice(inline) } else { Bytes::new() };
+            if let Some(deleted) = self.delete_stored(key, own.as_deref().unwrap_or(stored), want_values, own_value)? {
+                want_values &= visit(deleted);
             }
-            Ok::<_, StorageError>(ControlFlow::Continue(()))
+            Ok(ControlFlow::Continue(()))
         })?;
-        shared.note_tombstones(tombstones);
         Ok(self.changes - before)
     }
 
@@ -464,38 +598,74 @@ impl WriteTxn<'_> {
             self.writer.latest.current_revision = self.main;
             self.writer.hash = self.writer.hash.wrapping_add(self.hash);
             self.writer.largest_record_bytes = self.writer.largest_record_bytes.max(self.largest_record_bytes);
+            self.writer.meter = self.meter;
+            if self.meter.is_note_due() {
+                self.writer.meter.note_in(&mut self.writer.overlay, &self.writer.latest);
+            }
         }
         let (revision, put_bytes) = (self.writer.latest.current_revision, self.put_bytes);
-        TxnChanges { revision, events: mem::take(&mut self.events), put_bytes }
-    }
-
-    fn source(&self) -> Source<'_> {
-        Source::new(&self.writer.shared, Some(&self.writer.overlay))
+        TxnChanges { revision, events: mem::take(&mut self.events), put_bytes, unread: mem::take(&mut self.unread) }
     }
 
     fn decode<'r>(&self, key: &[u8], record: Option<&'r [u8]>) -> Result<Record<'r>> {
         record.map_or(Ok(Record::None), |record| self.writer.shared.decode_record(key, record))
     }
 
-    /// Deletes `key`. `record` is its live record, decoded from `stored`, and `deleted` the same as a pair.
-    fn delete_live(&mut self, key: Bytes, record: Record<'_>, stored: Option<&[u8]>, deleted: &KeyValue) -> Result<()> {
-        let modified = self.next_revision();
-        self.change(&key, Record::Tombstone(modified), Op::Delete, record, stored);
-        if self.options.without_events {
-            return Ok(());
+    /// Deletes `key` if its newest record, `stored`, is live. The other arguments are those of `replaced`.
+    fn delete_stored(
+        &mut self,
+        key: &[u8],
+        stored: &[u8],
+        wants_value: bool,
+        own_value: impl FnOnce(&[u8]) -> Bytes,
+    ) -> Result<Option<KeyValue>> {
+        let record = self.writer.shared.decode_record(key, stored)?;
+        let Record::Live(meta, value) = record else { return Ok(None) };
+        let (key, modified) = (Bytes::copy_from_slice(key), self.next_revision());
+        self.change(&key, Record::Tombstone(modified), b"", record, Some(stored));
+        let deleted = self.replaced(&key, meta, value, wants_value, own_value)?;
+        if !self.options.without_events {
+            let kv = KeyValue { key, mod_revision: modified.main, ..KeyValue::default() };
+            self.push_event(EventKind::Delete, kv, modified.sub, Some(deleted.clone()))?;
         }
-        let kv = KeyValue { key, mod_revision: modified.main, ..KeyValue::default() };
-        self.push_event(EventKind::Delete, kv, modified.sub, Some(deleted.clone()))
+        Ok(Some(deleted))
+    }
+
+    /// The pair that the latest change has replaced, for the caller and for the next event. `own_value` takes over an
+    /// inline value. A separate one is read only if somebody needs it.
+    fn replaced(
+        &mut self,
+        key: &Bytes,
+        meta: Meta,
+        value: Value<'_>,
+        wants_value: bool,
+        own_value: impl FnOnce(&[u8]) -> Bytes,
+    ) -> Result<KeyValue> {
+        if let Value::Inline(inline) = value {
+            return Ok(meta.pair(key.clone(), own_value(inline)));
+        }
+        // Watchers do not get a pair that the same transaction has written.
+        let is_in_event = !self.options.without_events && meta.modified.main < self.main;
+        if wants_value || (is_in_event && value.byte_len() <= self.previous_bytes_left) {
+            self.previous_bytes_left = self.previous_bytes_left.saturating_sub(value.byte_len());
+            return Ok(meta.pair(key.clone(), self.writer.source().owned_value(&meta, value, self.main)?));
+        }
+        if is_in_event {
+            self.unread.push(UnreadValue { event: self.events.len(), written: meta.modified });
+        }
+        Ok(meta.pair(key.clone(), Bytes::new()))
     }
 
     fn next_revision(&self) -> Revision {
         Revision { main: self.main, sub: self.changes }
     }
 
-    /// Changes `key`. `previous` is its record, decoded from `stored`.
-    fn change(&mut self, key: &Bytes, newest: Record<'_>, op: Op, previous: Record<'_>, stored: Option<&[u8]>) {
+    /// Gives `key` the record `newest`, whose value is `value`. `previous` is its record, decoded from `stored`.
+    fn change(&mut self, key: &Bytes, newest: Record<'_>, value: &[u8], previous: Record<'_>, stored: Option<&[u8]>) {
         let Writer { overlay, ahead, scratch, .. } = &mut *self.writer;
-        let record = overlay.change(key, &newest, op, &previous);
+        let op = if let Record::Live(meta, _) = newest { Op::Put(meta) } else { Op::Delete };
+        let record = overlay.change(key, &newest, value, op, &previous);
+        self.meter.change(key, &newest, &previous);
         // The overlay has a newer record now, and this one may be large.
         ahead.remove(key);
         if let Record::Live(..) = newest {
@@ -504,14 +674,17 @@ impl WriteTxn<'_> {
         if let (Record::Live(..), Some(stored)) = (previous, stored) {
             self.hash = self.hash.wrapping_sub(hash::of_record(key, stored, scratch));
         }
-        self.largest_record_bytes = self.largest_record_bytes.max((key.len() + record.len()) as u64);
+        let bytes = key.len() + record.len() + value.len() - newest.inline().len();
+        self.largest_record_bytes = self.largest_record_bytes.max(bytes as u64);
         self.changes += 1;
     }
 
     fn push_event(&mut self, kind: EventKind, kv: KeyValue, sub: i64, replaced: Option<KeyValue>) -> Result<()> {
         let prev = match replaced {
             // This transaction has changed the key before. Watchers get the pair of the previous revision.
-            Some(prev) if prev.mod_revision == self.main => read::get(&self.source(), &kv.key, self.base_revision())?,
+            Some(prev) if prev.mod_revision == self.main => {
+                read::get(&self.writer.source(), &kv.key, self.base_revision(), true)?
+            }
             prev => prev,
         };
         let mut event = Event { kind, kv, prev, sub };
@@ -520,14 +693,6 @@ impl WriteTxn<'_> {
         }
         self.events.push(event);
         Ok(())
-    }
-}
-
-/// The pair in `record`, which was decoded from `stored`.
-fn pair(key: &Bytes, record: Record<'_>, stored: Option<&Bytes>) -> Option<KeyValue> {
-    match (record, stored) {
-        (Record::Live(meta, value), Some(stored)) => Some(meta.pair(key.clone(), stored.slice_ref(value))),
-        _ => None,
     }
 }
 

@@ -370,6 +370,12 @@ impl Wal {
         }
     }
 
+    /// Whether [`Wal::append`] would refuse `entries` now, because the disk is full.
+    pub fn is_too_full_for(&self, entries: &[LogEntry]) -> bool {
+        self.check_space().is_err()
+            && matches!(self.shared.admit(&self.shared.state.lock(), entries), Err(StorageError::Full { .. }))
+    }
+
     /// Metrics of the log.
     pub fn stats(&self) -> WalStats {
         let (queue_depth, queue_bytes) = {

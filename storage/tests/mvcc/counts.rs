@@ -354,8 +354,8 @@ fn a_count_that_looks_through_history_reads_no_more_than_it_may() {
     let store = Store::open(store.backend);
     store.maintain();
     let read = store.keyspace.read(before).unwrap();
+    assert!(matches!(read.clone().within(100).count(&KeyRange::all()), Err(ReadError::TooLong)));
     assert_eq!(read.count(&KeyRange::all()).unwrap(), 10);
-    assert!(matches!(read.within(100).count(&KeyRange::all()), Err(ReadError::TooLong)));
 }
 
 /// The values at the ends of the range are read, although the count does not return them.

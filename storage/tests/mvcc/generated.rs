@@ -10,10 +10,10 @@ use bytes::Bytes;
 use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, Family, MemBackend, WriteBatch};
 use daymark_storage::mvcc::hash::{self, verify};
-use daymark_storage::mvcc::layout::{self, Meta, Record};
+use daymark_storage::mvcc::layout::{self, Meta, Record, Value};
 use daymark_storage::mvcc::{KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, Revision, TxnChanges, Writer};
 
-use super::model::Model;
+use super::model::{Model, Version};
 
 #[test]
 fn mem_agrees_with_model() {
@@ -177,6 +177,11 @@ impl Random {
     }
 
     fn value(&mut self) -> Bytes {
+        if self.one_in(8) {
+            // Around the size from which a value is stored separately, or so large that the usage gets a note soon.
+            let len = if self.one_in(4) { 300_000 } else { layout::LARGE_VALUE_BYTES_MIN - 1 + self.below(3) as usize };
+            return self.next().to_le_bytes().repeat(len / 8 + 1)[..len].to_vec().into();
+        }
         let len = if self.one_in(20) { 5000 } else { self.below(40) as usize };
         (0..len).map(|_| self.next() as u8).collect()
     }
@@ -211,9 +216,14 @@ impl Random {
 /// A log entry, with everything that a replay needs.
 #[derive(Clone, Debug)]
 enum Command {
-    Txn { steps: Vec<Step>, abort: bool },
+    Txn {
+        steps: Vec<Step>,
+        abort: bool,
+    },
     Compact(i64),
     Row(Bytes, Option<Bytes>),
+    /// Raises the format, and stores the large values of these keys separately.
+    Separate(Vec<Bytes>),
 }
 
 #[derive(Clone, Debug)]
@@ -256,17 +266,33 @@ impl Run {
             self.check_reads();
             self.check_history();
             self.check_hash();
+            self.check_usage();
             match self.random.below(24) {
                 0 | 1 => self.keyspace().flush().unwrap(),
                 2 | 3 => self.keyspace().drop_history().unwrap(),
                 4 => self.store.settle(),
                 5 | 6 => self.restart(true),
                 7 => self.restart(false),
+                8 => self.keyspace().reclaim().unwrap(),
+                9 => self.check_versions(),
                 _ => {}
             }
         }
         self.check_everything();
         self.restart(true);
+        self.check_everything();
+        // Nothing is left of the values that history does not need.
+        self.keyspace().reclaim().unwrap();
+        let mut rows = 0;
+        let count = &mut |_: &[u8], _: &[u8]| {
+            rows += 1;
+            ControlFlow::Continue(())
+        };
+        self.keyspace().table_scan(Family::Large, b"", b"", count).unwrap();
+        let is_large = |(_, (.., kv)): &(_, Version)| {
+            kv.as_ref().is_some_and(|kv| kv.value.len() >= layout::LARGE_VALUE_BYTES_MIN)
+        };
+        assert!(rows <= self.model.versions().into_iter().filter(is_large).count());
         self.check_everything();
     }
 
@@ -330,6 +356,10 @@ impl Run {
     }
 
     fn command(&mut self) -> Command {
+        if self.log.len() > 30 && self.random.one_in(20) {
+            let from = self.random.key();
+            return Command::Separate(self.keyspace().large_inline_keys(&from, 100_000).unwrap().0);
+        }
         let (random, model) = (&mut self.random, &self.model);
         match random.below(14) {
             0 => Command::Compact(random.between(model.compact - 1, model.revision + 1)),
@@ -400,6 +430,32 @@ impl Run {
         }
     }
 
+    fn check_usage(&self) {
+        let (usage, mut large) = (self.keyspace().usage(), [0, 0]);
+        assert_eq!(usage.bytes(), self.model.counted_bytes());
+        let count = &mut |_: &[u8], kv: daymark_storage::mvcc::KvRef<'_>| {
+            large[0] += (kv.value_len - kv.value.len()) as u64;
+            large[1] += u64::from(kv.value.len() >= layout::LARGE_VALUE_BYTES_MIN);
+            ControlFlow::Continue(())
+        };
+        self.keyspace().read(0).unwrap().for_each_head(&KeyRange::all(), count).unwrap();
+        assert_eq!([usage.separate_bytes, usage.large_inline_values], large);
+    }
+
+    /// What a snapshot reads.
+    fn check_versions(&self) {
+        let (pin, compact, mut found) = (self.keyspace().pin(), self.model.compact.max(0), Vec::new());
+        let visited = pin.for_each_version(compact, self.model.revision, &mut |at, key, kv| {
+            let pair = kv.map(|_| pin.pair_of(compact, at, key).unwrap().unwrap());
+            assert_eq!(kv.map(|kv| kv.value_len), pair.as_ref().map(|pair| pair.value.len()));
+            found.push((Bytes::copy_from_slice(key), (at.main, at.sub, pair)));
+            ControlFlow::Continue(())
+        });
+        visited.unwrap();
+        found.sort_by_key(|(_, (main, sub, _))| (*main, *sub));
+        assert!(found == self.model.versions());
+    }
+
     fn check_history(&mut self) {
         let (current, compact) = (self.model.revision, self.model.compact);
         let from = self.random.between(compact - 2, current + 2);
@@ -458,6 +514,12 @@ impl Run {
             batch.delete(Family::Meta, layout::HASH_KEY);
             self.store.backend().write(&mut batch).unwrap();
         }
+        if self.random.one_in(4) {
+            // A store of a version that did not count its data.
+            let mut batch = WriteBatch::default();
+            batch.delete(Family::Meta, layout::USAGE_KEY);
+            self.store.backend().write(&mut batch).unwrap();
+        }
         match self.random.below(8) {
             // A store of a version without key counts, or with another encoding of them.
             0 => self.overwrite_key_counts(None),
@@ -498,7 +560,7 @@ fn model_hash(model: &Model, revision: i64) -> u128 {
         let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
         let mut record = Vec::new();
         layout::encode_record(
-            &Record::Live(Meta { modified, create_revision, version, lease }, &kv.value),
+            &Record::Live(Meta { modified, create_revision, version, lease }, Value::Inline(&kv.value)),
             &mut record,
         );
         sum = sum.wrapping_add(hash::of_record(&kv.key, &record, &mut Vec::new()));
@@ -534,6 +596,10 @@ fn apply(writer: &mut Writer, command: &Command, model: Option<&mut Model>) -> O
     match command {
         Command::Row(key, Some(value)) => writer.table_put(Family::Lease, key, value),
         Command::Row(key, None) => writer.table_delete(Family::Lease, key),
+        Command::Separate(keys) => {
+            writer.raise_format(layout::FORMAT_LARGE_VALUES);
+            writer.separate_values(keys.iter().cloned());
+        }
         Command::Compact(revision) => {
             let result = writer.compact(*revision);
             if let Some(model) = model {
@@ -567,7 +633,7 @@ fn apply_txn(writer: &mut Writer, steps: &[Step], abort: bool, model: Option<&mu
         let (state, events) = shadow.finish();
         *model = state;
         let put_bytes = changes.put_bytes;
-        assert_eq!(changes, TxnChanges { revision: model.revision, events, put_bytes });
+        assert_eq!(changes, TxnChanges { revision: model.revision, events, put_bytes, unread: Vec::new() });
     }
     Some(changes)
 }

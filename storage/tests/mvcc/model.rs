@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use daymark_storage::mvcc::{Event, EventKind, KeyRange, KeyValue, RangeOptions, RangeResult};
+use daymark_storage::mvcc::{ENTRY_BYTES, Event, EventKind, KeyRange, KeyValue, RangeOptions, RangeResult};
 
 /// One version: its revision, its position in the revision, and the pair, or none for a delete.
-type Version = (i64, i64, Option<KeyValue>);
+pub type Version = (i64, i64, Option<KeyValue>);
 
 #[derive(Clone)]
 pub struct Model {
@@ -78,6 +78,27 @@ impl Model {
             kvs.truncate(fits);
         }
         RangeResult { count, more: kvs.len() < matching, cut_by_bytes: kvs.len() < by_limit, kvs }
+    }
+
+    /// What etcd would store: the last put of each key up to the compact revision, and all changes from there on.
+    pub fn versions(&self) -> Vec<(Bytes, Version)> {
+        let mut kept = Vec::new();
+        for (key, versions) in &self.keys {
+            let compacted = versions.partition_point(|(main, ..)| *main < self.compact);
+            let is_replaced = versions.get(compacted).is_some_and(|(main, ..)| *main == self.compact);
+            let last = versions[..compacted].last().filter(|(.., kv)| kv.is_some() && !is_replaced);
+            kept.extend(last.into_iter().chain(&versions[compacted..]).map(|version| (key.clone(), version.clone())));
+        }
+        kept.sort_by_key(|(_, (main, sub, _))| (*main, *sub));
+        kept
+    }
+
+    /// What counts against the quota: the pairs at the compact revision, and all later changes.
+    pub fn counted_bytes(&self) -> u64 {
+        let at_compact = self.live(self.compact).into_iter().map(|(_, kv)| kv.key.len() + kv.value.len());
+        let later = self.versions().into_iter().filter(|(_, (main, ..))| *main > self.compact);
+        let later = later.map(|(key, (.., kv))| key.len() + kv.map_or(0, |kv| kv.value.len()));
+        at_compact.chain(later).map(|bytes| bytes as u64 + ENTRY_BYTES).sum()
     }
 
     /// The events from one revision to another, both included.

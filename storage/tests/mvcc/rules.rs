@@ -239,7 +239,11 @@ fn a_transaction_without_events_writes_the_same() {
         txn.put(b("d"), b("own again"), 0).unwrap();
         assert!(txn.changed());
         let mut gone = Vec::new();
-        assert_eq!(txn.delete_each(&KeyRange::all(), true, &mut |kv| gone.push((kv.key, kv.value))).unwrap(), 3);
+        let mut keep = |kv: daymark_storage::mvcc::KeyValue| {
+            gone.push((kv.key, kv.value));
+            true
+        };
+        assert_eq!(txn.delete_each(&KeyRange::all(), true, &mut keep).unwrap(), 3);
         assert_eq!(gone, [(b("b"), b("in the batch")), (b("c"), b("in the batch")), (b("d"), b("own again"))]);
         assert_eq!(txn.delete_each(&KeyRange::all(), true, &mut |kv| panic!("{kv:?} is there again")).unwrap(), 0);
         assert_eq!(
@@ -248,7 +252,7 @@ fn a_transaction_without_events_writes_the_same() {
         );
         txn.put(b("f"), b("own"), 0).unwrap();
         let point = KeyRange::point(b("f"));
-        assert_eq!(txn.delete_each(&point, true, &mut |kv| assert_eq!(kv.value, b("own"))).unwrap(), 1);
+        assert_eq!(txn.delete_range(&point).unwrap().iter().map(|kv| &kv.value).collect::<Vec<_>>(), [&b("own")]);
         let changes = txn.finish();
         commit(&mut writer, 2);
         (changes, keyspace.history(2, i64::MAX, None, true, usize::MAX).unwrap().events_by_revision)
@@ -373,7 +377,7 @@ fn the_log_does_not_go_back() {
 
 #[test]
 fn an_unknown_format_version_is_refused_and_named() {
-    for (bytes, named) in [(&3u32.to_le_bytes()[..], "format version is 3"), (b"?", "cannot be read")] {
+    for (bytes, named) in [(&4u32.to_le_bytes()[..], "format version is 4"), (b"?", "cannot be read")] {
         let backend = MemBackend::new();
         let mut batch = WriteBatch::default();
         batch.put(Family::Meta, b"mvcc/format", bytes);
@@ -523,12 +527,18 @@ fn large_records_count_as_many_steps() {
 /// A single key may have changed a million times since.
 #[test]
 fn a_read_that_is_no_longer_wanted_ends_on_its_way_back() {
-    let (_, keyspace, mut writer) = new();
+    let (backend, keyspace, mut writer) = new();
     let first = put(&mut writer, "k", "first");
     for _ in 0..1000 {
         put(&mut writer, "k", "v");
     }
     commit(&mut writer, 1);
+    // The history that an earlier version has written has no shortcuts.
+    let mut batch = WriteBatch::default();
+    (first..first + 1001).for_each(|at| {
+        batch.delete(Family::Meta, &layout::shortcut_key(b"k", daymark_storage::mvcc::Revision::first_of(at)))
+    });
+    backend.write(&mut batch).unwrap();
     let get = |answers: usize| {
         let asked = AtomicUsize::new(0);
         let is_wanted = Arc::new(move || asked.fetch_add(1, Ordering::Relaxed) < answers);

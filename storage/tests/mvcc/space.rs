@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, Direction, Family, RocksBackend, RocksOptions, Span};
-use daymark_storage::mvcc::{KeyRange, Keyspace, Writer};
+use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
+use daymark_storage::mvcc::{KeyRange, Keyspace, RangeOptions, Writer, hash};
 
 struct Store {
     _dir: tempfile::TempDir,
@@ -51,6 +52,36 @@ impl Store {
         self.backend.wait_for_compactions().unwrap();
     }
 
+    /// Puts values that do not compress.
+    fn put(&mut self, numbers: impl Iterator<Item = u64>, bytes: u64) {
+        for number in numbers {
+            let mut state = (self.index << 32 | number).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+            let mut next = |_| {
+                state ^= state << 13;
+                state ^= state >> 7;
+                state ^= state << 17;
+                state.to_le_bytes()
+            };
+            let value: Vec<u8> = (0..bytes / 8).flat_map(&mut next).collect();
+            let mut txn = self.writer.begin();
+            txn.put(format!("key{number:06}").into(), value.into(), 0).unwrap();
+            txn.finish();
+            if self.writer.batch_bytes() > 1 << 20 {
+                self.commit();
+            }
+        }
+        self.commit();
+    }
+
+    /// Runs the merges that the keyspace asks for, and returns their number.
+    fn collect(&self) -> usize {
+        let next = || self.keyspace.merges().next(0, u64::MAX, false).unwrap();
+        let merges =
+            std::iter::from_fn(next).take(100).map(|merge| self.keyspace.merges().run(&merge).unwrap()).count();
+        assert!(merges < 100, "merges do not end");
+        merges
+    }
+
     fn on_disk(&self) -> u64 {
         self.keyspace.size().unwrap().on_disk_bytes
     }
@@ -95,59 +126,67 @@ fn deleted_keys_leave_nothing_behind() {
     store.backend.drop_old_tombstones();
     assert_eq!(store.rows(Family::Current), 0);
 }
-
-/// An operator who sees that much of the files is not in use defragments the member.
+/// A tenth of the keys is never rewritten, so no file is garbage as a whole.
 #[test]
-fn files_are_in_use_as_long_as_there_are_keys() {
-    let mut store = Store::new();
-    for round in 0..30 {
-        store.round(round);
-        store.keyspace.flush().unwrap();
+fn space_returns_without_a_defragmentation() {
+    for (keys, bytes, is_separate) in [(400, 100_000, true), (400, 100_000, false), (10_000, 4000, true)] {
+        let mut store = Store::new();
+        if is_separate {
+            store.writer.raise_format(FORMAT_LARGE_VALUES);
+        }
+        store.put(0..keys, bytes);
+        for _ in 0..2 {
+            store.put((0..keys).filter(|number| number % 10 != 0), bytes);
+        }
+        store.compact();
+        store.collect();
+        assert!(store.on_disk() < 40_000_000 * 3 / 2, "{} after rewrites of {bytes} bytes", store.on_disk());
+        let mut txn = store.writer.begin();
+        (0..keys)
+            .filter(|number| number % 10 != 0)
+            .for_each(|number| drop(txn.delete(format!("key{number:06}").as_bytes()).unwrap()));
+        txn.finish();
+        store.compact();
+        store.collect();
+        assert!(store.on_disk() < 4_000_000 + (10 << 20), "{} after deletes of {bytes} bytes", store.on_disk());
+        hash::verify(&store.keyspace, 0).unwrap();
     }
-    while store.keyspace.maintain_key_counts(usize::MAX).unwrap() {}
-    let in_use = |store: &Store| {
-        let size = store.keyspace.size().unwrap();
-        (store.keyspace.in_use_bytes(&size), size)
-    };
-    let (bytes, size) = in_use(&store);
-    assert!(bytes >= size.on_disk_bytes - size.newest_bytes + (400 << 10), "{bytes} of {size:?}");
-    let mut txn = store.writer.begin();
-    txn.delete_range(&KeyRange::all()).unwrap();
-    txn.finish();
-    store.commit();
-    store.keyspace.flush().unwrap();
-    let (bytes, size) = in_use(&store);
-    assert_eq!(bytes, size.on_disk_bytes - size.newest_bytes, "only history: {size:?}");
 }
 
-/// Otherwise each transaction with such a range would delay all writes while it passes the tombstones.
 #[test]
-fn runs_of_tombstones_are_dropped_without_a_reclaim() {
-    const KEYS: usize = 20_000;
+fn dead_values_are_found_again_after_a_restart() {
     let mut store = Store::new();
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    (0..2).for_each(|_| store.put(0..200, 100_000));
+    store.compact();
+    let Store { _dir, backend, keyspace, writer, index } = store;
+    drop((backend, keyspace, writer));
+    let backend = RocksBackend::open(RocksOptions::new(_dir.path())).unwrap();
+    let (keyspace, writer) = Keyspace::open(backend.clone()).unwrap();
+    let store = Store { _dir, backend, keyspace, writer, index };
+    store.keyspace.drop_history().unwrap();
+    store.keyspace.reclaim().unwrap();
+    assert_eq!((store.rows(Family::Large), store.backend.dead_values().within(Span::ALL).len()), (200, 0));
+}
+
+/// Live keys lie between the deleted ones, so scans cannot skip them.
+#[test]
+fn tombstones_are_merged_once_scans_have_wasted_enough() {
+    let mut store = Store::new();
+    store.put(0..5000, 8);
     let mut txn = store.writer.begin();
-    for number in 0..KEYS {
-        txn.put(format!("gone/{number:05}").into(), "value".into(), 0).unwrap();
-    }
-    txn.put("kept".into(), "value".into(), 0).unwrap();
+    (0..5000)
+        .filter(|number| number % 50 != 0)
+        .for_each(|number| drop(txn.delete(format!("key{number:06}").as_bytes()).unwrap()));
     txn.finish();
     store.commit();
-    let delete = |store: &mut Store| {
-        let mut txn = store.writer.begin();
-        let deleted = txn.delete_range(&KeyRange::prefix(b"gone/")).unwrap().len();
-        txn.finish();
-        deleted
-    };
-    assert_eq!(delete(&mut store), KEYS);
-    store.commit();
-    assert_eq!(delete(&mut store), 0);
-    assert!(!store.keyspace.has_tombstones_to_merge(), "somebody may still ask for what was there");
+    let scan =
+        |store: &Store| store.keyspace.read(0).unwrap().range(&KeyRange::all(), &RangeOptions::default()).unwrap();
+    (0..20).for_each(|_| assert_eq!(scan(&store).count, 100));
+    assert_eq!(store.collect(), 0, "somebody may still ask for what was there");
     store.compact();
-    assert_eq!((store.rows(Family::Current), store.keyspace.has_tombstones_to_merge()), (KEYS + 1, false));
-    assert_eq!(delete(&mut store), 0);
-    assert!(store.keyspace.has_tombstones_to_merge());
-    store.keyspace.merge_tombstones().unwrap();
-    assert_eq!(store.rows(Family::Current), 1);
-    assert_eq!(delete(&mut store), 0);
-    assert!(!store.keyspace.has_tombstones_to_merge(), "nothing is left to do");
+    scan(&store);
+    assert_eq!((store.collect(), store.rows(Family::Current)), (0, 5000), "one scan is not worth a merge");
+    (0..20).for_each(|_| assert_eq!(scan(&store).count, 100));
+    assert_eq!((store.collect(), store.rows(Family::Current)), (1, 100));
 }

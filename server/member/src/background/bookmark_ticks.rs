@@ -2,7 +2,8 @@
 //! position from which a client resumes a watch. The cluster stores the events that follow this position.
 //!
 //! A bookmark measures in seconds how far its client lags. A member must not read a clock while it applies a
-//! command, so a tick carries the leader's time. A tick also deletes stored events that no bookmark needs any more.
+//! command, so a tick carries the leader's time. A tick also deletes stored events that no bookmark needs any more,
+//! and sets the quota that bounds all stored events together.
 //!
 //! Only the leader proposes ticks, and only if a tick would change something. So idle bookmarks add nothing to the log.
 
@@ -14,6 +15,7 @@ use daymark_core::machine;
 use daymark_raft::Handle;
 use daymark_state::apply::state::bookmarks::rows::{self, Listing};
 use daymark_state::published::Published;
+use daymark_storage::mvcc::layout::FORMAT_BOOKMARK_BOUND;
 
 use crate::pool::Pool;
 use crate::propose::Proposer;
@@ -24,9 +26,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const TRIM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Proposes ticks whenever this member leads and one is due. Returns only if the stored bookmarks cannot be read.
-pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &Proposer) -> Error {
+/// `quota_bytes` is this member's quota, or negative if it has none.
+pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &Proposer, quota_bytes: i64) -> Error {
     // What the rows said at this applied index: when a tick is due, and whether old events are left.
     let (mut read_at, mut due, mut has_garbage) = (None, None, false);
+    // The quota for the next tick; 0 if it need not or cannot be set.
+    let mut new_quota = 0;
     loop {
         published.activity.pause(if has_garbage { TRIM_INTERVAL } else { INTERVAL }).await;
         if !raft.status().is_leader {
@@ -35,17 +40,23 @@ pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &P
         }
         let applied = Some(published.applied_index());
         if read_at != applied {
-            (due, has_garbage) = match listing(published, pool).await {
-                Ok(listing) => listing.map_or((None, false), |listing| (listing.tick_due(), listing.has_garbage())),
+            (due, has_garbage, new_quota) = match listing(published, pool).await {
+                Ok(None) => (None, false, 0),
+                Ok(Some(listing)) => {
+                    let is_new =
+                        listing.quota_bytes != quota_bytes && published.keyspace.format() >= FORMAT_BOOKMARK_BOUND;
+                    (listing.tick_due(), listing.has_garbage(), if is_new { quota_bytes } else { 0 })
+                }
                 Err(error @ Error::Internal(_)) => return error,
                 Err(_) => continue,
             };
             read_at = applied;
         }
         let unix_secs = machine::unix_secs() as i64;
-        if has_garbage || due.is_some_and(|due| due <= unix_secs) {
+        if has_garbage || new_quota != 0 || due.is_some_and(|due| due <= unix_secs) {
             // After a failure the tick stays due.
-            has_garbage &= proposer.propose_own(Kind::BookmarkTick, &BookmarkTick { unix_secs }).await.is_ok();
+            let tick = BookmarkTick { unix_secs, quota_bytes: new_quota };
+            has_garbage &= proposer.propose_own(Kind::BookmarkTick, &tick).await.is_ok();
             read_at = None;
         }
     }

@@ -18,8 +18,7 @@ use daymark_storage::{Result, StorageError};
 pub const VOLUME_BYTES_MIN: u64 = 160 << 20;
 
 /// What an operator can do about a nearly full disk.
-const REMEDY: &str =
-    "free space on its volume, or make that larger; a compaction of old revisions frees some, deletes do not";
+const REMEDY: &str = "free space on its volume, or make that larger; or delete keys, and then compact the history";
 
 /// The member stops after its directory was missing at this many checks in a row: five seconds.
 const MISSING_CHECKS_MAX: u32 = 50;
@@ -107,7 +106,8 @@ impl DiskSpaceWatch {
     /// Measures the free space of each directory once, and stores the worst rating in `published`. Fails only if a
     /// directory has been missing for several seconds.
     pub fn step(&mut self) -> Result<()> {
-        let mut worst = if (self.log_has_space)() { DiskSpace::Ok } else { DiskSpace::Exhausted };
+        let has_space = (self.log_has_space)() && !self.published.keyspace.backend().is_waiting_for_space();
+        let mut worst = if has_space { DiskSpace::Ok } else { DiskSpace::Exhausted };
         let mut at = None;
         let count = self.directories.len();
         for (place, directory) in self.directories.iter_mut().enumerate() {

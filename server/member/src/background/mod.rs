@@ -9,13 +9,14 @@ pub mod compactor;
 pub mod corruption;
 pub mod disk_space;
 pub mod expiry;
+pub mod formats;
 pub mod full_leader;
 pub mod key_counts;
 mod lease_times;
 pub mod lessor;
+pub mod merges;
 pub mod peer_monitor;
 pub mod timer;
-pub mod tombstones;
 pub mod upkeep;
 
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //!
 //! - Flush RocksDB's memtables if a restart would have to replay too much of the Raft log.
 //! - Release the log: let Raft delete the entries whose effects are durable in RocksDB.
-//! - Delete the history below the compact revision, and let RocksDB compact files that have many tombstones.
+//! - Delete the history below the compact revision, and let RocksDB compact files that have much garbage.
 //! - Close the files of an old state after a snapshot from the leader has replaced it.
 //! - Measure the size of the state.
 //!
@@ -20,7 +20,7 @@ use daymark_state::published::members::MemberList;
 use daymark_state::published::{DiskSpace, Published};
 use daymark_storage::{LogId, Result, StorageError};
 
-use super::tombstones::TombstoneMerger;
+use super::merges::Merger;
 
 /// The backend is flushed when more than this many bytes of the log are applied but not durable in the backend. This
 /// bounds the replay after a crash.
@@ -45,15 +45,15 @@ pub struct Upkeep {
     replay: DurabilityLag,
     release: LogRelease,
     members: MembersOnDisk,
-    tombstones: TombstoneMerger,
+    merger: Merger,
 }
 
 impl Upkeep {
     /// Prepares to maintain the log of `raft` and the keyspace in `published`, which the member's threads share.
     /// `members` is the member list as it is stored on the disk at startup.
     pub fn new(published: Arc<Published>, raft: Handle, members: Arc<MemberList>) -> Self {
-        let (members, tombstones) = (MembersOnDisk::new(members), TombstoneMerger::new(published.clone()));
-        Self { published, raft, replay: DurabilityLag::default(), release: LogRelease::default(), members, tombstones }
+        let (members, merger) = (MembersOnDisk::new(members), Merger::new(published.clone()));
+        Self { published, raft, replay: DurabilityLag::default(), release: LogRelease::default(), members, merger }
     }
 
     /// Runs each job that is due, once. Fails on a storage error, but a disk that is too full for a flush is no error.
@@ -85,10 +85,9 @@ impl Upkeep {
         if keyspace.has_history_to_drop() {
             if_flush_fits(&self.published, || keyspace.drop_history())?;
         }
-        self.tombstones.step();
+        self.merger.step()?;
         keyspace.close_replaced();
-        self.published.size.measure(&keyspace)?;
-        self.published.size.measure_wanted_uncompressed(&keyspace)
+        self.published.size.measure(&keyspace)
     }
 }
 
@@ -114,7 +113,7 @@ const LOG_KEPT_BYTES_LOW: u64 = 2 * REPLAY_BYTES_MAX;
 fn log_retention(published: &Published) -> (u64, u64) {
     let volume_bytes = published.log_volume_bytes();
     let above_reserve_bytes = published.log_free_bytes().saturating_sub(limits::disk_reserves(volume_bytes).0);
-    let state_bytes = published.size.bytes(&published.keyspace);
+    let state_bytes = published.size.file_bytes(&published.keyspace);
     let (for_peers, for_snapshots) = log_kept_bytes(published.disk_space(), state_bytes, above_reserve_bytes);
     (for_peers.min(volume_bytes / LOG_KEPT_VOLUME_SHARE), for_snapshots)
 }

@@ -35,6 +35,7 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::access::Access;
 use crate::background::bookmark_ticks;
+use crate::background::formats::Formats;
 use crate::background::lessor::Lessor;
 use crate::config::requests::Settings;
 use crate::pool::Pool;
@@ -496,7 +497,16 @@ impl Frontend {
     /// position from which a client resumes a watch. Bookmarks use the proposed time to measure how far their clients
     /// lag. Only one net thread runs this task.
     pub async fn run_bookmark_ticks(&self) {
-        let error = bookmark_ticks::run(&self.shared.published, &self.shared.raft, &self.pool, &self.proposer).await;
+        let Shared { published, raft, settings, .. } = &*self.shared;
+        let error = bookmark_ticks::run(published, raft, &self.pool, &self.proposer, settings.quota_bytes).await;
+        (self.shared.on_fatal)(&error.to_string());
+    }
+
+    /// Raises the format of the data while this member leads, once all members know the new one. Only one net thread
+    /// runs this task.
+    pub async fn run_formats(&self) {
+        let (Shared { published, raft, settings, .. }, Self { reader, pool, proposer, .. }) = (&*self.shared, self);
+        let error = Formats { published, raft, reader, pool, proposer, election: settings.election }.run().await;
         (self.shared.on_fatal)(&error.to_string());
     }
 

@@ -68,9 +68,11 @@ impl Quota {
     /// Whether the data stays below the quota if it grows by `added_bytes`. Always true if the quota is disabled. Costs
     /// a few atomic loads. The front end calls this before a write, and again with 0 bytes after the write.
     pub fn fits(&self, added_bytes: u64) -> bool {
-        let quota = self.settings.quota_bytes;
-        u64::try_from(quota)
-            .map_or(true, |quota| self.published.size.bytes(&self.published.keyspace) + added_bytes < quota)
+        let Published { size, keyspace, .. } = &*self.published;
+        let Ok(quota) = u64::try_from(self.settings.quota_bytes) else { return true };
+        // Earlier versions counted compressed files. A store that has fitted only thanks to that goes on fitting.
+        size.data_bytes() + added_bytes < quota
+            || (keyspace.usage().was_undercounted && size.file_bytes(keyspace) + added_bytes < quota)
     }
 
     /// Raises the alarm when applied writes take the data beyond this member's quota. This includes writes that other
@@ -112,11 +114,7 @@ impl Quota {
             return;
         }
         let quota_bytes = self.settings.quota_bytes;
-        tracing::warn!(
-            quota_bytes,
-            size = self.published.size.bytes(&self.published.keyspace),
-            "the data has reached its quota"
-        );
+        tracing::warn!(quota_bytes, size = self.published.size.data_bytes(), "the data has reached its quota");
         let action = AlarmAction::Activate as i32;
         let request = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
         match self.proposer.propose_own(Kind::Alarm, &request).await {

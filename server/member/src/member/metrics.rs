@@ -142,8 +142,12 @@ fn data(published: &Published, out: &mut Exposition) {
     if let Some(keys) = keyspace.key_count() {
         out.gauge("etcd_debugging_mvcc_keys_total", "keys", keys);
     }
-    out.gauge("etcd_mvcc_db_total_size_in_bytes", "size on disk", published.size.bytes(keyspace));
-    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "size in use", published.size.bytes_in_use(keyspace));
+    let data_bytes = published.size.data_bytes();
+    out.gauge("etcd_mvcc_db_total_size_in_bytes", "size that counts against the quota", data_bytes);
+    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "size in use", data_bytes);
+    out.gauge("daymark_history_bytes", "size that a compaction would free", keyspace.usage().history_bytes);
+    out.gauge("daymark_state_files_bytes", "size of the database's files", published.size.file_bytes(keyspace));
+    out.gauge("daymark_format_version", "format of the keyspace", u64::from(keyspace.format()));
     let durations = &published.durations;
     out.histogram("etcd_mvcc_hash_duration_seconds", "duration of hashing all data", &durations.hash.lock().sample());
     let sample = durations.hash_rev.lock().sample();

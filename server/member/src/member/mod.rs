@@ -243,7 +243,7 @@ impl Member {
         let disk_space = repeat("disk-space", DISK_SPACE_INTERVAL, Box::new(move || disk_space.step()))?;
         // The size of the data must be known, too. The upkeep also measures it, but its first step may take long,
         // because of work that the last run has left.
-        published.size.begin(&storage.keyspace)?;
+        published.size.measure(&storage.keyspace)?;
         let mut upkeep = Upkeep::new(published.clone(), raft.clone(), members_on_disk);
         let upkeep = repeat("upkeep", limits::UPKEEP_INTERVAL, Box::new(move || upkeep.step()))?;
         let mut key_counts = KeyCountKeeper::new(published.clone());
@@ -308,6 +308,7 @@ impl Member {
     /// flushed, so that the next start has nothing to replay.
     pub fn stop(self) {
         tracing::info!("closing etcd server");
+        self.keyspace.backend().stop_waiting();
         hand_over(&self.raft);
         let mut fine = self.net.stop();
         self.timers.into_iter().for_each(timer::Running::stop);
@@ -327,6 +328,7 @@ impl Member {
         if let Err(error) = self.keyspace.flush() {
             tracing::error!(%error, "the state is not flushed; the next start replays the log");
         }
+        self.keyspace.merges().stop();
         // The data directory must still be locked.
         self.keyspace.close_replaced();
         if !fine {

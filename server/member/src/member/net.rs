@@ -218,7 +218,7 @@ async fn join_and_maintain(
 ) {
     // The receiver is gone only if the start was given up.
     let _ = joined.send(join_cluster(&frontend, &attributes).await);
-    tokio::join!(frontend.run_lessor(), frontend.run_bookmark_ticks(), frontend.follow_quota());
+    tokio::join!(frontend.run_lessor(), frontend.run_bookmark_ticks(), frontend.follow_quota(), frontend.run_formats());
 }
 
 /// Stops a member that has applied its own removal, after its clients have had time to receive the answer.

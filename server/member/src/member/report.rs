@@ -42,7 +42,7 @@ impl Reporter {
             "revision": keyspace.current_revision().to_string(),
             "compactRevision": keyspace.compact_revision().to_string(),
             "keys": keyspace.key_count(),
-            "dataBytes": published.size.bytes(keyspace),
+            "dataBytes": published.size.data_bytes(),
             "quotaBytes": self.shared.settings.quota_bytes,
             // Not every file system reports its free space.
             "freeBytes": Some(published.free_bytes()).filter(|bytes| *bytes < u64::MAX),

@@ -2,7 +2,7 @@
 //! [`Deletes`] before they propose such a write. If the reservation fails, they refuse the write.
 //!
 //! This file calls every such write a delete, and calls a proposed request a command. A delete needs disk space,
-//! because the history keeps the old values. It also needs memory, because a command becomes one write batch of the
+//! because the history keeps a copy of the old values, unless they are large. It also needs memory, because a command becomes one write batch of the
 //! database. Both must be checked before the proposal, because every member has to apply a committed command. If the
 //! command crashed a member, the member would find the same command in its log after each restart.
 //!
@@ -230,7 +230,8 @@ impl Deletes {
     /// The bytes of this many keys of average size.
     fn usual_bytes(&self, keys: i64) -> u64 {
         let all = self.published.keyspace.key_count().unwrap_or(0).max(1);
-        let each = self.published.size.bytes(&self.published.keyspace) / all;
+        let usage = self.published.keyspace.usage();
+        let each = (usage.live_bytes - usage.separate_bytes) / all;
         keys.unsigned_abs().min(all).saturating_mul(each)
     }
 
@@ -244,11 +245,7 @@ impl Deletes {
         let copies = self.published.journals.load().overlap().with_prev_kv;
         let fits = |keys: &usize| capacity.check(self.size_at_most(*keys as u64, copies, copies)).is_ok();
         let halves = std::iter::successors(Some(COMMAND_BATCH_COUNT_MAX), |keys| Some(keys / 2));
-        let keys = halves.take_while(|keys| *keys > 0).find(fits).unwrap_or(1);
-        if keys < COMMAND_BATCH_COUNT_MAX {
-            self.published.size.want_uncompressed();
-        }
-        keys
+        halves.take_while(|keys| *keys > 0).find(fits).unwrap_or(1)
     }
 
     /// Reserves an upper bound for deleting the keys of the leases `ids`. Returns `None` if the bound does not fit, or
@@ -284,7 +281,6 @@ impl Deletes {
         let mut totals = self.reserved.totals.lock();
         let estimated = totals.estimated.plus(size);
         if self.capacity().check(totals.measured.plus(estimated)).is_err() {
-            self.published.size.want_uncompressed();
             return None;
         }
         totals.estimated = estimated;
@@ -298,8 +294,10 @@ impl Deletes {
     fn size_at_most(&self, keys: u64, rows: u64, copies: u64) -> DeleteSize {
         let keyspace = &self.published.keyspace;
         let largest = keyspace.largest_record_bytes().max(self.settings.max_request_bytes as u64);
-        let everything = self.published.size.uncompressed_bytes(keyspace);
-        let bytes = keys.saturating_mul(largest).min(everything).saturating_mul(1 + copies);
+        let (usage, of_keys) = (keyspace.usage(), keys.saturating_mul(largest));
+        // History gets no copy of a separate value, but a journal does.
+        let in_history = of_keys.min(usage.live_bytes - usage.separate_bytes);
+        let bytes = in_history.saturating_add(of_keys.min(usage.live_bytes).saturating_mul(copies));
         DeleteSize { keys, journal_rows: keys.saturating_mul(rows), bytes }
     }
 
@@ -433,9 +431,10 @@ impl<'a> SizeMeter<'a> {
         Self { journals, capacity, caller, size: DeleteSize::default(), copied_bytes: BTreeMap::new() }
     }
 
-    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let pair_bytes = (key.len() + value.len()) as u64;
-        let mut size = self.size.plus(DeleteSize { keys: 1, journal_rows: 0, bytes: pair_bytes });
+    /// `inline_len` is 0 for a value that is stored separately, and otherwise equals `value_len`.
+    fn add(&mut self, key: &[u8], inline_len: usize, value_len: usize) -> Result<(), Error> {
+        let pair_bytes = (key.len() + value_len) as u64;
+        let mut size = self.size.plus(DeleteSize { keys: 1, journal_rows: 0, bytes: (key.len() + inline_len) as u64 });
         for journal in self.journals.of_key(key) {
             let copied_bytes = self.copied_bytes.entry(journal.id).or_default();
             // Above this limit, the bookmarks of the journal become lost, and it gets no more rows.
@@ -453,8 +452,8 @@ impl<'a> SizeMeter<'a> {
     fn add_ranges(&mut self, now: &ReadTxn, ranges: &[KeyRange]) -> Result<Result<(), Error>, ReadError> {
         let mut verdict = Ok(());
         for range in ranges {
-            now.for_each(range, &mut |key, kv| {
-                verdict = self.add(key, kv.value);
+            now.for_each_head(range, &mut |key, kv| {
+                verdict = self.add(key, kv.value.len(), kv.value_len);
                 if verdict.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             if verdict.is_err() {
@@ -469,7 +468,7 @@ impl<'a> SizeMeter<'a> {
         self.copied_bytes.clear();
         let mut verdict = Ok(Ok(()));
         lease::visit_keys_of(keyspace, id, &mut |key| {
-            verdict = now.get(key).map(|kv| kv.map_or(Ok(()), |kv| self.add(key, &kv.value)));
+            verdict = self.add_ranges(now, &[KeyRange::point(key.to_vec())]);
             if matches!(verdict, Ok(Ok(()))) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         verdict
@@ -487,8 +486,8 @@ mod tests {
         let (_waits, caller) = CancelOnDrop::begin();
         let mut meter = SizeMeter::new(&journals, Capacity { disk_bytes: u64::MAX, memory_bytes: u64::MAX }, &caller);
         // With the key twice, each row has 1 MiB.
-        let value = vec![0; (1 << 20) - 2];
-        (0..200).for_each(|_| meter.add(b"k", &value).expect("it fits"));
+        let value_len = (1 << 20) - 2;
+        (0..200).for_each(|_| meter.add(b"k", value_len, value_len).expect("it fits"));
         assert_eq!(meter.size, DeleteSize { keys: 200, journal_rows: 65, bytes: ((200 + 65) << 20) - 200 });
     }
 }

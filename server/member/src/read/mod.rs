@@ -9,6 +9,7 @@
 //! read barrier -> view of the current revision -> scan on the net thread -> if too long, scan on the pool
 //! ```
 
+pub mod rehearsal;
 pub mod scan;
 
 use std::cell::RefCell;

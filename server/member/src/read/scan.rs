@@ -3,17 +3,13 @@
 //! The [`Reader`](super::Reader) first calls [`range`] or [`txn`] with [`Short`] bounds on the net thread. That thread
 //! serves the client's connection and many other connections. If the read exceeds the bounds, the reader repeats the
 //! read on a thread pool with [`Long`] bounds. The functions here neither check permissions nor wait for Raft's read
-//! index. [`rehearse`] measures the reads of a transaction that writes.
+//! index.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
-use bytes::Bytes;
-use daymark_core::budget::{Budget, Share};
+use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_state::query::{self, LongReads, Meter, View};
-use daymark_storage::mvcc::{IsWanted, KeyRange, KeyValue, Keyspace, RangeOptions, RangeResult, ReadError, ReadTxn};
+use daymark_state::query::{self, Meter};
+use daymark_storage::mvcc::{Keyspace, ReadTxn};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
@@ -21,11 +17,6 @@ use daymark_api::etcdserverpb::response_op::Response;
 
 use super::header;
 use crate::pool::CancelCheck;
-
-/// For `TXN_READ_STEPS_MAX`, this many bytes of pairs count as one more record, and each read counts as
-/// `TXN_READ_STEPS_EACH` records. These weights reflect the time that the work takes.
-pub const TXN_READ_BYTES_PER_STEP: usize = 512;
-pub const TXN_READ_STEPS_EACH: usize = 16;
 
 /// With more ranges than this, a transaction is not tried on the net thread: even an empty range
 /// may contain many tombstones.
@@ -161,105 +152,14 @@ fn ranges(ops: &[pb::RequestOp]) -> impl Iterator<Item = &pb::RangeRequest> {
     ops.iter().filter_map(|op| if let Some(Op::RequestRange(range)) = &op.request { Some(range) } else { None })
 }
 
-/// Tries out the long reads of a transaction that writes, before the transaction is proposed. The long reads are those
-/// that cover a key range or an earlier revision. Once the transaction is committed, every member must run these reads
-/// to their end while all other writes wait.
-///
-/// Fails with [`Error::ReadTooLong`] if the reads take more than `steps_max` steps. A step is roughly one record
-/// visited, see `TXN_READ_STEPS_MAX`. The results count against the memory budget `answers` and are
-/// discarded.
-pub fn rehearse(
-    keyspace: &Keyspace,
-    reads: &LongReads,
-    steps_max: usize,
-    answers: &Arc<Budget>,
-    caller: &CancelCheck,
-) -> Result<(), Error> {
-    let steps = Steps { taken: Arc::default(), max: steps_max };
-    let (is_waiting, asked) = (caller.is_waiting(), steps.clone());
-    let is_wanted: Arc<IsWanted> = Arc::new(move || is_waiting() && asked.take(ReadTxn::STEPS_PER_CHECK).is_ok());
-    let steps_each = TXN_READ_STEPS_EACH + reads.puts + reads.put_bytes / TXN_READ_BYTES_PER_STEP;
-    for compare in &reads.compares {
-        // Compares come before puts.
-        steps.take(TXN_READ_STEPS_EACH)?;
-        let Ok(view) = keyspace.read(0) else { continue };
-        let view = view.while_wanted(is_wanted.clone());
-        let mut view = Rehearsed { view, steps: &steps };
-        // As in apply, a compare stops at the first key for which it fails. But all compares are
-        // tried, because an earlier one may hold when the transaction is applied.
-        match query::all_hold(&mut view, std::slice::from_ref(compare)) {
-            Ok(_) | Err(ReadError::Compacted) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    for request in &reads.ranges {
-        steps.take(steps_each)?;
-        let view = match keyspace.read(request.revision) {
-            // The revision may exist when the transaction is applied, and the range may be as long then as it is now.
-            Err(ReadError::Future) => keyspace.read(0),
-            view => view,
-        };
-        // Apply will refuse a compacted revision.
-        let Ok(view) = view else { continue };
-        let view = view.while_wanted(is_wanted.clone());
-        let mut meter = Long { caller, share: answers.share(), bytes: 0, bytes_max: limits::TXN_ANSWER_BYTES_MAX };
-        match query::range_in_pieces(&mut Rehearsed { view, steps: &steps }, request, &mut meter) {
-            // Apply will refuse these, too.
-            Ok(_) | Err(Error::Compacted | Error::ResponseTooLarge(..)) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// The steps of all reads of a transaction.
-#[derive(Clone)]
-struct Steps {
-    taken: Arc<AtomicUsize>,
-    max: usize,
-}
-
-impl Steps {
-    fn take(&self, steps: usize) -> Result<(), ReadError> {
-        let taken = self.taken.fetch_add(steps, Ordering::Relaxed) + steps;
-        if taken > self.max { Err(ReadError::TooLong) } else { Ok(()) }
-    }
-}
-
-/// A view that counts additional steps for what is read. The view itself counts none for the first
-/// records of each read, and few for large ones.
-struct Rehearsed<'a> {
-    view: ReadTxn,
-    steps: &'a Steps,
-}
-
-impl View for Rehearsed<'_> {
-    fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>, ReadError> {
-        self.view.get(key)
-    }
-
-    fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError> {
-        // Apply reads the values even if only keys are requested.
-        let mut piece = self.view.range(range, &RangeOptions { keys_only: false, ..*options })?;
-        let bytes: usize = piece.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        let first = piece.kvs.len().min(ReadTxn::STEPS_PER_CHECK);
-        self.steps.take(first + bytes / TXN_READ_BYTES_PER_STEP)?;
-        if options.keys_only {
-            piece.kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-        }
-        Ok(piece)
-    }
-
-    fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {
-        self.steps.take(ReadTxn::STEPS_PER_CHECK)?;
-        self.view.count(range)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use daymark_core::budget::Budget;
     use daymark_storage::LogId;
     use daymark_storage::backend::MemBackend;
+    use daymark_storage::mvcc::ReadError;
     use prost::Message;
 
     use super::*;

@@ -18,13 +18,11 @@ use daymark_raft::Handle;
 use daymark_state::apply::state::bookmarks::{live, rows};
 use daymark_state::auth::authorize;
 use daymark_state::published::Published;
-use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
-use futures_util::future::join_all;
-use tokio::time::Instant;
+use daymark_storage::mvcc::layout::FORMAT_BOOKMARKS;
 
 use crate::background::bookmark_ticks::listing;
+use crate::background::formats;
 use crate::config::requests::Settings;
-use crate::peers::{PeerReply, PeerRequest, ask_member};
 use crate::pool::Pool;
 use crate::propose::Proposer;
 use crate::read::Reader;
@@ -101,13 +99,8 @@ impl Bookmarks {
     /// Checks that all members support bookmarks. Call it after a read barrier, so that the member list is current.
     async fn check_members(&self) -> Result<(), Error> {
         let Self { published, raft, settings, .. } = self;
-        let deadline = Instant::now() + 2 * settings.election;
-        let members = published.members.load_full();
-        let others = members.members.iter().filter(|member| member.id != published.member_id);
-        let answers = join_all(others.map(|member| ask_member(raft, member.id, &PeerRequest::Format, deadline))).await;
-        let knows =
-            |answer| matches!(answer, Ok(PeerReply::Format(version)) if version >= u64::from(FORMAT_VERSION_MAX));
-        if answers.into_iter().all(knows) { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
+        let is_known = formats::is_known_to_all(published, raft, settings.election, FORMAT_BOOKMARKS).await;
+        if is_known { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
     }
 
     /// Returns the bookmark that the request names. If the request has no name, returns all bookmarks that the caller

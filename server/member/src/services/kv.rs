@@ -4,8 +4,8 @@
 //! Reads are answered from this member's data, see [`crate::read`]. Writes are proposed to Raft and answered once they
 //! are applied. Every member must apply a committed write, whatever the cost. So the service makes two checks before it
 //! proposes a write. First, the ranges and compares in a writing transaction must be quick to read, because all other
-//! writes wait for them. Second, a large delete must fit into memory and on the disk. Applying a delete copies all
-//! deleted values into the stored history of old revisions, in one RocksDB write batch.
+//! writes wait for them. Second, a large delete must fit into memory and on the disk. Applying a delete copies the
+//! small deleted values into the stored history of old revisions, in one RocksDB write batch.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Reply, Request};
 use daymark_state::published::Published;
-use daymark_state::query::{self, LongReads};
+use daymark_state::query;
 use daymark_storage::StorageError;
 
 use crate::access::Access;
@@ -26,12 +26,12 @@ use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
 use crate::propose::Proposer;
 use crate::propose::deletes::Deletes;
-use crate::read::{Reader, scan};
+use crate::read::{Reader, rehearsal};
 
-/// Records that the ranges and historical reads of a writing transaction may visit, which takes a quarter of a second.
+/// Records that the ranges and historical reads of a writing transaction may visit, which takes about a second.
 /// The member counts these records before it proposes the transaction, because all other writes wait while apply runs
 /// the transaction.
-pub const TXN_READ_STEPS_MAX: usize = 1 << 20;
+pub const TXN_READ_STEPS_MAX: usize = 1 << 22;
 
 /// The KV service. Each net thread (a thread that serves client connections) has its own instance.
 ///
@@ -71,11 +71,10 @@ impl Kv {
     /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
     /// applied the write. Panics for any other request.
     pub async fn write(&self, identity: Option<Identity>, request: Request) -> Result<Reply, Error> {
-        if let Request::Txn(txn) = &request {
-            let reads = LongReads::of(txn);
-            if !reads.is_empty() {
-                Box::pin(self.check_reads(reads)).await?;
-            }
+        if let Request::Txn(txn) = &request
+            && rehearsal::has_long_reads(txn)
+        {
+            Box::pin(self.check_reads(txn)).await?;
         }
         let keys = query::written_keys(&request);
         let reserved = self.deletes.reserve_for(&request, keys).await?.map(|reservation| Box::new(reservation) as _);
@@ -92,16 +91,16 @@ impl Kv {
     /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,
     /// while all other writes wait. So they are tried here first: on the net thread if they are short, as most are,
     /// otherwise on the pool.
-    async fn check_reads(&self, reads: LongReads) -> Result<(), Error> {
+    async fn check_reads(&self, txn: &pb::TxnRequest) -> Result<(), Error> {
         let (_waits, caller) = CancelOnDrop::begin();
         let steps_max = limits::RANGE_INLINE_STEPS_MAX;
         // Short reads do not count against the memory for answers, because all of that may be in use.
-        if scan::rehearse(self.reader.keyspace(), &reads, steps_max, &Arc::default(), &caller).is_ok() {
+        if rehearsal::rehearse(self.reader.keyspace(), txn, steps_max, false, &Arc::default(), &caller).is_ok() {
             return Ok(());
         }
         let (keyspace, answers) = (self.published.keyspace.clone(), self.answers.clone());
-        let steps_max = TXN_READ_STEPS_MAX;
-        self.pool.run(move |caller| scan::rehearse(&keyspace, &reads, steps_max, &answers, caller)).await
+        let (txn, steps_max) = (txn.clone(), TXN_READ_STEPS_MAX);
+        self.pool.run(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, &answers, caller)).await
     }
 
     /// Replicates a compaction. If the request sets `physical`, this method also waits until the compacted history is

@@ -52,11 +52,14 @@ impl Maintenance {
         }
         errors.extend(published.alarms.load().iter().map(alarm_text));
         errors.extend(disk_space::trouble(published));
+        // Tools compare the size with the quota, and defragment if it is far above the size in use. Garbage neither counts
+        // against the quota nor needs a defragmentation, so both are the size of the data.
+        let db_size = published.size.data_bytes() as i64;
         pb::StatusResponse {
             header: header(published.keyspace.current_revision()),
             version: ETCD_VERSION.into(),
-            db_size: published.size.bytes(&published.keyspace) as i64,
-            db_size_in_use: published.size.bytes_in_use(&published.keyspace) as i64,
+            db_size,
+            db_size_in_use: db_size,
             leader: raft.leader.unwrap_or(0),
             raft_index: raft.committed_index.unwrap_or(0),
             raft_term: raft.term,
@@ -81,14 +84,14 @@ impl Maintenance {
     }
 
     /// Rewrites RocksDB's files to free the space of compacted and overwritten data. Unlike in etcd, this blocks no
-    /// requests. The space is also freed automatically, but later than an operator may want. As in etcd, the response
+    /// requests. Most of that space is freed automatically, too. As in etcd, the response
     /// has no header.
     pub async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
         let published = self.published.clone();
         let begun = Instant::now();
         tracing::info!("starting defragment");
         let work = move || {
-            if !published.has_space_to_merge() {
+            if !published.has_space_to_merge()? {
                 return Err(Error::NoSpaceToMerge);
             }
             published.size.sample(&published.keyspace);

@@ -7,6 +7,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -21,13 +22,18 @@ use daymark_storage::disk::Disk;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use smallvec::smallvec;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::maintenance::Maintenance;
 use crate::pool::long_work::aside;
 
-/// `Snapshot` calls that are served at the same time, such as a scheduled backup and a manual one. Others wait.
-pub const SNAPSHOTS_MAX: usize = 2;
+/// `Snapshot` calls that are served at the same time, such as scheduled backups and a manual one. Others wait.
+pub const SNAPSHOTS_MAX: usize = 4;
+/// A call gives way to one that waits if its client has read nothing for this long.
+const STALLED_MAX: Duration = Duration::from_secs(5);
+/// Until the file begins, the client gets a message without data at this interval. So it can tell a long preparation
+/// from a member that hangs, and no proxy closes the stream as idle.
+const PREPARING_INTERVAL: Duration = Duration::from_secs(2);
 /// A `Snapshot` call fails once the free disk space has been below the reserve for this time.
 pub const SNAPSHOT_LOW_SPACE_MAX: Duration = Duration::from_secs(60);
 /// How often the disk space is checked within `SNAPSHOT_LOW_SPACE_MAX`.
@@ -49,13 +55,35 @@ pub struct Snapshots {
     /// A running snapshot is aborted if disk space stays low for this long.
     pub low_space_max: Duration,
     turns: Semaphore,
+    /// The number of calls that wait for a turn.
+    waiting: AtomicUsize,
 }
 
 impl Snapshots {
     /// Creates the settings. Temporary files go into `dir`, and must leave `free_bytes_min` bytes free on that volume.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, free_bytes_min: u64) -> Self {
         let turns = Semaphore::new(SNAPSHOTS_MAX);
-        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, turns }
+        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, turns, waiting: AtomicUsize::new(0) }
+    }
+
+    async fn turn(&self) -> Result<SemaphorePermit<'_>, Error> {
+        struct Waiting<'a>(&'a AtomicUsize);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.waiting);
+        self.turns.acquire().await.map_err(|_| Error::Stopped)
+    }
+
+    /// Completes once the caller has waited for [`STALLED_MAX`], and another call waits for its turn.
+    async fn is_in_the_way(&self) {
+        tokio::time::sleep(STALLED_MAX).await;
+        while self.waiting.load(Ordering::Relaxed) == 0 {
+            tokio::time::sleep(STALLED_MAX / 10).await;
+        }
     }
 }
 
@@ -63,13 +91,17 @@ impl Maintenance {
     /// Pushes a snapshot into `sink`. First waits if too many snapshots are running. Fails with
     /// [`Error::NoSpaceForSnapshot`] if the disk is too full.
     pub async fn snapshot(&self, sink: &Sink) -> Result<(), Error> {
-        // Held to the end of the stream, because a snapshot keeps history and may use disk space until then.
-        let _turn = self.snapshots.turns.acquire().await.map_err(|_| Error::Stopped)?;
-        let begun = Instant::now();
-        let (pieces, made) = mpsc::channel(1);
+        let (begun, (pieces, made)) = (Instant::now(), mpsc::channel(1));
         let maker = SnapshotMaker { published: self.published.clone(), place: self.snapshots.clone(), pieces };
-        let preparing = move || maker.prepare().map(|exported| (maker, exported));
-        let (maker, exported) = self.exports.run(preparing).await?;
+        let preparing = async {
+            // Held to the end of the stream, because a snapshot keeps history and may use disk space until then.
+            let turn = self.snapshots.turn().await?;
+            self.exports.run(move || maker.prepare().map(|exported| (maker, exported))).await.map(|made| (turn, made))
+        };
+        let (_turn, (maker, exported)) = tokio::select! {
+            prepared = preparing => prepared?,
+            () = self.report_preparing(sink) => return Ok(()),
+        };
         let (total_bytes, revision) = (exported.byte_len(), exported.revision());
         tracing::info!(
             total_bytes,
@@ -82,7 +114,7 @@ impl Maintenance {
         // If this ends, the other thread ends, too, because nobody takes its pieces.
         let sending = async {
             tokio::select! {
-                is_sent = send(made, total_bytes, sink) => Ok(is_sent),
+                is_sent = send(made, total_bytes, sink, &self.snapshots) => Ok(is_sent),
                 () = self.disk_space_stays_low() => Err(Error::NoSpaceForSnapshot),
             }
         };
@@ -95,6 +127,15 @@ impl Maintenance {
         self.published.durations.snapshot.lock().observe_duration(took);
         tracing::info!(total_bytes, took_ms = took.as_millis() as u64, "sent database snapshot");
         Ok(())
+    }
+
+    /// Sends messages without data, and completes when the client has gone. They have an estimate of the remaining bytes,
+    /// because a client may take 0 for the end.
+    async fn report_preparing(&self, sink: &Sink) {
+        while !sink.is_closed() {
+            tokio::time::sleep(PREPARING_INTERVAL).await;
+            push(sink, Bytes::new(), self.published.size.data_bytes().max(1));
+        }
     }
 
     /// Completes once disk space has been low for [`Snapshots::low_space_max`]. The caller must then abort its snapshot
@@ -167,12 +208,16 @@ impl SnapshotMaker {
 }
 
 /// Sends the pieces. Returns false if the client has gone.
-async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink) -> bool {
+async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink, all: &Snapshots) -> bool {
     let mut left = total_bytes;
     while let Some(bytes) = made.recv().await {
         for at in (0..bytes.len()).step_by(PIECE_BYTES) {
-            sink.wait_for_reader().await;
-            if sink.is_closed() {
+            tokio::select! {
+                biased;
+                () = sink.wait_for_reader() => {}
+                () = all.is_in_the_way() => sink.give_up(),
+            }
+            if sink.is_closed() || sink.is_given_up() {
                 return false;
             }
             let blob = bytes.slice(at..(at + PIECE_BYTES).min(bytes.len()));

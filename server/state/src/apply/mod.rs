@@ -44,6 +44,8 @@ const WRITE_BATCH_BYTES_MAX: usize = 8 << 20;
 /// A write batch is also committed once count-only range reads have looked at this many of its changes. Each such read
 /// may look at all changes, so a larger batch would make them slow.
 const COUNTED_CHANGES_MAX: usize = 1 << 16;
+/// What a store without keys counts against the quota. Tools divide by the size, and etcd's is never 0.
+const EMPTY_STORE_BYTES: u64 = 4096;
 
 /// Applies entries in log order, each once. The module `thread` runs the applier on the thread "apply". Simulation
 /// tests call [`Applier::step`] directly.
@@ -287,6 +289,7 @@ impl Applier {
         let effects = self.state.take_effects();
         self.publish_auth(effects.auth, effects.tokens);
         self.writer.publish();
+        self.publish_size();
         self.measure(committing, effects.put_bytes);
         self.published.counters.deletes.add(effects.keys_revoked);
         if let Some(alarms) = effects.alarms {
@@ -312,7 +315,7 @@ impl Applier {
         }
         self.published.add_applied_bytes(self.command_bytes);
         self.publish_applied();
-        self.send_events(effects.events);
+        self.send_events(if effects.are_events_left_out { Vec::new() } else { effects.events });
         self.send_replies();
         self.published.activity.note();
         self.is_open = false;
@@ -344,9 +347,15 @@ impl Applier {
         self.published.alarms.store(self.state.alarms().list());
         self.published.publish_members(self.state.members().list());
         self.published.journals.store(self.state.journal_ranges());
+        self.publish_size();
         self.published.leases.request_reload();
         self.published.bookmark_ended.send_replace(());
         self.publish_applied();
+    }
+
+    fn publish_size(&self) {
+        let bytes = EMPTY_STORE_BYTES + self.writer.latest_bytes() + self.state.lease_bytes();
+        self.published.size.set_data(bytes, self.state.held_bytes());
     }
 
     fn publish_applied(&self) {
@@ -385,7 +394,7 @@ impl Applier {
             *wake = mailbox.wants_applied();
             *wake |= match &batch {
                 Some(batch) => mailbox.push_applied(batch),
-                // The thread may have got its first watcher after this write batch was opened.
+                // The events were left out, or the thread has got its first watcher after this write batch was opened.
                 None => has_changed && mailbox.leave_out(last_revision),
             };
         }

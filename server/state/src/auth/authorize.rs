@@ -115,7 +115,9 @@ pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) 
         // Members compact and raise alarms by themselves.
         Command::Compact(_) | Command::Alarm(_) if caller.is_none() => Ok(()),
         Command::Compact(_) | Command::Alarm(_) | Command::MemberUpdate(_) => rules.root(),
-        Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::MemberAttributes(_) => Ok(()),
+        Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::MemberAttributes(_) | Command::Format(_) => {
+            Ok(())
+        }
         // The password has been checked.
         Command::Auth(AuthCommand::AssignToken(_)) => Ok(()),
         Command::Auth(_) => rules.root(),
@@ -155,7 +157,7 @@ pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
         Command::LeaseRevoke(revoke) => leases.push(revoke.id),
         Command::Bookmark(BookmarkCommand::Create(create)) => leases.push(create.lease),
         Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseGrant(_) => {}
-        Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::Bookmark(_) => {}
+        Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::Bookmark(_) | Command::Format(_) => {}
         Command::Alarm(_) | Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Auth(_) => {}
     }
     leases.retain(|lease| *lease != 0);

@@ -38,12 +38,6 @@ use leases::LeaseFeed;
 use mailbox::Mailbox;
 use members::MemberList;
 
-/// An estimate of the disk space that a merge (a RocksDB compaction) needs, because a merge writes new files before it
-/// removes the old ones. The estimate does not limit what RocksDB writes. If the data is smaller than this, the size of
-/// the data is used instead. With less space to spare, the member refuses Defragment and starts no merge to drop
-/// deleted records.
-pub const MERGE_BYTES_MAX: u64 = 768 << 20;
-
 /// How much disk space is left for writes, best first.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
@@ -306,9 +300,10 @@ impl Published {
 
     /// Whether there is enough disk space for a merge (a RocksDB compaction). A merge needs space because it writes new
     /// files before it removes the old ones.
-    pub fn has_space_to_merge(&self) -> bool {
-        let merge_bytes = self.size.bytes(&self.keyspace).min(MERGE_BYTES_MAX);
-        self.spare_bytes() >= merge_bytes
+    pub fn has_space_to_merge(&self) -> daymark_storage::Result<bool> {
+        let size = self.keyspace.size()?;
+        let kept_bytes = self.size.data_bytes().min(self.size.file_bytes(&self.keyspace));
+        Ok(self.free_bytes() >= kept_bytes.min(size.merge_bytes) + size.flush_bytes_min())
     }
 
     /// Bytes of the commands that were applied since this member started.

@@ -187,7 +187,7 @@ fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
     let (everything, mut hash) = (Span { start: b"", end: None }, Sha1::new());
     for family in [Family::Lease, Family::Meta] {
         backend::for_each(state, family, everything, &mut |key, value| {
-            if !layout::OWN_KEYS.contains(&key) {
+            if !layout::is_own_key(key) {
                 for part in [key, value] {
                     hash.update((part.len() as u64).to_le_bytes());
                     hash.update(part);

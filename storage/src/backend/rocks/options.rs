@@ -1,30 +1,25 @@
 //! The configuration of RocksDB. [`RocksOptions`] holds the few settings that the server chooses. When `RocksBackend`
 //! opens a database, `database_options` and `family_options` turn these settings into RocksDB's options: the sizes of
-//! files and caches, the pace of compactions, and the compaction filters that discard old history. In this file a
+//! files and caches, and the pace of compactions. In this file a
 //! compaction is RocksDB's merging of files, not etcd's Compact request.
 
 use std::ffi::{CStr, c_char};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Once};
 
-use rocksdb::compaction_filter::Decision;
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
 };
 
+use super::filters::{Droppable, Filters};
 use crate::backend::Family;
-use crate::mvcc::layout;
 
-/// Target size of a file. It is large, so that a large store has few files.
-const TARGET_FILE_BYTES: u64 = 64 << 20;
-/// Size of the first level below the flushed files. Each further level is ten times as large.
-const LEVEL_BASE_BYTES: u64 = 384 << 20;
-/// Approximate input of one compaction, and so the space that it needs before it removes the old files. Files that
-/// overlap with more than this of the next level are cut smaller. RocksDB's default, 25 target files, would need 1.6
-/// GiB of free space at once. A compaction of flushed files into the first level reads all overlapping files of that
-/// level, so a value below the level's size would not lower the space that is needed.
-const MERGE_BYTES_MAX: u64 = LEVEL_BASE_BYTES;
+/// Size of the first level below the flushed files, on a large volume. Each further level is ten times as large.
+const LEVEL_BYTES_MAX: u64 = 384 << 20;
+/// Size of that level on a small volume, unless that is more than a sixteenth of the volume.
+const LEVEL_BYTES_SMALL: u64 = 48 << 20;
+/// A file has this part of that size: 64 MiB on a large volume, so that a large store has few files.
+const FILES_PER_LEVEL: u64 = 6;
 
 /// Compression by level: flushed files are not compressed.
 const COMPRESSION_PER_LEVEL: [DBCompressionType; 2] = [DBCompressionType::None, DBCompressionType::Lz4];
@@ -58,8 +53,11 @@ const MEMTABLE_INSERT_HINT: &str = "memtable_insert_with_hint_prefix_extractor=r
 
 /// The name of the listener in `no_waiting.cc`.
 const NO_WAITING: &CStr = c"daymark.NoWaiting";
+/// The name of the environment in `quotas.cc`.
+const QUOTAS: &CStr = c"daymark.Quotas";
 
 unsafe extern "C" {
+    fn daymark_quotas_register(name: *const c_char);
     fn daymark_no_waiting_register(name: *const c_char);
 }
 
@@ -107,15 +105,30 @@ impl RocksOptions {
         }
     }
 
+    /// Chooses the sizes for a file system of `volume_bytes`. A compaction needs up to twice the size of the first
+    /// level, and must fit into the space that a member keeps free on a volume of that size.
+    pub(super) fn sizes(&self, volume_bytes: u64) -> Sizes {
+        let level_bytes = (volume_bytes / 64).clamp(LEVEL_BYTES_SMALL, LEVEL_BYTES_MAX).min(volume_bytes / 16);
+        Sizes { memtable_bytes: self.memtable_bytes(volume_bytes), level_bytes: level_bytes.max(4 << 20) }
+    }
+
     /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, between
     /// `MEMTABLE_BYTES_MIN` and `MEMTABLE_BYTES_MAX`. Large memtables mean fewer flushes and thus fewer compactions.
     /// Each compaction may rewrite the whole first level below the flushed files. But a small file system gets smaller
     /// memtables, because it lacks the space for larger compactions.
-    pub(super) fn memtable_bytes(&self, volume_bytes: u64) -> usize {
+    fn memtable_bytes(&self, volume_bytes: u64) -> usize {
         let of_volume = usize::try_from(volume_bytes / Self::MEMTABLE_VOLUME_DIVISOR).unwrap_or(usize::MAX);
         let bytes_max = Self::MEMTABLE_BYTES_MAX.min(of_volume).max(Self::MEMTABLE_BYTES_MIN);
         (self.memory_budget_bytes / 2).clamp(Self::MEMTABLE_BYTES_MIN, bytes_max)
     }
+}
+
+/// The sizes that depend on the volume.
+pub(super) struct Sizes {
+    /// All memtables together.
+    pub memtable_bytes: usize,
+    /// The first level below the flushed files.
+    pub level_bytes: u64,
 }
 
 /// Builds the options that apply to the whole database. `memtables` limits the memory of all memtables together.
@@ -123,7 +136,7 @@ pub(super) fn database_options(
     options: &RocksOptions,
     memtables: &WriteBufferManager,
 ) -> std::result::Result<Options, rocksdb::Error> {
-    let mut o = Options::default().get_options_from_string(DELAYED_WRITE_RATE)?;
+    let mut o = Options::default().get_options_from_string(DELAYED_WRITE_RATE)?.get_options_from_string(quotas())?;
     if !options.waits_for_space {
         o = o.get_options_from_string(no_waiting())?;
     }
@@ -135,10 +148,10 @@ pub(super) fn database_options(
     o.set_paranoid_checks(true);
     // One flush and one compaction may run at a time, with normal priority. A compaction with lower
     // priority gets no time on a busy machine; then flushed files pile up until writes stop.
+    // Our environment uses the threads of this default one.
     let mut env = Env::new()?;
     env.set_high_priority_background_threads(1);
     env.set_low_priority_background_threads(1);
-    o.set_env(&env);
     o.set_max_background_jobs(2);
     // Only one thread writes, so locks for several would only cost time.
     o.set_allow_concurrent_memtable_write(false);
@@ -174,26 +187,37 @@ fn no_waiting() -> String {
     format!("listeners={}", NO_WAITING.to_string_lossy())
 }
 
-/// Builds the options of one column family. `memtable_bytes` and the block `cache` are shared by all families. `floor`
-/// is the history floor, the oldest revision whose records must be kept. The compaction filters read `floor` to discard
-/// older history and older tombstones (the records of deleted keys).
+/// Registers the environment with RocksDB; returns the option that sets it.
+fn quotas() -> String {
+    static REGISTERED: Once = Once::new();
+    // SAFETY: the name ends with a zero byte; the function copies it.
+    REGISTERED.call_once(|| unsafe { daymark_quotas_register(QUOTAS.as_ptr()) });
+    format!("env={}", QUOTAS.to_string_lossy())
+}
+
+/// Builds the options of one column family. The memory of the memtables and the block `cache` are shared by all
+/// families.
 pub(super) fn family_options(
     options: &RocksOptions,
     family: Family,
-    memtable_bytes: usize,
+    sizes: &Sizes,
     cache: &Cache,
-    floor: &Arc<AtomicI64>,
+    droppable: &Arc<Droppable>,
 ) -> std::result::Result<Options, rocksdb::Error> {
     let mut o = Options::default().get_options_from_string(MEMTABLE_INSERT_HINT)?;
     // The write buffer manager decides for all families together, so that no family is flushed alone.
-    o.set_write_buffer_size(memtable_bytes);
+    o.set_write_buffer_size(sizes.memtable_bytes);
     // One memtable is filled, one is flushed and one may wait. This bounds the replay after a crash.
     o.set_max_write_buffer_number(3);
     o.set_compression_type(DBCompressionType::Lz4);
     o.set_level_compaction_dynamic_level_bytes(true);
-    o.set_target_file_size_base(TARGET_FILE_BYTES);
-    o.set_max_bytes_for_level_base(LEVEL_BASE_BYTES);
-    o.set_max_compaction_bytes(MERGE_BYTES_MAX);
+    o.set_target_file_size_base(sizes.level_bytes / FILES_PER_LEVEL);
+    o.set_max_bytes_for_level_base(sizes.level_bytes);
+    // About the input of one compaction, and so the space that it needs before it removes the old files. RocksDB's
+    // default is 25 files. A compaction of flushed files reads all overlapping files of the first level, so a value
+    // below the level's size would not lower the space that is needed.
+    o.set_max_compaction_bytes(sizes.level_bytes);
+    o.set_compaction_filter_factory(Filters { family, droppable: droppable.clone() });
     // Each flush creates a file in every family. Only those of `Family::Current` are large and overlap. The other
     // families must not stop writes while the only compaction thread works on that one.
     let files = if family == Family::Current { 24 } else { 240 };
@@ -206,7 +230,6 @@ pub(super) fn family_options(
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
     table.set_format_version(6);
-    let floor = floor.clone();
     match family {
         Family::Current => {
             // Flushed files are soon compacted, and compressed then. The other families need the
@@ -226,33 +249,18 @@ pub(super) fn family_options(
             o.set_memtable_prefix_bloom_ratio(0.006);
             // This size is small enough for point reads, and large enough that a scan touches few blocks.
             table.set_block_size(8 << 10);
-            o.set_compaction_filter("daymark.tombstones", move |_level, _key: &[u8], value: &[u8]| {
-                remove_if(layout::is_old_tombstone(value, floor.load(Ordering::Acquire)))
-            });
         }
         // History is written in key order, so its files do not overlap and are moved down without being read. Watchers
         // read it in order, but a read at an old revision needs single records.
-        Family::Undo => {
-            table.set_block_size(8 << 10);
-            o.set_compaction_filter("daymark.history", move |_level, key: &[u8], _value: &[u8]| {
-                remove_if(layout::is_below_floor(key, floor.load(Ordering::Acquire)))
-            });
-        }
+        Family::Undo => table.set_block_size(8 << 10),
         Family::Next => {
             table.set_bloom_filter(10.0, false);
             table.set_block_size(16 << 10);
-            o.set_compaction_filter("daymark.links", move |_level, key: &[u8], _value: &[u8]| {
-                remove_if(layout::is_below_floor(key, floor.load(Ordering::Acquire)))
-            });
         }
-        Family::Lease | Family::Meta => {}
+        Family::Lease | Family::Meta | Family::Large => {}
     }
     o.set_block_based_table_factory(&table);
     Ok(o)
-}
-
-fn remove_if(is_old: bool) -> Decision {
-    if is_old { Decision::Remove } else { Decision::Keep }
 }
 
 #[cfg(test)]
@@ -302,13 +310,19 @@ mod tests {
     }
 
     #[test]
+    fn levels_fit_the_volume() {
+        let mib = |volume_mib: u64| RocksOptions::new("/db").sizes(volume_mib << 20).level_bytes >> 20;
+        assert_eq!([256, 1024, 5120, 1 << 20].map(mib), [16, 48, 80, 384]);
+    }
+
+    #[test]
     fn compactions_are_bounded_in_every_family() {
         let text = options_file(true);
         for family in Family::ALL {
             let section = format!("CFOptions \"{}\"", family.name());
             let bytes = |name| number(&text, &section, name);
             let (compaction, level) = (bytes("max_compaction_bytes"), bytes("max_bytes_for_level_base"));
-            assert_eq!(compaction, 384 << 20, "{family:?}");
+            assert!(compaction <= 384 << 20, "{family:?}");
             assert!(level <= compaction && 2 * bytes("target_file_size_base") <= level, "{family:?}");
         }
     }

@@ -520,7 +520,7 @@ impl Start {
             }
         };
         net.up(id, raft.clone());
-        published.size.begin(&keyspace)?;
+        published.size.measure(&keyspace)?;
         let (free, of_log) = (disk.clone(), process.log.borrow().clone().expect("it is open"));
         let mut room = DiskSpaceWatch {
             published: published.clone(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use daymark_storage::backend::{
-    Backend, BackendSize, CopyMode, Cursor, Direction, Family, MemBackend, Span, View, WriteBatch, for_each,
+    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, MemBackend, Span, View, WriteBatch, for_each,
 };
 use daymark_storage::disk::{Disk, OpenMode};
 use daymark_storage::sim_disk::SimDisk;
@@ -182,8 +182,8 @@ impl Backend for Rows {
         self.model.size()
     }
 
-    fn uncompressed_bytes(&self) -> Result<u64> {
-        self.model.uncompressed_bytes()
+    fn dead_values(&self) -> &DeadValues {
+        self.model.dead_values()
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<()> {

@@ -72,7 +72,7 @@ pub(super) fn take(reporter: &Reporter, metrics: &Metrics, wal: &Wal) -> Sample 
         log.sync_total.as_secs_f64(),
         process.cpu_seconds,
         process.resident_bytes as f64,
-        published.size.bytes(&published.keyspace) as f64,
+        published.size.data_bytes() as f64,
         published.keyspace.key_count().map_or(f64::NAN, |keys| keys as f64),
         reporter.watch_total(|thread| &thread.watchers) as f64,
         reporter.watch_total(|thread| &thread.behind) as f64,

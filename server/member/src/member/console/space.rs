@@ -40,12 +40,12 @@ pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult
     let range = KeyRange { start: prefix.max(from).clone(), ..KeyRange::prefix(prefix) };
     let (mut folders, mut largest) = (Vec::<Folder>::new(), Vec::<(u64, Vec<u8>)>::new());
     let (mut all, mut answer_bytes, mut next) = (Folder::default(), 0, None);
-    let mut visit = |key: &[u8], value: &[u8]| {
+    let mut visit = |key: &[u8], value_len: usize| {
         if all.keys >= KEYS_MAX || all.bytes >= READ_BYTES_MAX || answer_bytes >= ANSWER_BYTES_MAX {
             next = Some(BASE64_STANDARD.encode(key));
             return ControlFlow::Break(());
         }
-        let bytes = (key.len() + value.len()) as u64;
+        let bytes = (key.len() + value_len) as u64;
         (all.keys, all.bytes) = (all.keys + 1, all.bytes + bytes);
         if let Some(slash) = key[prefix.len()..].iter().position(|byte| *byte == b'/') {
             let name = &key[..=prefix.len() + slash];
@@ -65,7 +65,7 @@ pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult
         ControlFlow::Continue(())
     };
     if !range.is_empty() {
-        txn.for_each(&range, &mut |key, pair| visit(key, pair.value))?;
+        txn.for_each_head(&range, &mut |key, pair| visit(key, pair.value_len))?;
     }
     let folder =
         |it: &Folder| json!({ "prefix": BASE64_STANDARD.encode(&it.prefix), "keys": it.keys, "bytes": it.bytes });

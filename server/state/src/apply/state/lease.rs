@@ -86,6 +86,11 @@ impl LeaseTable {
         self.ids.contains(&id)
     }
 
+    /// The number of leases.
+    pub fn count(&self) -> usize {
+        self.ids.len()
+    }
+
     /// Adds a lease and returns its record. The member that proposed the grant has already chosen an id if the client
     /// gave none. That member has also raised the TTL to the minimum, if necessary. Fails if the id is 0 or in use, or
     /// if the TTL is too large.

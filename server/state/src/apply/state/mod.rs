@@ -22,10 +22,13 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use daymark_core::command::{BookmarkCommand, Command, Identity, LeaseCheckpoint, LeaseExpire, MemberPeerUrls};
+use daymark_core::command::{
+    BookmarkCommand, Command, FormatStep, Identity, LeaseCheckpoint, LeaseExpire, MemberPeerUrls,
+};
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
-use daymark_storage::mvcc::{Event, Keyspace, ReadError, TxnOptions, WriteTxn, Writer};
+use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
+use daymark_storage::mvcc::{ENTRY_BYTES, Event, Keyspace, ReadError, TxnOptions, WriteTxn, Writer};
 use daymark_storage::{LogId, Result, StorageError};
 
 use daymark_api::daymark::v1;
@@ -64,6 +67,9 @@ type Outcome<T> = std::result::Result<T, Failure>;
 pub struct Effects {
     /// Changes of keys, in order. Empty unless [`ReplicatedState::set_wants_events`] asked for them.
     pub events: Vec<Event>,
+    /// Whether `events` is incomplete, because reading the previous values would have delayed other writes. Watchers must
+    /// then read the whole write batch from history.
+    pub are_events_left_out: bool,
     /// Bytes of keys and values that were put.
     pub put_bytes: u64,
     /// The number of keys that were deleted because their lease ended.
@@ -140,6 +146,16 @@ impl ReplicatedState {
             self.effects.journals = Some(self.journal_ranges());
         }
         mem::take(&mut self.effects)
+    }
+
+    /// What the leases count against the quota.
+    pub fn lease_bytes(&self) -> u64 {
+        self.leases.count() as u64 * ENTRY_BYTES
+    }
+
+    /// The bytes of the events that bookmarks hold. They count against the quota.
+    pub fn held_bytes(&self) -> u64 {
+        self.bookmarks.held_bytes().unsigned_abs()
     }
 
     /// Returns the current users and roles.
@@ -232,6 +248,7 @@ impl ReplicatedState {
                 Ok(Reply::MemberList(pb::MemberListResponse { header: header(0), members }))
             }
             Command::MemberUpdate(update) => self.member_update(writer, update),
+            Command::Format(step) => format_step(writer, step),
             Command::Auth(command) => {
                 Ok(self.auth.apply(writer, command, self.entry.index, &mut self.effects.tokens)?)
             }
@@ -249,7 +266,7 @@ impl ReplicatedState {
             Command::Bookmark(BookmarkCommand::Create(create)) => !self.bookmarks.is_live(&create.name),
             Command::Bookmark(_) => false,
             Command::LeaseCheckpoint(_) | Command::Alarm(_) | Command::Auth(_) => return Ok(()),
-            Command::MemberAttributes(_) | Command::MemberUpdate(_) => return Ok(()),
+            Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Format(_) => return Ok(()),
         };
         if self.alarms.corrupt() {
             return Err(Error::Corrupt);
@@ -284,14 +301,15 @@ impl ReplicatedState {
         let has_journals = self.bookmarks.wants_events();
         let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events && !has_journals });
         let result = write(&mut txn, &self.leases, &mut self.moves).inspect_err(|_| self.moves.clear())?;
-        let changes = txn.finish();
+        let mut changes = txn.finish();
         if !self.moves.is_empty() {
             self.leases.move_keys(writer, &mut self.moves);
         }
         if has_journals {
-            self.bookmarks.append(writer, &changes.events);
+            self.bookmarks.append(writer, &mut changes)?;
         }
-        if self.wants_events {
+        self.effects.are_events_left_out |= !changes.unread.is_empty();
+        if self.wants_events && !self.effects.are_events_left_out {
             self.effects.events.extend(changes.events);
         }
         self.effects.put_bytes += changes.put_bytes;
@@ -391,6 +409,7 @@ impl ReplicatedState {
                 false => return Err(Error::BookmarkNotFound.into()),
             },
             BookmarkCommand::Tick(tick) => {
+                self.bookmarks.set_quota(writer, tick.quota_bytes);
                 self.bookmarks.tick(writer, tick.unix_secs)?;
                 // No client gets this reply.
                 Reply::BookmarkDelete(v1::DeleteResponse { header })
@@ -410,6 +429,20 @@ impl ReplicatedState {
         self.effects.members = Some(list.clone());
         list.members.clone()
     }
+}
+
+fn format_step(writer: &mut Writer, step: FormatStep) -> Outcome<Reply> {
+    if step.version > FORMAT_VERSION_MAX {
+        let what = format!(
+            "the cluster has the format {}, this program reads up to {FORMAT_VERSION_MAX}: use a newer one",
+            step.version
+        );
+        return Err(StorageError::Invariant { what }.into());
+    }
+    writer.raise_format(step.version);
+    writer.separate_values(step.large_keys);
+    // No client gets this reply.
+    Ok(lease_reply(writer))
 }
 
 /// A response header in which only the revision is set. The thread that sends the reply fills in the rest.

@@ -34,13 +34,14 @@ pub(super) fn check_put(leases: &LeaseTable, txn: &mut WriteTxn<'_>, put: &pb::P
     if put.lease != 0 && !leases.contains(put.lease) {
         return Err(Error::LeaseNotFound.into());
     }
-    if (put.ignore_value || put.ignore_lease) && txn.get(&put.key)?.is_none() {
+    if (put.ignore_value || put.ignore_lease) && txn.get_with(&put.key, false)?.is_none() {
         return Err(Error::KeyNotFound.into());
     }
     Ok(())
 }
 
-/// Runs a put that has passed [`check_put`]. Returns the previous key-value pair, or `None` if the key is new.
+/// Runs a put that has passed [`check_put`]. Returns the previous key-value pair, or `None` if the key is new. The
+/// pair may lack its value unless the client asked for it.
 pub(super) fn put(
     txn: &mut WriteTxn<'_>,
     put: pb::PutRequest,
@@ -49,7 +50,7 @@ pub(super) fn put(
     let (mut value, mut lease) = (put.value, put.lease);
     if put.ignore_value || put.ignore_lease {
         // The key is missing only if the same transaction has deleted it after the check. etcd crashes then.
-        let kept = txn.get(&put.key)?.ok_or(Error::KeyNotFound)?;
+        let kept = txn.get_with(&put.key, put.ignore_value)?.ok_or(Error::KeyNotFound)?;
         if put.ignore_value {
             value = kept.value;
         }
@@ -57,7 +58,7 @@ pub(super) fn put(
             lease = kept.lease;
         }
     }
-    let previous = txn.put(put.key.clone(), value, lease)?;
+    let previous = txn.put_with(put.key.clone(), value, lease, put.prev_kv)?;
     let from = previous.as_ref().map_or(0, |previous| previous.lease);
     if from != lease {
         moves.push(LeaseMove { key: put.key, from, to: lease });
@@ -82,9 +83,11 @@ pub(super) fn delete(
             response.prev_kvs.push(query::pair(deleted.clone()));
         }
         detach(deleted, moves);
+        // The delete will be refused, so it need not read further values.
+        charged.is_ok()
     };
     match delete.range_end.is_empty() {
-        true => txn.delete(&delete.key)?.into_iter().for_each(add_deleted),
+        true => drop(txn.delete_with(&delete.key, delete.prev_kv)?.map(add_deleted)),
         false => {
             let range = KeyRange::from_wire(&delete.key, &delete.range_end);
             txn.delete_each(&range, delete.prev_kv, &mut add_deleted)?;
@@ -103,7 +106,7 @@ pub(super) fn delete_attached(
     moves: &mut Vec<LeaseMove>,
 ) -> Outcome<()> {
     for key in keys {
-        match txn.delete(key)? {
+        match txn.delete_with(key, false)? {
             Some(deleted) if deleted.lease == id => detach(deleted, moves),
             other => {
                 // The value is left out, because it may be secret and this message is logged.

@@ -38,13 +38,22 @@ pub(super) struct Journal {
     pub totals_max: Totals,
     /// The encoded size of the events that were appended for the newest revision so far.
     pub revision_bytes: i64,
+    /// The bytes of the events that the slowest bookmark has not acknowledged, when the journal was last stored.
+    pub held_bytes: i64,
 }
 
 impl Journal {
     /// Wraps a stored or new record. The caller adds the bookmarks to `readers`.
     pub fn new(record: JournalRecord) -> Self {
         let range = KeyRange::from_wire(&record.key, &record.range_end);
-        Self { record, range, readers: BTreeSet::new(), totals_max: Totals::default(), revision_bytes: 0 }
+        Self {
+            record,
+            range,
+            readers: BTreeSet::new(),
+            totals_max: Totals::default(),
+            revision_bytes: 0,
+            held_bytes: 0,
+        }
     }
 
     /// Writes the row of `event`. The caller must call [`Journal::store`] after the last event of the revision.

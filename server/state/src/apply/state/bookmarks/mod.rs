@@ -23,7 +23,8 @@ use daymark_api::daymark::v1::{self as pb, Bookmark, bookmark::State};
 use daymark_core::error::Error;
 use daymark_storage::Result;
 use daymark_storage::backend::Family;
-use daymark_storage::mvcc::{Event, KeyRange, Keyspace, Writer};
+use daymark_storage::mvcc::layout::FORMAT_BOOKMARKS;
+use daymark_storage::mvcc::{KeyRange, Keyspace, TxnChanges, Writer};
 use prost::Message;
 use smallvec::SmallVec;
 
@@ -43,6 +44,12 @@ const JOURNALS_OF_KEY_MAX: usize = 8;
 /// If one revision adds more bytes than this to a journal, the journal's bookmarks become lost. The limit bounds memory
 /// use, because neither a write batch nor a watch response splits the events of a revision.
 pub const REVISION_BYTES_MAX: i64 = 64 << 20;
+/// Bookmarks are lost rather than let the data and their events together take more than this many sixteenths of the
+/// quota. The rest is for writes on their way, because the quota is checked before they are proposed.
+const QUOTA_SIXTEENTHS_MAX: i64 = 14;
+/// However large the data is, bookmarks may hold one sixteenth. So a store that is nearly full of keys does not lose the
+/// bookmarks of consumers that keep up.
+const QUOTA_SIXTEENTHS_MIN: i64 = 1;
 
 /// The bookmarks, and the journals that hold their events.
 ///
@@ -70,6 +77,10 @@ pub struct Bookmarks {
     leased: BTreeSet<(i64, String)>,
     /// The last id that was given to a bookmark. A journal has the id of the bookmark that it was created for.
     last_id: i64,
+    /// The sum of `held_bytes` of all journals.
+    held_bytes: i64,
+    /// See [`Listing::quota_bytes`].
+    quota_bytes: i64,
     /// Whether a bookmark was lost or deleted since [`Bookmarks::take_ended`].
     has_ended: bool,
     /// Whether a journal was created since [`Bookmarks::take_new_journal`].
@@ -81,16 +92,33 @@ impl Bookmarks {
     pub fn open(keyspace: &Keyspace) -> Result<Self> {
         let Some(last_id) = keyspace.meta(rows::LAST_ID)? else { return Ok(Self::default()) };
         let last_id = last_id.try_into().map(i64::from_be_bytes).map_err(|_| undecodable(rows::LAST_ID))?;
-        let Listing { records, journals } = Listing::read(keyspace)?;
+        let Listing { records, journals, quota_bytes } = Listing::read(keyspace)?;
         let journals = journals.into_iter().map(|record| (record.id, Journal::new(record))).collect();
-        let mut table = Self { journals, last_id, ..Self::default() };
+        let mut table = Self { journals, last_id, quota_bytes, ..Self::default() };
         for record in records {
             if !record.is_lost() && !table.journals.contains_key(&record.journal) {
                 return Err(undecodable(&rows::journal_key(record.journal)));
             }
             table.index(record);
         }
+        for id in table.journals.keys().copied().collect::<Vec<_>>() {
+            table.count_held(id);
+        }
         Ok(table)
+    }
+
+    /// The bytes of the events that some consumer has not acknowledged, as [`Listing::held_bytes`] counts them.
+    pub fn held_bytes(&self) -> i64 {
+        self.held_bytes
+    }
+
+    /// Sets the quota that bounds what all bookmarks hold, unless `quota_bytes` is 0.
+    pub fn set_quota(&mut self, writer: &mut Writer, quota_bytes: i64) {
+        if quota_bytes != 0 && quota_bytes != self.quota_bytes {
+            self.quota_bytes = quota_bytes;
+            writer.table_put(Family::Meta, rows::QUOTA, &quota_bytes.to_be_bytes());
+            self.keep_within_quota(writer);
+        }
     }
 
     /// Whether any journal exists. If so, the caller must pass all changes of keys to [`Bookmarks::append`].
@@ -134,10 +162,11 @@ impl Bookmarks {
     }
 
     /// Appends each event of one revision to every journal whose range contains the event's key. Bookmarks that now
-    /// exceed their maximum lag become lost.
-    pub fn append(&mut self, writer: &mut Writer, events: &[Event]) {
-        let mut touched = BTreeSet::new();
-        for event in events {
+    /// exceed their maximum lag become lost, and so do the slowest ones if all together hold too much.
+    pub fn append(&mut self, writer: &mut Writer, changes: &mut TxnChanges) -> Result<()> {
+        let (mut touched, mut all_unread) = (BTreeSet::new(), changes.unread.iter().peekable());
+        for (place, event) in changes.events.iter_mut().enumerate() {
+            let mut unread = all_unread.next_if(|unread| unread.event == place);
             let mut found = SmallVec::<[i64; JOURNALS_OF_KEY_MAX]>::new();
             self.matcher.find(&event.kv.key, |id| {
                 if self.journals[&id].range.contains(&event.kv.key) {
@@ -146,6 +175,9 @@ impl Bookmarks {
             });
             for id in found {
                 let journal = self.journals.get_mut(&id).expect("it was found");
+                if let Some(unread) = unread.take_if(|_| journal.record.prev_kv) {
+                    writer.read_previous(event, *unread)?;
+                }
                 journal.append(writer, event);
                 let (totals, max) = (journal.record.totals, journal.totals_max);
                 if totals.revisions > max.revisions
@@ -158,6 +190,34 @@ impl Bookmarks {
             }
         }
         touched.into_iter().for_each(|id| self.store_journal(writer, id));
+        self.keep_within_quota(writer);
+        Ok(())
+    }
+
+    /// Marks the bookmarks that lag most as lost, until all together hold no more than the quota has room for. Otherwise
+    /// a consumer that is gone would stop the writes of everybody.
+    fn keep_within_quota(&mut self, writer: &mut Writer) {
+        if self.quota_bytes <= 0 {
+            return;
+        }
+        let (sixteenth, data_bytes) = (self.quota_bytes / 16, writer.latest_bytes() as i64);
+        let held_bytes_max = (QUOTA_SIXTEENTHS_MAX * sixteenth - data_bytes).max(QUOTA_SIXTEENTHS_MIN * sixteenth);
+        while self.held_bytes > held_bytes_max {
+            let largest =
+                self.journals.values().max_by_key(|journal| journal.held_bytes).expect("a journal holds events");
+            let (id, (_, name)) = (largest.record.id, largest.readers.first().expect("a bookmark holds them"));
+            let reason = format!("it lagged most when the quota had room for only {held_bytes_max} bytes of events");
+            self.lose(writer, self.records[name].clone(), reason);
+            self.store_journal(writer, id);
+        }
+    }
+
+    /// Updates what the journal `id` holds, after it has got events or its slowest bookmark has changed.
+    fn count_held(&mut self, id: i64) {
+        let Some(journal) = self.journals.get_mut(&id) else { return };
+        let slowest = journal.readers.first().map(|(_, name)| &self.records[name]);
+        let held_bytes = slowest.map_or(0, |slowest| journal.record.totals.bytes - slowest.acknowledged.bytes);
+        self.held_bytes += held_bytes - mem::replace(&mut journal.held_bytes, held_bytes);
     }
 
     /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced. A live
@@ -203,9 +263,7 @@ impl Bookmarks {
         if shared.is_none() && self.most_journals_of_a_key(&range) >= JOURNALS_OF_KEY_MAX {
             return Err(Error::BookmarksOverlap.into());
         }
-        if self.last_id == 0 {
-            writer.raise_format();
-        }
+        writer.raise_format(FORMAT_BOOKMARKS);
         self.has_new_journal |= shared.is_none();
         self.last_id += 1;
         let id = self.last_id;
@@ -342,6 +400,7 @@ impl Bookmarks {
 
     /// Stores a journal, if there is one with this id.
     fn store_journal(&mut self, writer: &mut Writer, id: i64) {
+        self.count_held(id);
         if self.journals.get_mut(&id).is_some_and(|journal| !journal.store(writer)) {
             self.journals.remove(&id);
         }

@@ -10,6 +10,7 @@
 //!
 //! ```text
 //! family meta:  "bookmark/last-id"                              -> the last id of a bookmark or journal
+//!               "bookmark/quota"                                -> the quota that bounds all journals together
 //!               "bookmark/name/" | name                         -> Record
 //!               "bookmark/journal/" | id                        -> JournalRecord
 //!               "bookmark/event/" | id | revision | sub-revision -> totals of the journal before it | the event
@@ -27,6 +28,8 @@ use crate::apply::state::rows::{Tables, undecodable};
 
 /// Key of the row with the last id that was given out. The row is missing until the first bookmark is created.
 pub const LAST_ID: &[u8] = b"bookmark/last-id";
+/// Key of the row with the quota that the last tick has set. The row is missing below format 3.
+pub(super) const QUOTA: &[u8] = b"bookmark/quota";
 const NAMES: [&[u8]; 2] = [b"bookmark/name/", b"bookmark/name0"];
 const JOURNALS: [&[u8]; 2] = [b"bookmark/journal/", b"bookmark/journal0"];
 const EVENTS: &[u8] = b"bookmark/event/";
@@ -203,6 +206,8 @@ pub struct Listing {
     pub records: Vec<Record>,
     /// The journals, ordered by id.
     pub journals: Vec<JournalRecord>,
+    /// The quota that bounds what all bookmarks hold; 0 if no tick has set one, and negative for no quota.
+    pub quota_bytes: i64,
 }
 
 impl Listing {
@@ -210,7 +215,8 @@ impl Listing {
     pub fn read(tables: &impl Tables) -> Result<Self> {
         let records = tables.decoded(Family::Meta, NAMES, |_, value| Record::decode(value).ok())?;
         let journals = tables.decoded(Family::Meta, JOURNALS, |_, value| JournalRecord::decode(value).ok())?;
-        Ok(Self { records, journals })
+        let quota = tables.meta(QUOTA)?.map_or(Ok([0; 8]), <[u8; 8]>::try_from).map_err(|_| undecodable(QUOTA))?;
+        Ok(Self { records, journals, quota_bytes: i64::from_be_bytes(quota) })
     }
 
     fn journal_of(&self, record: &Record) -> Option<&JournalRecord> {

@@ -4,11 +4,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use daymark_api::etcdserverpb as etcd;
-use daymark_core::command::{BookmarkCommand, BookmarkTick, Command};
+use daymark_core::command::{BookmarkCommand, BookmarkTick, Command, FormatStep};
 use daymark_core::request::Reply;
 use daymark_storage::LogId;
 use daymark_storage::backend::MemBackend;
-use daymark_storage::mvcc::layout::FORMAT_KEY;
+use daymark_storage::mvcc::Event;
+use daymark_storage::mvcc::layout::{FORMAT_KEY, FORMAT_VERSION_MAX};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -53,7 +54,10 @@ impl Member {
 
     fn listing(&mut self) -> Listing {
         self.commit();
-        Listing::read(&*self.keyspace).unwrap()
+        let listing = Listing::read(&*self.keyspace).unwrap();
+        let opened = ReplicatedState::open(&self.keyspace).unwrap();
+        assert_eq!([self.state.held_bytes(), opened.held_bytes()], [listing.held_bytes() as u64; 2]);
+        listing
     }
 
     fn bookmark(&mut self, name: &str, unix_secs: i64) -> Bookmark {
@@ -79,7 +83,7 @@ fn delete(name: &str) -> Command {
 }
 
 fn tick(unix_secs: i64) -> Command {
-    Command::Bookmark(BookmarkCommand::Tick(BookmarkTick { unix_secs }))
+    Command::Bookmark(BookmarkCommand::Tick(BookmarkTick { unix_secs, quota_bytes: 0 }))
 }
 
 fn put(key: &str, bytes: usize) -> Command {
@@ -296,4 +300,53 @@ fn the_first_bookmark_raises_the_format() {
     member.commit();
     assert_eq!(member.keyspace.meta(FORMAT_KEY).unwrap().unwrap(), [2, 0, 0, 0]);
     assert!(Keyspace::open(member.keyspace.backend()).is_ok());
+}
+
+fn raise_format(member: &mut Member) {
+    member.apply(Command::Format(FormatStep { version: FORMAT_VERSION_MAX, large_keys: Vec::new() })).unwrap();
+}
+
+#[test]
+fn the_slowest_bookmarks_are_lost_before_the_quota_is_reached() {
+    const QUOTA_BYTES: i64 = 1 << 20;
+    let mut member = Member::new();
+    for (name, key) in [("gone", "a"), ("slow", "b"), ("quick", "a")] {
+        member.apply(create(request(name, key, ""))).unwrap();
+    }
+    raise_format(&mut member);
+    member
+        .apply(Command::Bookmark(BookmarkCommand::Tick(BookmarkTick { unix_secs: 1, quota_bytes: QUOTA_BYTES })))
+        .unwrap();
+    let mut lost = Vec::new();
+    for turn in 0..400 {
+        member.apply(put("a", 10_000)).unwrap();
+        member.apply(put("b", 2000)).unwrap();
+        let revision = member.writer.latest_revision();
+        member.apply(advance("quick", 0, revision)).unwrap();
+        member.apply(Command::Compact(etcd::CompactionRequest { revision, physical: false })).unwrap();
+        if turn == 300 {
+            member.apply(put("keys", 900_000)).unwrap();
+        }
+        assert!(member.writer.latest_bytes() + member.state.held_bytes() < QUOTA_BYTES as u64, "turn {turn}");
+        for record in member.listing().records.into_iter().filter(Record::is_lost) {
+            if !lost.iter().any(|(name, _)| *name == record.bookmark.name) {
+                lost.push((record.bookmark.name, turn));
+            }
+        }
+    }
+    assert!(matches!(&lost[..], [(gone, 70..80), (slow, 300)] if gone == "gone" && slow == "slow"), "{lost:?}");
+}
+
+/// The transaction reads only the first 8 MiB of them by itself.
+#[test]
+fn a_journal_gets_all_previous_values_of_a_large_delete() {
+    let mut member = Member::new();
+    raise_format(&mut member);
+    (0..12).for_each(|number| drop(member.apply(put(&format!("a{number}"), 1 << 20)).unwrap()));
+    member.apply(create(pb::CreateRequest { prev_kv: true, ..request("one", "a", "b") })).unwrap();
+    member.apply(delete_range("a", "b")).unwrap();
+    assert!(member.state.take_effects().are_events_left_out);
+    let record = member.listing().records.remove(0);
+    let events = etcd::WatchResponse::decode(&read_pages(&member.keyspace, &record, usize::MAX)[..]).unwrap().events;
+    assert!(events.len() == 12 && events.iter().all(|event| event.prev_kv.as_ref().unwrap().value == vec![7; 1 << 20]));
 }

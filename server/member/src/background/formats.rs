@@ -1,0 +1,95 @@
+//! The background task that raises the format of the keyspace, and converts the older data. An older member would stop
+//! at the first command of a format that it does not know, so the leader asks all members first. It raises a format only
+//! once the store has a use for it. Until then the previous version can still open the data.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use daymark_core::command::{FormatStep, Kind};
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_raft::Handle;
+use daymark_state::published::{DiskSpace, Published};
+use daymark_storage::mvcc::layout::{FORMAT_BOOKMARK_BOUND, FORMAT_BOOKMARKS, FORMAT_LARGE_VALUES};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::peers::{PeerReply, PeerRequest, ask_member};
+use crate::pool::Pool;
+use crate::propose::Proposer;
+use crate::read::Reader;
+
+/// The pause before the members are asked again, after one of them was older or did not answer.
+const ASK_AGAIN_PAUSE: Duration = Duration::from_secs(2);
+/// One step reads about this many bytes of records, and so converts at most as many. Other writes wait for a step.
+const STEP_BYTES: usize = 4 << 20;
+/// The pause between two steps. It leaves most of apply's time to clients.
+const STEP_PAUSE: Duration = Duration::from_millis(25);
+
+/// Whether all other members confirm now that they know the format `version`. Call it after a read barrier, so that the
+/// member list is current.
+pub async fn is_known_to_all(published: &Published, raft: &Handle, election: Duration, version: u32) -> bool {
+    let (deadline, members) = (Instant::now() + 2 * election, published.members.load_full());
+    let others = members.members.iter().filter(|member| member.id != published.member_id);
+    let answers = join_all(others.map(|member| ask_member(raft, member.id, &PeerRequest::Format, deadline))).await;
+    answers.into_iter().all(|answer| matches!(answer, Ok(PeerReply::Format(known)) if known >= u64::from(version)))
+}
+
+/// The task, with what it needs of its net thread.
+pub struct Formats<'a> {
+    pub published: &'a Published,
+    pub raft: &'a Handle,
+    pub reader: &'a Reader,
+    pub pool: &'a Pool,
+    pub proposer: &'a Proposer,
+    pub election: Duration,
+}
+
+impl Formats<'_> {
+    /// Proposes the steps whenever this member leads. Returns only if the keyspace cannot be read.
+    pub async fn run(&self) -> Error {
+        let (mut pause, mut next_key) = (limits::UPKEEP_INTERVAL, Bytes::new());
+        loop {
+            self.published.activity.pause(pause).await;
+            pause = match self.step(&mut next_key).await {
+                Ok(pause) => pause,
+                Err(error @ Error::Internal(_)) => return error,
+                Err(_) => ASK_AGAIN_PAUSE,
+            };
+        }
+    }
+
+    /// Does what is due, and returns the pause before the next step. The search for large values goes on at `next_key`.
+    async fn step(&self, next_key: &mut Bytes) -> Result<Duration, Error> {
+        let keyspace = self.published.keyspace.clone();
+        let (format, has_inline_values) = (keyspace.format(), keyspace.usage().large_inline_values > 0);
+        let uses = [(has_inline_values, FORMAT_LARGE_VALUES), (format >= FORMAT_BOOKMARKS, FORMAT_BOOKMARK_BOUND)];
+        let version = uses.into_iter().filter(|(is_used, _)| *is_used).fold(format, |most, (_, of)| most.max(of));
+        if (version == format && !has_inline_values) || !self.raft.status().is_leader {
+            return Ok(limits::UPKEEP_INTERVAL);
+        }
+        if version > format {
+            self.reader.read_barrier().await?;
+            let members = self.published.members.load_full();
+            let is_known = is_known_to_all(self.published, self.raft, self.election, version).await;
+            if !is_known || self.published.members.load().members != members.members {
+                return Ok(ASK_AGAIN_PAUSE);
+            }
+            self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys: Vec::new() }).await?;
+            tracing::info!(version, "raised the format of the data, which all members know");
+            return Ok(STEP_PAUSE);
+        }
+        // Until the next merge, a converted value is on the disk twice.
+        if self.published.disk_space() != DiskSpace::Ok {
+            return Ok(ASK_AGAIN_PAUSE);
+        }
+        let from = next_key.clone();
+        let (large_keys, next) = self.pool.run(move |_| Ok(keyspace.large_inline_keys(&from, STEP_BYTES)?)).await?;
+        if !large_keys.is_empty() {
+            self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys }).await?;
+        }
+        self.published.activity.note();
+        *next_key = next.unwrap_or_default();
+        Ok(STEP_PAUSE)
+    }
+}

@@ -1,0 +1,313 @@
+//! Chooses the files that are worth a merge, so that space returns by itself after a compaction. ("Merge" is RocksDB's
+//! compaction here; "compaction" is etcd's.) RocksDB merges only as new data arrives, and knows nothing of garbage.
+//!
+//! The server asks [`Merges::next`] regularly, runs [`Merges::run`] on a thread of its own, and pauses in
+//! between. A merge is chosen only if it frees a fixed share of what it rewrites, or saves scans as much time as it
+//! takes. So merges cost at most a constant factor of the writes and reads that have made them necessary.
+
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+use super::revision::Revision;
+use super::{Keyspace, KeyspaceState, large, layout};
+use crate::backend::{DataFile, Family, Span};
+use crate::error::Result;
+
+/// Less garbage in a family is left alone, and so is garbage below this part of the family's files.
+const RELAXED: Threshold = Threshold { bytes_min: 8 << 20, part: 5 };
+/// The same while the disk is nearly full.
+const URGENT: Threshold = Threshold { bytes_min: 1 << 20, part: 25 };
+
+/// One merge of large values reads about this much at most.
+const LARGE_MERGE_BYTES_MAX: u64 = 256 << 20;
+/// This many neighbouring files of large values are joined if each is smaller than [`SMALL_FILE_BYTES`].
+const SMALL_FILES_MIN: usize = 16;
+const SMALL_FILE_BYTES: u64 = 1 << 20;
+
+/// A merge rewrites about this many bytes in the time in which a scan passes one tombstone.
+const BYTES_PER_WASTED_STEP: u64 = 32;
+/// Even a merge of little data takes as long as passing this many tombstones, because it begins with a flush.
+const WASTED_STEPS_MIN: usize = 1 << 16;
+/// The number of key ranges whose waste is remembered.
+const WASTEFUL_RANGES_MAX: usize = 64;
+
+#[derive(Copy, Clone)]
+struct Threshold {
+    bytes_min: u64,
+    part: u64,
+}
+
+impl Threshold {
+    fn is_reached(self, garbage_bytes: u64, file_bytes: u64) -> bool {
+        garbage_bytes >= self.bytes_min.max(file_bytes / self.part)
+    }
+}
+
+/// A merge that is worth its cost.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Merge {
+    pub family: Family,
+    start: Vec<u8>,
+    end: Option<Vec<u8>>,
+    /// About the free space that the merge needs.
+    pub space_bytes: u64,
+}
+
+/// What a keyspace remembers to choose merges.
+#[derive(Default)]
+pub(super) struct Garbage {
+    /// Whether there may be new garbage, or a merge may have left some.
+    is_new: AtomicBool,
+    state: Mutex<Known>,
+    /// Held during a merge.
+    merging: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Known {
+    wasteful: Vec<Waste>,
+    /// The arguments of the last search for a merge.
+    searched: Option<(u64, bool)>,
+    /// Whether `cur` was merged since the last compaction. What is left in it then are tombstones that reads still need.
+    is_current_merged: bool,
+    /// The history floor at the last merge of `log` and of `fwd`.
+    merged_floors: [i64; 2],
+    /// How much larger than the caller's rows the files of `meta` were after their last merge.
+    meta_rest_bytes: Option<u64>,
+}
+
+/// A key range in which scans have passed `steps` tombstones that a merge would drop.
+struct Waste {
+    first: Vec<u8>,
+    last: Vec<u8>,
+    steps: usize,
+}
+
+impl Garbage {
+    /// Notes that a compaction has left garbage, or that large values have left `cur`.
+    pub fn note_new(&self) {
+        self.state.lock().is_current_merged = false;
+        self.is_new.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that a scan has passed `steps` old tombstones, from the key `one` to the key `other`.
+    pub fn note_waste(&self, one: Vec<u8>, other: Vec<u8>, steps: usize) {
+        let (first, last) = if one <= other { (one, other) } else { (other, one) };
+        let (mut new, wasteful) = (Waste { first, last, steps }, &mut self.state.lock().wasteful);
+        while let Some(place) = wasteful.iter().position(|old| old.first <= new.last && new.first <= old.last) {
+            let old = wasteful.swap_remove(place);
+            new = Waste { first: new.first.min(old.first), last: new.last.max(old.last), steps: new.steps + old.steps };
+        }
+        if new.steps >= WASTED_STEPS_MIN {
+            self.is_new.store(true, Ordering::Relaxed);
+        }
+        if wasteful.len() == WASTEFUL_RANGES_MAX {
+            wasteful.sort_unstable_by_key(|waste| std::cmp::Reverse(waste.steps));
+            wasteful.pop();
+        }
+        wasteful.push(new);
+    }
+}
+
+/// The merges of a keyspace's current state.
+pub struct Merges(Arc<KeyspaceState>);
+
+impl Keyspace {
+    /// Gives access to the merges that free the space of garbage.
+    pub fn merges(&self) -> Merges {
+        Merges(self.shared())
+    }
+}
+
+impl Merges {
+    /// Returns a merge that is worth its cost now and fits into `free_bytes` of disk space. `table_bytes` is the size of
+    /// the large rows that the caller keeps in [`Family::Meta`]. With `is_urgent`, less garbage is enough. The call is
+    /// cheap if nothing has changed since it last returned `None`.
+    pub fn next(&self, table_bytes: u64, free_bytes: u64, is_urgent: bool) -> Result<Option<Merge>> {
+        let shared = &*self.0;
+        let (garbage, size) = (&shared.garbage, shared.backend.size()?);
+        let searched = Some((size.on_disk_bytes, is_urgent));
+        let is_same = mem::replace(&mut garbage.state.lock().searched, searched) == searched;
+        if !garbage.is_new.swap(false, Ordering::Relaxed) && is_same {
+            return Ok(None);
+        }
+        let threshold = if is_urgent { URGENT } else { RELAXED };
+        let search = Search { shared, files: shared.backend.files()?, threshold, bytes_max: size.merge_bytes };
+        let due = [search.large()?, search.history(), search.current(), search.wasteful(), search.meta(table_bytes)];
+        // A merge that does not fit now may fit later.
+        garbage.is_new.fetch_or(due.iter().any(Option::is_some), Ordering::Relaxed);
+        let spare_bytes = free_bytes.saturating_sub(size.flush_bytes_min());
+        Ok(due.into_iter().flatten().find(|merge| merge.space_bytes <= spare_bytes))
+    }
+
+    /// Runs a merge. Reads and writes continue, but share the disk with this work. The call may take minutes.
+    pub fn run(&self, merge: &Merge) -> Result<()> {
+        let shared = &*self.0;
+        let _merging = shared.garbage.merging.lock();
+        let (span, floor) =
+            (Span { start: &merge.start, end: merge.end.as_deref() }, shared.history_floor.load(Ordering::Acquire));
+        let is_all_of_current = merge.family == Family::Current && span.end.is_none();
+        // Set first, so that a compaction during the merge is not forgotten.
+        shared.garbage.state.lock().is_current_merged |= is_all_of_current;
+        shared.backend.merge(merge.family, span).inspect_err(|_| shared.garbage.note_new())?;
+        match merge.family {
+            Family::Large => large::forget_dropped(shared, span)?,
+            Family::Current => shared.forget_tombstones(span, floor),
+            Family::Undo => shared.garbage.state.lock().merged_floors[0] = floor,
+            Family::Next => shared.garbage.state.lock().merged_floors[1] = floor,
+            Family::Meta | Family::Lease => shared.garbage.state.lock().meta_rest_bytes = Some(u64::MAX),
+        }
+        Ok(())
+    }
+
+    /// Aborts all merges, and waits until they have ended. Call this last, before the keyspace is dropped.
+    pub fn stop(&self) {
+        let shared = &*self.0;
+        shared.backend.stop_merging();
+        drop(shared.garbage.merging.lock());
+    }
+}
+
+impl KeyspaceState {
+    /// Forgets what scans have reported about `span`, after a merge of it at the history floor `floor`.
+    pub(super) fn forget_tombstones(&self, span: Span<'_>, floor: i64) {
+        self.deleted_runs.forget(span, floor);
+        let is_outside =
+            |waste: &Waste| waste.last[..] < *span.start || span.end.is_some_and(|end| *end <= waste.first[..]);
+        self.garbage.state.lock().wasteful.retain(is_outside);
+    }
+}
+
+/// One search for a merge.
+struct Search<'a> {
+    shared: &'a KeyspaceState,
+    files: Vec<DataFile>,
+    threshold: Threshold,
+    /// RocksDB splits a larger merge into parts that need at most this space.
+    bytes_max: u64,
+}
+
+/// A file of large values, and the estimated part of its bytes that is dead.
+type Rated<'a> = (&'a DataFile, u64);
+
+impl Search<'_> {
+    fn files_of(&self, family: Family) -> impl Iterator<Item = &DataFile> {
+        self.files.iter().filter(move |file| file.family == family)
+    }
+
+    fn bytes_of(&self, family: Family) -> u64 {
+        self.files_of(family).map(|file| file.bytes).sum()
+    }
+
+    /// A merge from the key `first` up to and including `last` that keeps `kept_bytes`.
+    fn merge(&self, family: Family, first: &[u8], last: Option<&[u8]>, kept_bytes: u64) -> Merge {
+        let end = last.map(|last| [last, &[0]].concat());
+        Merge { family, start: first.to_vec(), end, space_bytes: kept_bytes.min(self.bytes_max) }
+    }
+
+    /// The file of large values with the greatest share of dead ones, or a series of small files.
+    fn large(&self) -> Result<Option<Merge>> {
+        let mut files: Vec<&DataFile> = self.files_of(Family::Large).collect();
+        files.sort_unstable_by_key(|file| &file.first);
+        let (dead, file_bytes) = (self.shared.backend.dead_values().within(Span::ALL), self.bytes_of(Family::Large));
+        let all_dead_bytes: u64 = dead.iter().map(|(_, value)| u64::from(value.bytes)).sum();
+        // The files may be compressed.
+        let raw_bytes = (self.shared.usage.load().separate_bytes + all_dead_bytes).max(file_bytes).max(1);
+        let mut is_in_file = vec![false; dead.len()];
+        let mut rated = Vec::new();
+        for file in files {
+            let first = dead.partition_point(|(key, _)| key[..] < file.first[..]);
+            let inside = first..dead.partition_point(|(key, _)| key[..] <= file.last[..]).max(first);
+            is_in_file[inside.clone()].fill(true);
+            let bytes: u128 = dead[inside].iter().map(|(_, value)| u128::from(value.bytes)).sum();
+            rated.push((file, ((bytes * u128::from(file_bytes) / u128::from(raw_bytes)) as u64).min(file.bytes)));
+        }
+        // Such values were dropped just before a crash, or by a merge that RocksDB has chosen itself.
+        for ((key, _), _) in dead.iter().zip(is_in_file).filter(|(_, is_in_file)| !is_in_file) {
+            large::forget_dropped(self.shared, Span { start: key, end: Some(&[&key[..], &[0]].concat()) })?;
+        }
+        let chosen = match self.threshold.is_reached(rated.iter().map(|(_, dead)| dead).sum(), file_bytes) {
+            true => self.around_the_deadest(&rated),
+            false => {
+                rated.split(|(file, _)| file.bytes >= SMALL_FILE_BYTES).find(|small| small.len() >= SMALL_FILES_MIN)
+            }
+        };
+        Ok(chosen.map(|chosen| {
+            let last = chosen.iter().map(|(file, _)| &file.last[..]).max();
+            let kept_bytes = chosen.iter().map(|(file, dead)| file.bytes - dead).sum();
+            self.merge(Family::Large, &chosen[0].0.first, last, kept_bytes)
+        }))
+    }
+
+    /// The file with the greatest share of garbage, and those of its neighbours that are mostly garbage, too.
+    fn around_the_deadest<'f>(&self, rated: &'f [Rated<'f>]) -> Option<&'f [Rated<'f>]> {
+        let deadest = (0..rated.len()).max_by_key(|place| (rated[*place].1 << 10) / rated[*place].0.bytes.max(1))?;
+        let (mut read, mut kept) = (rated[deadest].0.bytes, rated[deadest].0.bytes - rated[deadest].1);
+        let mut joins = |(file, dead): &&Rated<'_>| {
+            let joins = 2 * dead >= file.bytes
+                && read + file.bytes <= LARGE_MERGE_BYTES_MAX
+                && kept + file.bytes - dead <= self.bytes_max / 8;
+            if joins {
+                (read, kept) = (read + file.bytes, kept + file.bytes - dead);
+            }
+            joins
+        };
+        let before = rated[..deadest].iter().rev().take_while(&mut joins).count();
+        let after = rated[deadest + 1..].iter().take_while(&mut joins).count();
+        Some(&rated[deadest - before..=deadest + after])
+    }
+
+    /// The history below the floor that shares its files with newer history, or whose files RocksDB does not drop because
+    /// they were flushed recently.
+    fn history(&self) -> Option<Merge> {
+        let floor = self.shared.dropped_below.load(Ordering::Acquire);
+        let merged_floors = self.shared.garbage.state.lock().merged_floors;
+        // The floor's own revision is included, because `forget_before` has made garbage of its previous records.
+        let end = layout::revision_key(Revision::first_of(floor + 1));
+        [Family::Undo, Family::Next].into_iter().zip(merged_floors).find_map(|(family, merged_floor)| {
+            let file_bytes = self.files_of(family).filter(|file| file.first[..] < end[..]).map(|file| file.bytes).sum();
+            let is_possible = floor > merged_floor && file_bytes >= self.threshold.bytes_min;
+            let garbage_bytes = if is_possible { self.shared.backend.bytes_below(family, &end) } else { 0 };
+            let space_bytes = u64::saturating_sub(file_bytes, garbage_bytes).min(self.bytes_max);
+            let merge = Merge { family, start: Vec::new(), end: Some(end.to_vec()), space_bytes };
+            self.threshold.is_reached(garbage_bytes, file_bytes).then_some(merge)
+        })
+    }
+
+    /// All of `cur`, if its files are much larger than the live records. The rest is tombstones and replaced records.
+    fn current(&self) -> Option<Merge> {
+        let (usage, file_bytes) = (self.shared.usage.load(), self.bytes_of(Family::Current));
+        let live_bytes = usage.live_bytes - usage.separate_bytes;
+        // Without compactions, history is larger than this garbage, and RocksDB's own merges are enough.
+        let has_cause = self.shared.history_floor.load(Ordering::Acquire) > 0 || usage.separate_bytes > 0;
+        let is_due = has_cause
+            && !self.shared.garbage.state.lock().is_current_merged
+            && self.threshold.is_reached(file_bytes.saturating_sub(live_bytes), file_bytes);
+        is_due.then(|| self.merge(Family::Current, b"", None, live_bytes))
+    }
+
+    /// A range of `cur` in which scans have wasted as much time as its merge takes.
+    fn wasteful(&self) -> Option<Merge> {
+        self.shared.garbage.state.lock().wasteful.iter().find_map(|waste| {
+            let overlaps = |file: &&DataFile| file.first <= waste.last && waste.first <= file.last;
+            let bytes: u64 = self.files_of(Family::Current).filter(overlaps).map(|file| file.bytes).sum();
+            let is_due = waste.steps >= WASTED_STEPS_MIN && waste.steps as u64 * BYTES_PER_WASTED_STEP >= bytes;
+            is_due.then(|| self.merge(Family::Current, &waste.first, Some(&waste.last), bytes))
+        })
+    }
+
+    /// All of `meta`, if its files have grown much beyond the caller's rows and what the last merge has left.
+    fn meta(&self, table_bytes: u64) -> Option<Merge> {
+        let file_bytes = self.bytes_of(Family::Meta);
+        let excess_bytes = file_bytes.saturating_sub(table_bytes);
+        let rest_bytes = self.shared.garbage.state.lock().meta_rest_bytes.as_mut().map_or(0, |rest| {
+            *rest = excess_bytes.min(*rest);
+            *rest
+        });
+        let is_due = self.threshold.is_reached(excess_bytes - rest_bytes, file_bytes);
+        is_due.then(|| self.merge(Family::Meta, b"", None, table_bytes + rest_bytes))
+    }
+}

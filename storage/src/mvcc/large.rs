@@ -1,0 +1,85 @@
+//! The life of a large value. From format 3 on, its put writes it once into [`Family::Large`], and records only refer to
+//! it, see [`Value::Separate`].
+//!
+//! ```text
+//! put at V --> replaced at S --> the history floor reaches S --> a merge drops it --> its row is deleted
+//!              a row in `meta`   the value joins DeadValues
+//! ```
+//!
+//! The family is never given a delete. Its keys are revisions, so its files do not overlap, and RocksDB never rewrites
+//! them by itself. The module `garbage` chooses the files that are worth a merge.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::layout::{self, Record, Value};
+use super::range::KeyRange;
+use super::revision::Revision;
+use super::rewind::undecodable;
+use super::{Keyspace, KeyspaceState};
+use crate::backend::{DeadValue, Direction, Family, Span, WriteBatch};
+use crate::codec::u32_at;
+use crate::error::Result;
+
+/// Adds the row which says that the change `at` has replaced the separate value of the put `written`.
+pub(super) fn note_replaced(batch: &mut WriteBatch, at: Revision, written: Revision, value_len: usize) {
+    let row = [&layout::revision_key(written)[..], &(value_len as u32).to_le_bytes()].concat();
+    batch.put(Family::Meta, &layout::revision_row(layout::REPLACED_PREFIX, at), &row);
+}
+
+/// Lets merges drop the values that were replaced from the revision `from` up to `floor`, the new history floor.
+pub(super) fn release(shared: &KeyspaceState, from: i64, floor: i64) -> Result<()> {
+    let [start, end] =
+        [from, floor + 1].map(|main| layout::revision_row(layout::REPLACED_PREFIX, Revision::first_of(main)));
+    let mut cursor =
+        shared.backend.iterate_once(Family::Meta, Span { start: &start, end: Some(&end) }, Direction::Forward)?;
+    while let Some((key, row)) = cursor.item() {
+        let written = row.first_chunk::<12>().filter(|_| row.len() == 16);
+        let (written, replaced) = written.zip(key.last_chunk()).ok_or_else(|| undecodable(shared, "record", key))?;
+        // A value that the floor's own revision has put is still an event in history.
+        if layout::is_below_floor(written, floor) {
+            shared.backend.dead_values().insert(*written, DeadValue { replaced: *replaced, bytes: u32_at(row, 12) });
+        }
+        cursor.advance()?;
+    }
+    Ok(())
+}
+
+/// Forgets the dead values in `span` that a merge has dropped. Until then their rows stay, so that a restart finds them.
+pub(super) fn forget_dropped(shared: &KeyspaceState, span: Span<'_>) -> Result<()> {
+    let (dead, mut batch, mut value) = (shared.backend.dead_values(), WriteBatch::default(), Vec::new());
+    for (written, DeadValue { replaced, .. }) in dead.within(span) {
+        if !shared.backend.get(Family::Large, &written, &mut value)? {
+            batch.delete(Family::Meta, &[layout::REPLACED_PREFIX, &replaced].concat());
+            dead.remove(&written);
+        }
+    }
+    if batch.is_empty() { Ok(()) } else { shared.backend.write(&mut batch) }
+}
+
+impl Keyspace {
+    /// Finds keys whose values are large but inline, because they were put before format 3. Begins at the key `from`,
+    /// and reads about `bytes_max`. Returns these keys, and where to go on; that is `None` after the last key.
+    /// [`Writer::separate_values`](super::Writer::separate_values) takes the keys.
+    pub fn large_inline_keys(&self, from: &Bytes, bytes_max: usize) -> Result<(Vec<Bytes>, Option<Bytes>)> {
+        let (shared, range) = (self.shared(), KeyRange { start: from.clone(), ..KeyRange::all() });
+        let cursor =
+            shared.backend.iterate_once(Family::Current, range.span().expect("a range"), Direction::Forward)?;
+        let (mut keys, mut next, mut bytes) = (Vec::new(), None, 0);
+        super::rewind::merge(cursor, std::iter::empty(), Direction::Forward, &mut |key, record| -> Result<_> {
+            if bytes >= bytes_max {
+                next = Some(Bytes::copy_from_slice(key));
+                return Ok(ControlFlow::Break(()));
+            }
+            bytes += key.len() + record.len();
+            if let Record::Live(_, Value::Inline(value)) = shared.decode_record(key, record)?
+                && value.len() >= layout::LARGE_VALUE_BYTES_MIN
+            {
+                keys.push(Bytes::copy_from_slice(key));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok((keys, next))
+    }
+}
