@@ -40,7 +40,7 @@ async fn main() -> anyhow::Result<()> {
         }
         (app.by, app.term) = (identity.clone(), client.token().unwrap_or(0));
         // The write is a change, too, so it causes the next step.
-        client.put_json(&entry.key, &app).if_unchanged(&entry).await?;
+        client.update_json(&entry, &app).await?;
         Ok(Next::OnChange)
     });
     Ok(running.await?)

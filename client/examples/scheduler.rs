@@ -22,7 +22,7 @@ async fn main() -> anyhow::Result<()> {
 async fn adjust(tx: &Stm, offer: &str, cpus: i64) -> Result<bool, Error> {
     let free = tx.get_json::<i64>(offer).await?.unwrap_or(0) + cpus;
     if free >= 0 {
-        tx.put_json(offer, &free)?;
+        tx.update_json(offer, &free)?;
     }
     Ok(free >= 0)
 }

@@ -23,7 +23,7 @@
 //!     .run(async |app, client| {
 //!         if app.value.ready != app.value.replicas {
 //!             let scaled = App { ready: app.value.replicas, ..app.value };
-//!             client.put_json(&app.key, &scaled).if_unchanged(&app).await?;
+//!             client.update_json(&app, &scaled).await?;
 //!         }
 //!         Ok(Next::OnChange)
 //!     })
@@ -51,8 +51,9 @@ pub use high_level::{
     entry::{Entry, Key},
     events::{Event, Events},
     failure::Error,
-    feed::{Batch, Feed},
+    feed::{Batch, Feed, FeedStart},
     namespace::Namespace,
+    observe::{Observation, Observed},
     queue::{Work, WorkQueue},
     read::{Get, List, Listing},
     registry::{Registration, Service},
@@ -60,7 +61,7 @@ pub use high_level::{
     stm::Stm,
     store::{Change, Changes, OpenStore, Store},
     term::Term,
-    write::{Observed, Write, Written},
+    write::{Write, Written},
 };
 #[doc(hidden)]
 pub use low_level::channel;

@@ -253,7 +253,7 @@ impl<T> fmt::Debug for Controller<T> {
 trait Trigger: Send + Sync {
     fn sync(&self) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Queues keys for all entries and changes. Returns the error that has stopped the store.
+    /// Queues keys for all entries and changes. Returns the error with which the cluster refuses the store.
     fn feed<'a>(&'a self, queue: &'a WorkQueue<Key>) -> BoxFuture<'a, Error>;
 }
 

@@ -95,20 +95,40 @@ pub struct Entry<T = Bytes> {
     pub version: i64,
     /// The id of the lease that the key is attached to, if any.
     pub lease: Option<i64>,
+    pub(crate) origin: Origin,
+}
+
+/// The prefix of the namespace in which an entry was read. A write in another namespace needs it to find the key. It
+/// takes no part in comparing entries.
+#[derive(Clone, Debug, Default, Eq)]
+pub(crate) struct Origin(pub(crate) Bytes);
+
+impl PartialEq for Origin {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl Entry {
-    /// Converts a pair from a response, and removes the namespace's prefix, the first `prefix_bytes` bytes, from its
-    /// key. Key and value are copied, because a slice would keep the whole response in memory.
-    pub(crate) fn from_wire(pair: &KeyValue, prefix_bytes: usize) -> Self {
+    /// Converts a pair from a response, and removes the namespace's `prefix` from its key. Key and value are copied,
+    /// because a slice would keep the whole response in memory.
+    pub(crate) fn from_wire(pair: &KeyValue, prefix: &Bytes) -> Self {
         Self {
-            key: Key::new(pair.key.get(prefix_bytes..).unwrap_or_default()),
+            key: Key::new(pair.key.get(prefix.len()..).unwrap_or_default()),
             value: Bytes::copy_from_slice(&pair.value),
             create_revision: pair.create_revision,
             mod_revision: pair.mod_revision,
             version: pair.version,
             lease: (pair.lease != 0).then_some(pair.lease),
+            origin: Origin(prefix.clone()),
         }
+    }
+
+    /// The pair as the server stores it.
+    pub(crate) fn to_wire(&self) -> KeyValue {
+        let Self { key, value, create_revision, mod_revision, version, lease, origin } = self.clone();
+        let key = [&origin.0[..], &key].concat().into();
+        KeyValue { key, value, create_revision, mod_revision, version, lease: lease.unwrap_or(0) }
     }
 
     /// Decodes the value as JSON.
@@ -128,9 +148,9 @@ impl Entry {
 
     /// Decodes the value with `decoder`. Fails with [`Error::InvalidValue`].
     pub(crate) fn decode<T>(self, decoder: Decoder<T>) -> Result<Entry<T>, Error> {
-        let Self { key, value, create_revision, mod_revision, version, lease } = self;
+        let Self { key, value, create_revision, mod_revision, version, lease, origin } = self;
         match decoder(value) {
-            Ok(value) => Ok(Entry { key, value, create_revision, mod_revision, version, lease }),
+            Ok(value) => Ok(Entry { key, value, create_revision, mod_revision, version, lease, origin }),
             Err(reason) => Err(Error::InvalidValue { key, reason }),
         }
     }

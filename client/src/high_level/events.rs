@@ -3,7 +3,8 @@
 //!
 //! It wraps a [`Watcher`], which already resumes a broken stream. This file adds a periodic *check*, which detects a
 //! member that keeps the stream open but no longer delivers events: it reads the revision of the cluster, and moves the
-//! watch to another member if the watch does not reach that revision.
+//! watch to another member if the watch does not reach that revision. It also *verifies* each resumed stream, which may
+//! come from a cluster whose history was replaced.
 
 use std::time::Duration;
 
@@ -15,17 +16,20 @@ use daymark_api::{
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
+    attempt::Caller,
     entry::{Entry, Key},
     failure::Error,
     namespace::{Namespace, revision_of},
 };
 use crate::low_level::{
+    history::{Fingerprint, Hash, History, Summary, Verdict},
     key_range::KeyRange,
     watch::{Update, Watcher},
 };
 
 /// Time between two checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Time between two progress requests while the watch is behind.
 const TICK: Duration = Duration::from_millis(100);
 /// Ticks without progress after which the watch leaves its member. The number doubles each time, because a member may
@@ -38,6 +42,22 @@ impl Namespace {
     /// a [`Listing`](crate::Listing) or of a write. See [`Events`] for an example.
     pub fn events(&self, prefix: impl AsRef<[u8]>, after_revision: i64) -> Events {
         Events::new(self, KeyRange::Prefix(self.full_key(prefix)), after_revision)
+    }
+
+    /// Returns a copy of this namespace whose stores, [`Events`], locks and registrations check their watches after
+    /// each `interval`, instead of each second. A check is one linearizable read. With a longer interval, idle programs
+    /// cost the cluster less, but need longer to leave a silent member, and [`Store::age`](crate::Store::age) grows up
+    /// to that interval. The interval is at least 100 ms and at most a day.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
+    /// let settings = client.check_watches_every(Duration::from_secs(30)).store("settings/").await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn check_watches_every(&self, interval: Duration) -> Self {
+        Self { check_interval: interval.clamp(TICK, CHECK_INTERVAL_MAX), ..self.clone() }
     }
 }
 
@@ -70,6 +90,10 @@ impl Event {
 /// continues at another member. If the revision is lower than that of the watch, the cluster was restored from a
 /// backup.
 ///
+/// A restored cluster may have passed that revision again. So after each broken stream, the last changes that the watch
+/// has returned are [compared](crate::history::Fingerprint) with the history of the cluster. The cluster id may change,
+/// as it does in a migration.
+///
 /// ```no_run
 /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
 /// let jobs = client.list("jobs/").await?;
@@ -86,7 +110,16 @@ pub struct Events {
     namespace: Namespace,
     /// The first key of the range. Checks read it, because the user may have no permission for others.
     first_key: Bytes,
+    range: KeyRange,
     watcher: Watcher,
+    /// What has been returned. Its revision is that of the watcher, unless an update is `held`.
+    seen: Fingerprint,
+    /// The [number](Watcher::stream_number) of the last stream that is known to continue `seen`.
+    verified_stream: Option<u64>,
+    /// The verification that is under way. It is a task for the same reason as `reading`.
+    verifying: JoinSet<Result<(), Error>>,
+    /// An update that waits for the verification of its stream.
+    held: Option<Update>,
     /// The read of the current check. It is a task, so that it continues if the caller drops its future.
     reading: JoinSet<Result<Check, Error>>,
     /// The check whose revision the watch has yet to reach.
@@ -113,13 +146,23 @@ impl Events {
     /// Watches `range` for changes after `after_revision`. The keys of `range` must already include the prefix of
     /// `namespace`.
     pub(crate) fn new(namespace: &Namespace, range: KeyRange, after_revision: i64) -> Self {
+        Self::continuing(namespace, range, Fingerprint::of(0, after_revision.max(0), &[]))
+    }
+
+    /// Watches `range` for changes after `seen`, which has just been read.
+    pub(crate) fn continuing(namespace: &Namespace, range: KeyRange, seen: Fingerprint) -> Self {
         Self {
             namespace: namespace.clone(),
             first_key: range.clone().into_wire().0,
-            watcher: Watcher::after(namespace.caller.pool.clone(), range, after_revision.max(0)),
+            watcher: Watcher::after(namespace.caller.pool.clone(), range.clone(), seen.revision),
+            range,
+            seen,
+            verified_stream: Some(1),
+            verifying: JoinSet::new(),
+            held: None,
             reading: JoinSet::new(),
             target: None,
-            wake_at: Instant::now() + CHECK_INTERVAL,
+            wake_at: Instant::now() + namespace.check_interval,
             stalled_ticks: 0,
             stall_ticks_max: STALL_TICKS_MIN,
             complete_at: None,
@@ -127,12 +170,22 @@ impl Events {
         }
     }
 
+    /// A watch that continues this one, for another attempt after an error.
+    pub(crate) fn resumed(&self) -> Self {
+        Self { verified_stream: None, ..Self::continuing(&self.namespace, self.range.clone(), self.seen.clone()) }
+    }
+
+    /// Tells the watch what the whole range holds at its revision, so that it verifies more than its last changes.
+    pub(crate) fn summarize(&mut self, key_count: i64, hash: Option<Hash>) {
+        self.seen.summary = Some(Summary { revision: self.seen.revision, key_count, hash });
+    }
+
     /// Waits for all events of one or more revisions, also while no member is reachable. The future may be dropped: the
     /// next call continues without loss.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if events are missing from the history, or the error with which the server refuses the
-    /// watch. Later calls return the same error.
+    /// [`Error::Compacted`] if events are missing from the history or that history was replaced, or the error with
+    /// which the server refuses the watch. Later calls return the same error.
     pub async fn next(&mut self) -> Result<Vec<Event>, Error> {
         loop {
             let events = self.advance().await?;
@@ -152,7 +205,7 @@ impl Events {
     /// # Ok(()) }
     /// ```
     pub fn revision(&self) -> i64 {
-        self.watcher.next_revision() - 1
+        self.seen.revision
     }
 
     /// When the last passed check began. Every change that the cluster had acknowledged by then has been returned.
@@ -179,8 +232,18 @@ impl Events {
     async fn receive(&mut self) -> Result<Vec<Event>, Error> {
         loop {
             let revision = self.revision();
+            if self.held.is_some() || self.target.is_some_and(|check| check.revision <= revision) {
+                self.verify().await?;
+            }
+            if let Some(update) = self.held.take() {
+                let events = self.accept(update);
+                if events.is_empty() {
+                    continue;
+                }
+                return Ok(events);
+            }
             if let Some(check) = self.target.take_if(|check| check.revision <= revision) {
-                (self.complete_at, self.wake_at) = (Some(check.begun), check.begun + CHECK_INTERVAL);
+                (self.complete_at, self.wake_at) = (Some(check.begun), check.begun + self.namespace.check_interval);
                 self.stall_ticks_max = STALL_TICKS_MIN;
                 return Ok(Vec::new());
             }
@@ -192,19 +255,41 @@ impl Events {
                 }
                 () = tokio::time::sleep_until(self.wake_at), if self.reading.is_empty() => self.handle_timer(),
                 update = self.watcher.next() => {
-                    if self.revision() > revision {
-                        self.stalled_ticks = 0;
-                    }
-                    match update.map_err(Error::of_read)? {
-                        Some(Update::Events(events)) => {
-                            return Ok(events.iter().filter_map(|it| Event::from_wire(it, &self.namespace)).collect());
-                        }
-                        Some(Update::Progress(_)) => {}
-                        None => return Err(Error::Unavailable("the server has ended the watch".to_owned())),
-                    }
+                    let ended = || Error::Unavailable("the server has ended the watch".to_owned());
+                    self.held = Some(update.map_err(Error::of_read)?.ok_or_else(ended)?);
                 }
             }
         }
+    }
+
+    /// Moves the watch past an update of a verified stream, and returns its events.
+    fn accept(&mut self, update: Update) -> Vec<Event> {
+        let revision = self.watcher.next_revision() - 1;
+        if revision > self.revision() {
+            self.stalled_ticks = 0;
+        }
+        let events = if let Update::Events(events) = update { events } else { Vec::new() };
+        self.seen.advance(&events);
+        self.seen.revision = revision;
+        events.iter().filter_map(|it| Event::from_wire(it, &self.namespace)).collect()
+    }
+
+    /// Fails with [`Error::Compacted`] if the cluster no longer has the history that was returned. Makes no call if the
+    /// current stream has been verified, or if there is nothing to compare.
+    async fn verify(&mut self) -> Result<(), Error> {
+        let stream = Some(self.watcher.stream_number());
+        let has_evidence = !self.seen.samples.is_empty() || self.seen.summary.is_some();
+        if has_evidence && stream != self.verified_stream {
+            if self.verifying.is_empty() {
+                let (caller, range, seen) = (self.namespace.caller.clone(), self.range.clone(), self.seen.clone());
+                self.verifying
+                    .spawn(async move { caller.persist(|| verify(&caller, range.clone(), seen.clone())).await });
+            }
+            let verified = self.verifying.join_next().await.expect("there is one verification");
+            verified.map_err(|error| Error::Local(error.to_string()))??;
+        }
+        self.verified_stream = stream;
+        Ok(())
     }
 
     fn begin_check(&mut self) {
@@ -243,4 +328,15 @@ impl Events {
         (self.target, self.stalled_ticks) = (None, 0);
         self.stall_ticks_max = (self.stall_ticks_max * 2).min(STALL_TICKS_MAX);
     }
+}
+
+/// Fails with [`Error::Compacted`] if `range` has another history than `seen`, whatever the id of its cluster is.
+async fn verify(caller: &Caller, range: KeyRange, mut seen: Fingerprint) -> Result<(), Error> {
+    let key = range.clone().into_wire().0;
+    let answer = caller.range(RangeRequest { key: key.clone(), keys_only: true, ..Default::default() }).await?;
+    seen.cluster_id = answer.header.unwrap_or_default().cluster_id;
+    let verdict = History::new(caller.pool.clone(), range).check(&seen).await.map_err(Error::of_read)?;
+    let Verdict::Replaced(difference) = verdict else { return Ok(()) };
+    tracing::warn!(?key, %difference, "the history of the cluster was replaced");
+    Err(Error::Compacted)
 }

@@ -17,14 +17,15 @@ use tonic::{Code, transport::Channel};
 
 use super::{
     attempt::Effect,
-    entry::Key,
+    entry::{Entry, Key},
     events::Event,
     failure::Error,
     namespace::{Namespace, revision_of},
-    write::Write,
+    write::{PutLease, Write},
 };
 use crate::low_level::{
     bookmark::{Bookmark, BookmarkWatcher, Bookmarks, State, must_list_again},
+    history::{Fingerprint, History, Verdict},
     key_range::KeyRange,
     watch::Update,
 };
@@ -41,6 +42,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 type Position = (i64, EventId);
 /// The revision of an event, and its number among the feed's events of that revision, counted from 1.
 type EventId = (i64, u64);
+/// The position of a feed that has handled nothing yet.
+const UNSTARTED: EventId = (0, 0);
 
 impl Namespace {
     /// Opens the feed `name`, which returns the changes of the keys with `prefix`. A feed that does not exist yet is
@@ -54,7 +57,7 @@ impl Namespace {
         name: &str,
         prefix: P,
     ) -> impl Future<Output = Result<Feed, Error>> + Send + use<P> {
-        Feed::open(self.clone(), name.to_owned(), KeyRange::Prefix(self.full_key(prefix)))
+        Feed::open(self.clone(), name.to_owned(), Key::new(prefix))
     }
 
     /// Deletes a feed, if it exists, and the events that the cluster keeps for it. See [`Feed`] for an example.
@@ -85,6 +88,11 @@ impl Namespace {
 /// The feed's [bookmark](crate::bookmark) makes the cluster keep up to 256 MiB of unhandled events, even if their
 /// revisions are compacted.
 ///
+/// If the cluster goes back to a copy of its data directory, the position and the consumer's writes go back with it. The
+/// feed then logs a warning, drops the events that it has received, and continues at that position.
+///
+/// A consumer that also needs the keys that exist already begins with [`start`](Self::start).
+///
 /// ```no_run
 /// # use daymark_client::{Client, Error};
 /// # async fn example(client: Client) -> Result<(), Error> {
@@ -107,6 +115,7 @@ impl Namespace {
 #[derive(Debug)]
 pub struct Feed {
     namespace: Namespace,
+    prefix: Key,
     position_key: Key,
     /// The `create_revision` of the position; 0 before its first read. Another value means that somebody has deleted
     /// the feed and created it again.
@@ -115,6 +124,14 @@ pub struct Feed {
     watcher: BookmarkWatcher,
     /// The events that the watcher has returned, from the stored position on. It acknowledges only when this is empty.
     received: VecDeque<(EventId, Event)>,
+    /// Identifies the last events that were received. Its revision is 0 if there were none.
+    seen: Fingerprint,
+    /// The id of the cluster at the last read of the position.
+    cluster_id: u64,
+    /// The end of the last batch that was returned.
+    returned: Option<EventId>,
+    /// Broken streams since the last response.
+    failures: u32,
     /// How long the next response may take. It begins at [`SILENCE_MAX`], and doubles with each timeout until a
     /// response arrives. A revision may have 64 MiB, and each new stream sends it from its beginning.
     silence_max: Duration,
@@ -144,12 +161,34 @@ impl Batch {
     /// # Ok(()) }
     /// ```
     pub fn done(&self) -> Write {
-        self.namespace.put_json(&self.position_key, &self.end).if_mod_revision(self.guard)
+        // With the lease of the consumer's own puts, the position would vanish when that lease ends.
+        self.namespace.put_json(&self.position_key, &self.end).if_mod_revision(self.guard).with_lease(PutLease::Never)
+    }
+}
+
+/// The keys of a feed's prefix at one revision, with which its consumer begins. See [`Feed::start`] for an example.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FeedStart {
+    /// The entries, in the order of their keys.
+    pub entries: Vec<Entry>,
+    /// The revision that was read.
+    pub revision: i64,
+    /// A batch without events that ends after this revision.
+    skip: Batch,
+}
+
+impl FeedStart {
+    /// Returns the write that marks the entries as handled. The feed then continues with the first change after
+    /// [`revision`](Self::revision). Otherwise it is like [`Batch::done`]. See [`Feed::start`] for an example.
+    pub fn done(&self) -> Write {
+        self.skip.done()
     }
 }
 
 impl Feed {
-    async fn open(namespace: Namespace, name: String, range: KeyRange) -> Result<Self, Error> {
+    async fn open(namespace: Namespace, name: String, prefix: Key) -> Result<Self, Error> {
+        let range = KeyRange::Prefix(namespace.full_key(&prefix));
         let ((key, range_end), position_key) = (range.into_wire(), Key::new(format!("{POSITIONS}{name}")));
         let name = bookmark_name(&namespace, &name);
         // A backup has the position but no bookmarks, and ids count from 1 again after a restore. So a new bookmark
@@ -163,7 +202,7 @@ impl Feed {
         let created = namespace.caller.call("BookmarkCreate", Effect::Read, request, send).await?;
         let bookmark = created.bookmark.unwrap_or_default();
         // The position names the bookmark from the start. So a lost bookmark is noticed although it was just replaced.
-        let start: Position = (bookmark.id, (0, 0));
+        let start: Position = (bookmark.id, UNSTARTED);
         match namespace.caller.persist(|| namespace.put_json(&position_key, &start).if_absent()).await {
             Ok(_) | Err(Error::Conflict(_)) => {}
             Err(error) => return Err(error),
@@ -171,15 +210,56 @@ impl Feed {
         let watcher = Bookmarks::new(namespace.caller.pool.clone()).watch(&bookmark);
         let mut feed = Self {
             namespace,
+            prefix,
             position_key,
             create_revision: 0,
             bookmark,
             watcher,
             received: VecDeque::new(),
+            seen: Fingerprint::default(),
+            cluster_id: 0,
+            returned: None,
+            failures: 0,
             silence_max: SILENCE_MAX,
         };
         feed.read_position().await?;
         Ok(feed)
+    }
+
+    /// Lists the feed's prefix if the consumer has not begun yet, and returns `None` otherwise. The consumer has begun
+    /// once a [`FeedStart::done`] or a [`Batch::done`] has been written. So call this after each open: a consumer that
+    /// has failed before that write gets a list again. Each change is either in the list or in a batch, never in both.
+    ///
+    /// Writes for the entries that do not fit into the transaction of `done` go before it, and must be safe to repeat.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let mut feed = client.feed("census", "jobs/").await?;
+    /// while let Some(start) = feed.start().await? {
+    ///     if let Err(error) = start.done().and(client.put_json("job-count", &start.entries.len())).await {
+    ///         println!("trying again: {error}");
+    ///     }
+    /// }
+    /// let first_changes = feed.next().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`next`](Self::next).
+    pub async fn start(&mut self) -> Result<Option<FeedStart>, Error> {
+        let (guard, handled) = self.read_position().await?;
+        if handled != UNSTARTED {
+            return Ok(None);
+        }
+        // The bookmark exists already, so it keeps every change after this list.
+        let listing = self.namespace.caller.persist(|| self.namespace.list(&self.prefix)).await?;
+        let revision = listing.revision;
+        let entries = listing.into_iter().filter(|entry| !entry.key.starts_with(POSITIONS.as_bytes())).collect();
+        let (namespace, position_key) = (self.namespace.clone(), self.position_key.clone());
+        let end = (self.bookmark.id, (revision, u64::MAX));
+        let skip = Batch { events: Vec::new(), namespace, position_key, guard, end };
+        Ok(Some(FeedStart { entries, revision, skip }))
     }
 
     /// Waits for the events after the stored position, also while no member is reachable. The future may be dropped
@@ -192,9 +272,17 @@ impl Feed {
     pub async fn next(&mut self) -> Result<Batch, Error> {
         loop {
             let (guard, handled) = self.read_position().await?;
+            // The stream is not read while events wait, so it cannot show that the cluster was replaced. But a position
+            // at the end of the last batch was written after these events had arrived, and so vouches for them.
+            let is_vouched_for = self.returned.is_none_or(|end| end == handled);
+            if (!is_vouched_for || self.failures > 0) && !self.has_same_history().await {
+                self.reopen();
+            }
+            self.returned = None;
             loop {
                 while self.received.pop_front_if(|(id, _)| *id <= handled).is_some() {}
                 if let Some(batch) = self.batch(guard) {
+                    self.returned = Some(batch.end.1);
                     return Ok(batch);
                 }
                 self.watcher.acknowledge();
@@ -203,6 +291,21 @@ impl Feed {
                 }
             }
         }
+    }
+
+    /// Whether the cluster is known to have the events that were received. Logs a warning if it has others.
+    async fn has_same_history(&mut self) -> bool {
+        if self.seen.revision == 0 {
+            return true;
+        }
+        let range = KeyRange::Prefix(self.namespace.full_key(&self.prefix));
+        let verdict = History::new(self.namespace.caller.pool.clone(), range).check(&self.seen).await;
+        if let Ok(Verdict::Replaced(difference)) = verdict {
+            let feed = &self.bookmark.name;
+            tracing::warn!(feed, %difference, "the history of the cluster was replaced; continuing at its position");
+            self.seen = Fingerprint::default();
+        }
+        matches!(verdict, Ok(Verdict::Same))
     }
 
     /// Returns the `mod_revision` of the position, and the last handled event.
@@ -215,6 +318,7 @@ impl Feed {
         if revision_of(answer.header.as_ref()) < self.watcher.revision() {
             self.reopen();
         }
+        self.cluster_id = answer.header.unwrap_or_default().cluster_id;
         let pair = answer.kvs.first().ok_or(Error::Compacted)?;
         let (bookmark_id, handled) = self.namespace.entry(pair).json::<Position>()?.value;
         if self.create_revision == 0 {
@@ -238,7 +342,7 @@ impl Feed {
 
     /// Receives one response. Returns `false` if that needs another stream.
     async fn receive(&mut self) -> Result<bool, Error> {
-        let Ok(update) = tokio::time::timeout(self.silence_max, self.watcher.next()).await else {
+        let Ok(update) = tokio::time::timeout(self.silence_max, self.watcher.next_of_stream()).await else {
             // One timeout is normal for a quiet range. But a new stream has a response at once.
             if self.silence_max > SILENCE_MAX {
                 tracing::warn!(feed = self.bookmark.name, waited = ?self.silence_max, "no response; trying again");
@@ -246,8 +350,15 @@ impl Feed {
             self.silence_max = self.silence_max.saturating_mul(2);
             return Ok(false);
         };
+        // The watcher must not resume by itself. In a replaced history it would skip events, and acknowledge them.
+        let Some(update) = update.transpose() else {
+            self.reopen();
+            self.failures = self.failures.saturating_add(1);
+            tokio::time::sleep(self.namespace.caller.pool.backoff(self.failures)).await;
+            return Ok(false);
+        };
         if update.is_ok() {
-            self.silence_max = SILENCE_MAX;
+            (self.silence_max, self.failures) = (SILENCE_MAX, 0);
         }
         let events = match update {
             Ok(Update::Events(events)) => events,
@@ -257,6 +368,8 @@ impl Feed {
             Err(error) if !must_list_again(&error) => return Err(Error::of_read(error)),
             Err(_) => return Ok(false),
         };
+        self.seen = Fingerprint::of(self.cluster_id, 0, &[]);
+        self.seen.advance(&events);
         let events = events.iter().filter_map(|event| Event::from_wire(event, &self.namespace));
         // A response has whole revisions, so each stream gives an event the same id.
         let mut id = (0, 0);

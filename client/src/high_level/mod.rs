@@ -10,6 +10,7 @@ pub(crate) mod failure;
 pub(crate) mod feed;
 mod mirror;
 pub(crate) mod namespace;
+pub(crate) mod observe;
 pub(crate) mod queue;
 pub(crate) mod read;
 pub(crate) mod registry;

@@ -2,7 +2,7 @@
 //! its handling of prefixes. Most of its methods are in the file of their feature, such as `read.rs`, `write.rs` and
 //! `store.rs`.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use daymark_api::{
@@ -13,6 +13,7 @@ use daymark_api::{
 use super::{
     attempt::{CallReport, Caller, Hook},
     entry::Entry,
+    events::CHECK_INTERVAL,
     stm::Markers,
     term::Fence,
 };
@@ -26,6 +27,7 @@ use crate::low_level::channel::Pool;
 /// |---|---|
 /// | read | [`get`](Self::get), [`list`](Self::list) |
 /// | write | [`put`](Self::put), [`put_json`](Self::put_json), [`delete`](Self::delete), [`stm`](Self::stm) |
+/// | change a key that was read | [`update`](Self::update), [`update_json`](Self::update_json) |
 /// | follow changes | [`store`](Self::store), [`events`](Self::events), [`feed`](Self::feed) |
 /// | copy to another cluster | [`mirror`](Self::mirror) |
 /// | own keys, lock, lead | [`session`](Self::session), [`fenced`](Self::fenced) |
@@ -52,12 +54,20 @@ pub struct Namespace {
     /// The reusable keys in which [`Namespace::stm`] records whether a commit took effect. All namespaces of a client
     /// share them.
     pub(crate) markers: Arc<Markers>,
+    /// Time between two checks of each watch; see [`Namespace::check_watches_every`].
+    pub(crate) check_interval: Duration,
 }
 
 impl Namespace {
     /// The namespace of all keys.
     pub(crate) fn root(pool: &Pool) -> Self {
-        Self { caller: Caller::new(pool), prefix: Bytes::new(), fences: Vec::new(), markers: Arc::default() }
+        Self {
+            caller: Caller::new(pool),
+            prefix: Bytes::new(),
+            fences: Vec::new(),
+            markers: Arc::default(),
+            check_interval: CHECK_INTERVAL,
+        }
     }
 
     /// Returns the nested namespace of the keys that begin with `prefix`. See [`Namespace`] for an example.
@@ -103,7 +113,7 @@ impl Namespace {
 
     /// Converts a pair from a response into an entry whose key lacks the namespace's prefix.
     pub(crate) fn entry(&self, pair: &KeyValue) -> Entry {
-        Entry::from_wire(pair, self.prefix.len())
+        Entry::from_wire(pair, &self.prefix)
     }
 }
 

@@ -13,15 +13,18 @@ use serde_core::de::DeserializeOwned;
 use tonic::Code;
 
 use super::{
-    entry::{Decoder, Entry, from_json},
+    entry::{Decoder, Entry, Key, from_json},
     failure::Error,
     namespace::{Namespace, revision_of},
+    observe::Observation,
     task::Lazy,
 };
 use crate::low_level::key_range::KeyRange;
 
 /// The number of keys in the first page of a list.
 const PAGE_KEYS: i64 = 1000;
+/// The directories of a namespace in which this library keeps markers and positions.
+const LIBRARY_DIRECTORIES: [&[u8]; 3] = [b".stm", b".feed", b".mirror"];
 
 impl Namespace {
     /// Reads a key, linearizable. See [`Get`] for an example.
@@ -62,6 +65,19 @@ impl<T> Get<T> {
     /// Decodes the value as JSON. The call fails with [`Error::InvalidValue`] if it is not a `U`.
     pub fn json<U: DeserializeOwned>(self) -> Get<U> {
         Get { query: self.query, decoder: from_json, future: Lazy::new() }
+    }
+}
+
+impl<T: 'static> Get<T> {
+    /// Yields the entry together with the key, so that a write can depend on the key even if it is missing. See
+    /// [`Observation`] for an example.
+    ///
+    /// # Errors
+    /// As the read itself.
+    pub async fn observe(self) -> Result<Observation<Entry<T>>, Error> {
+        let prefix = self.query.namespace.prefix.clone();
+        let key = Key::new(&self.query.key[prefix.len()..]);
+        Ok(Observation::new(prefix, key, self.await?))
     }
 }
 
@@ -107,6 +123,9 @@ impl<T> List<T> {
     }
 
     /// Decodes the values as JSON. The call fails with [`Error::InvalidValue`] if one is not a `U`.
+    ///
+    /// This library's own keys below `.stm/`, `.feed/` and `.mirror/` are left out instead, unless the prefix names
+    /// their directory.
     pub fn json<U: DeserializeOwned>(self) -> List<U> {
         List { query: self.query, decoder: from_json, future: Lazy::new() }
     }
@@ -120,12 +139,18 @@ impl<T: 'static> Future for List<T> {
         future.poll(cx, || {
             let (query, decoder) = (query.clone(), *decoder);
             async move {
-                let Listing { entries, revision } = query.list().await?;
-                let entries = entries.into_iter().map(|entry| entry.decode(decoder)).collect::<Result<_, _>>()?;
-                Ok(Listing { entries, revision })
+                let prefix = Key::new(&query.key[query.namespace.prefix.len()..]);
+                query.list().await?.decode(&prefix, decoder)
             }
         })
     }
+}
+
+/// Whether `key` is a marker or position of this library, which a reader of `prefix` has not asked for. The key may
+/// belong to a nested namespace.
+pub(crate) fn is_bookkeeping(key: &[u8], prefix: &[u8]) -> bool {
+    let is_inside = |key: &[u8]| key.rsplit(|byte| *byte == b'/').skip(1).any(|it| LIBRARY_DIRECTORIES.contains(&it));
+    is_inside(key) && !is_inside(prefix)
 }
 
 /// All keys with a prefix, at one revision. See [`List`] for an example.
@@ -136,6 +161,16 @@ pub struct Listing<T = Bytes> {
     pub entries: Vec<Entry<T>>,
     /// The revision that was read.
     pub revision: i64,
+}
+
+impl Listing {
+    /// Decodes the values of a list of `prefix`.
+    fn decode<T>(self, prefix: &[u8], decoder: Decoder<T>) -> Result<Listing<T>, Error> {
+        let decoded = self.entries.into_iter().map(|entry| entry.decode(decoder));
+        let wanted =
+            decoded.filter(|it| !matches!(it, Err(Error::InvalidValue { key, .. }) if is_bookkeeping(key, prefix)));
+        Ok(Listing { entries: wanted.collect::<Result<_, _>>()?, revision: self.revision })
+    }
 }
 
 impl<T> Deref for Listing<T> {

@@ -21,6 +21,10 @@ use crate::low_level::key_range::KeyRange;
 
 /// Changes of instances that wait for a channel. A channel takes them only when it is used; the store holds the rest.
 const BALANCE_QUEUE: usize = 1024;
+/// The bounds of the pause before a registration tries a refused watch again. The pause doubles, because some users
+/// may never watch.
+const REFUSED_PAUSE_MIN: Duration = Duration::from_millis(100);
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 impl Namespace {
     /// Registers an instance of a service. If its process dies, the instance disappears after `ttl`. See
@@ -150,13 +154,17 @@ impl Instance {
     /// Returns when the key may have been deleted. A user who may not watch it relies on the session alone.
     async fn wait_for_loss(&self, revision: i64) {
         let mut events = Events::new(&self.namespace, KeyRange::Key(self.namespace.full_key(&self.key)), revision);
+        let mut pause = REFUSED_PAUSE_MIN;
         loop {
             match events.next().await {
                 Ok(events) if events.iter().all(|event| event.entry.is_some()) => {}
                 Ok(_) | Err(Error::Compacted) => return,
                 Err(error) => {
-                    tracing::warn!(key = self.key, %error, "cannot watch the registration");
-                    std::future::pending::<()>().await;
+                    if pause == REFUSED_PAUSE_MIN {
+                        tracing::warn!(key = self.key, %error, "cannot watch the registration");
+                    }
+                    tokio::time::sleep(pause).await;
+                    (events, pause) = (events.resumed(), REFUSED_PAUSE_MAX.min(2 * pause));
                 }
             }
         }
@@ -186,7 +194,7 @@ impl Service {
     }
 
     /// The cache of the instances, whose values are their addresses. Use it to follow [changes](Store::changes), or to
-    /// see how [old](Store::age) the list may be.
+    /// see how [old](Store::age) the list may be. [`Store::fresh`] refuses a list that is too old.
     ///
     /// ```no_run
     /// # use daymark_client::{Error, Service};
@@ -238,8 +246,8 @@ impl Service {
                     },
                     Ok(Change::Deleted { old } | Change::Invalid { old: Some(old), .. }) => remove(&old),
                     Ok(Change::Invalid { old: None, .. }) => continue,
-                    // The store has logged why it stopped. The channel keeps its last instances.
-                    Err(_) => return balancer.closed().await,
+                    // The store has logged the refusal and tries again. The channel keeps its last instances.
+                    Err(_) => continue,
                 };
                 let _ = balancer.send(change).await;
             }

@@ -20,7 +20,7 @@ use super::{
     namespace::{Namespace, pair_of, revision_of},
     session::grant,
     task::lock,
-    write::{Plan, Step, Violation},
+    write::{Plan, PutLease, Step, Violation},
 };
 use crate::low_level::{
     key_range::KeyRange,
@@ -68,8 +68,9 @@ impl Namespace {
 ///     .stm(async |tx| {
 ///         let free: u32 = tx.get_json("offers/a").await?.unwrap_or(0);
 ///         if free >= 2 {
-///             tx.put_json("offers/a", &(free - 2))?;
-///             tx.put("tasks/a/17", "2");
+///             tx.update_json("offers/a", &(free - 2))?;
+///             tx.put("tasks/a/17", "");
+///             tx.put_json("cpus/a/17", &2)?;
 ///         }
 ///         Ok(free >= 2)
 ///     })
@@ -88,7 +89,7 @@ pub struct Stm {
 struct Access {
     reads: BTreeMap<Key, Option<Entry>>,
     /// `None` deletes.
-    writes: BTreeMap<Key, Option<Bytes>>,
+    writes: BTreeMap<Key, Option<(Bytes, PutLease)>>,
 }
 
 impl Stm {
@@ -131,8 +132,53 @@ impl Stm {
     }
 
     /// Sets a key at the commit, without a lease.
+    ///
+    /// If the transaction has read the key with a lease, that is logged as a warning. Use [`update`](Self::update) to
+    /// keep the lease, or [`put_without_lease`](Self::put_without_lease) to drop it.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        lock(&self.access).writes.insert(Key::new(key), Some(Bytes::copy_from_slice(value.as_ref())));
+        lock(&self.access).put(key.as_ref(), value.as_ref(), PutLease::Unspecified);
+    }
+
+    /// Sets a key at the commit, and detaches it from its lease on purpose.
+    ///
+    /// ```no_run
+    /// # fn example(tx: daymark_client::Stm) {
+    /// tx.put_without_lease("drafts/7", "final");
+    /// # }
+    /// ```
+    pub fn put_without_lease(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        lock(&self.access).put(key.as_ref(), value.as_ref(), PutLease::Detach);
+    }
+
+    /// Sets a key at the commit, and keeps its lease. If the transaction has read that the key is missing, the key is
+    /// created without a lease. A missing key that it has not read fails the transaction with [`Error::Conflict`].
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Error, Stm};
+    /// # async fn example(tx: Stm) -> Result<(), Error> {
+    /// if tx.get("workers/7").await?.is_some_and(|state| state == "idle") {
+    ///     tx.update("workers/7", "busy");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn update(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        let mut access = lock(&self.access);
+        let lease = match access.writes.get(key.as_ref()) {
+            None => PutLease::Keep,
+            Some(Some((_, earlier))) => *earlier,
+            // A key that is deleted and created again has no lease.
+            Some(None) => PutLease::Detach,
+        };
+        access.put(key.as_ref(), value.as_ref(), lease);
+    }
+
+    /// As [`update`](Self::update), with a value as JSON. See [`Stm`] for an example.
+    ///
+    /// # Errors
+    /// [`Error::InvalidValue`].
+    pub fn update_json(&self, key: impl AsRef<[u8]>, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.update(&key, to_json(key.as_ref(), value)?);
+        Ok(())
     }
 
     /// Sets a key to a value as JSON at the commit.
@@ -172,13 +218,14 @@ impl Stm {
         }
         let (namespace, mut plan) = (&self.namespace, Plan::new(&self.namespace));
         let mut marker = Marker::take(namespace).await?;
-        plan.expect(marker.key.clone(), marker.mod_revision);
+        plan.expect(marker.key.clone(), marker.mod_revision, false);
         for (key, entry) in reads {
-            plan.expect(namespace.full_key(key), entry.map_or(0, |entry| entry.mod_revision));
+            let (mod_revision, lease) = entry.map_or((0, None), |entry| (entry.mod_revision, entry.lease));
+            plan.expect(namespace.full_key(key), mod_revision, lease.is_some());
         }
-        plan.steps.push(Step::Put { key: marker.key.clone(), value: COMMITTED.into(), lease: marker.lease });
+        plan.steps.push(marker.put(COMMITTED));
         plan.steps.extend(writes.into_iter().map(|(key, value)| match value {
-            Some(value) => Step::Put { key: namespace.full_key(key), value, lease: 0 },
+            Some((value, lease)) => Step::Put { key: namespace.full_key(key), value, lease },
             None => Step::Delete(KeyRange::Key(namespace.full_key(key))),
         }));
         let outcome = match plan.try_commit().await {
@@ -206,7 +253,11 @@ impl Access {
     /// The value of a key that was written or read before.
     fn value(&self, key: &Key) -> Option<Option<Bytes>> {
         let read = || Some(self.reads.get(key)?.as_ref().map(|entry| entry.value.clone()));
-        self.writes.get(key).cloned().or_else(read)
+        self.writes.get(key).map(|put| put.as_ref().map(|(value, _)| value.clone())).or_else(read)
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8], lease: PutLease) {
+        self.writes.insert(Key::new(key), Some((Bytes::copy_from_slice(value), lease)));
     }
 }
 
@@ -274,7 +325,7 @@ impl Marker {
             return Ok(marker);
         }
         let mut plan = Plan::new(namespace);
-        plan.steps.push(Step::Put { key: marker.key.clone(), value: UNUSED.into(), lease: marker.lease });
+        plan.steps.push(marker.put(UNUSED));
         match plan.commit().await {
             Ok(written) => Ok(Self { mod_revision: written.revision, ..marker }),
             // The next attempt gets another marker, because a put without an answer may still arrive.
@@ -286,6 +337,10 @@ impl Marker {
                 Err(error)
             }
         }
+    }
+
+    fn put(&self, value: &'static str) -> Step {
+        Step::Put { key: self.key.clone(), value: value.into(), lease: PutLease::Attach(self.lease) }
     }
 
     async fn idle_or_new(namespace: &Namespace) -> Result<Self, Error> {

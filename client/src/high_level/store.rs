@@ -3,9 +3,10 @@
 //! Callers read the cache without a request to the cluster, or subscribe to its [`Changes`].
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, HashMap, VecDeque, hash_map},
     fmt,
-    hash::{DefaultHasher, Hasher},
+    panic::catch_unwind,
     pin::Pin,
     sync::{Arc, Mutex, Weak},
     task::{Context, Poll},
@@ -18,14 +19,24 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::{
     entry::{Decoder, Entry, Key, from_json},
+    events::Events,
     failure::Error,
     namespace::Namespace,
-    read::Listing,
+    observe::Observation,
+    read::{Listing, is_bookkeeping},
     task::{Lazy, Lifetime, lifetime, lock},
+};
+use crate::low_level::{
+    history::{Fingerprint, Hash, digest},
+    key_range::KeyRange,
 };
 
 /// Changes by which a subscriber may fall behind before they are merged: over a minute at 1,000 writes a second.
 const BACKLOG_MAX: usize = 1 << 16;
+/// After a broken stream, a store of up to this many keys compares all of them with the cluster. A larger one compares
+/// their number and the newest ones, so that the restart of a member does not make all its clients list again.
+const COMPARED_KEYS_MAX: usize = 1000;
+const SAMPLED_KEYS: usize = 16;
 
 impl Namespace {
     /// Opens a cache of all keys with a prefix. See [`Store`] for an example.
@@ -86,6 +97,10 @@ impl<T: Send + Sync + 'static> Future for OpenStore<T> {
 /// through lost members, compactions and restores, until the last clone is dropped.
 ///
 /// A value that cannot be decoded does not stop the store. Its key is left out, and reported as [`Change::Invalid`].
+///
+/// Nothing else stops it either. If the cluster refuses its calls, for example for a missing permission, it tries again
+/// with pauses. Meanwhile, as during an outage, [`get`](Self::get) and [`entries`](Self::entries) return what it last
+/// knew. Read through [`fresh`](Self::fresh) where old data would do harm.
 ///
 /// ```no_run
 /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
@@ -150,29 +165,28 @@ pub enum Change<T = Bytes> {
 pub struct Changes<T = Bytes> {
     store: Store<T>,
     backlog: Arc<Mutex<Backlog<T>>>,
+    /// The number of the last refusal that was returned.
+    refusals: u64,
 }
 
 impl<T: Send + Sync + 'static> Store<T> {
     async fn open(namespace: Namespace, prefix: Key, decoder: Decoder<T>) -> Result<Self, Error> {
         let complete_at = Instant::now();
         let listing = namespace.list(&prefix).await?;
-        let cache = Cache { items: BTreeMap::new(), revision: 0, complete_at, failure: None, backlogs: Vec::new() };
+        let cache = Cache {
+            items: BTreeMap::new(),
+            digest_sum: 0,
+            revision: 0,
+            complete_at,
+            refusal: None,
+            refusals: 0,
+            backlogs: Vec::new(),
+        };
         let (cache, changed, wanted) = (Mutex::new(cache), Notify::new(), Notify::new());
         let reflector = Arc::new(Reflector { namespace, prefix, decoder, cache, changed, wanted });
-        reflector.replace(listing, complete_at);
+        let events = reflector.replace(listing, complete_at);
         let ((task, end), running) = (lifetime(), reflector.clone());
-        tokio::spawn(async move {
-            // The inner task may panic in a decoder. Subscribers must not wait for ever then.
-            let inner = running.clone();
-            let failure = match tokio::spawn(async move { end.limit(inner.run()).await }).await {
-                Ok(None) => return,
-                Ok(Some(failure)) => failure,
-                Err(panic) => Error::Local(panic.to_string()),
-            };
-            tracing::error!(prefix = %running.prefix, %failure, "the store has stopped");
-            lock(&running.cache).failure = Some(failure);
-            running.changed.notify_waiters();
-        });
+        tokio::spawn(async move { end.limit(running.run(events)).await });
         Ok(Self { reflector, task: Arc::new(task) })
     }
 }
@@ -182,6 +196,43 @@ impl<T> Store<T> {
     /// if its value cannot be decoded.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Arc<Entry<T>>> {
         lock(&self.reflector.cache).items.get(key.as_ref())?.entry.clone().ok()
+    }
+
+    /// As [`get`](Self::get), but the result names the key even if it is missing, so that a write can depend on it.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error, Store};
+    /// # async fn example(client: Client, flags: Store) -> Result<(), Error> {
+    /// let freeze = flags.observe("flags/freeze");
+    /// if freeze.entry.is_none() {
+    ///     client.put("deploy", "v2").if_unchanged(&freeze).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn observe(&self, key: impl AsRef<[u8]>) -> Observation<Arc<Entry<T>>> {
+        Observation::new(self.namespace().prefix.clone(), Key::new(&key), self.get(&key))
+    }
+
+    /// Returns this store if its [age](Self::age) is at most `age_max`.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use daymark_client::{Error, Store};
+    /// # fn example(grants: Store) -> Result<(), Error> {
+    /// let is_allowed = grants.fresh(Duration::from_secs(10))?.get("grants/alice").is_some();
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The error with which the cluster refuses the store, such as [`Error::Denied`], or else [`Error::Unavailable`].
+    pub fn fresh(&self, age_max: Duration) -> Result<&Self, Error> {
+        let cache = lock(&self.reflector.cache);
+        let age = cache.complete_at.elapsed();
+        if age <= age_max {
+            return Ok(self);
+        }
+        let outage = || Error::Unavailable(format!("the store of {:?} may be {age:.1?} old", self.reflector.prefix));
+        Err(cache.refusal.clone().unwrap_or_else(outage))
     }
 
     /// All entries, in the order of their keys.
@@ -203,9 +254,10 @@ impl<T> Store<T> {
     /// Waits until the store has every write that was acknowledged before this call.
     ///
     /// # Errors
-    /// The error that has stopped the store, such as [`Error::Denied`].
+    /// The error with which the cluster refuses the store's next attempt, such as [`Error::Denied`]. A later call may
+    /// succeed.
     pub async fn sync(&self) -> Result<(), Error> {
-        let asked = Instant::now();
+        let (asked, mut refusals) = (Instant::now(), lock(&self.reflector.cache).refusals);
         let is_synced = |cache: &Cache<T>| {
             if cache.complete_at >= asked {
                 return Some(());
@@ -213,7 +265,7 @@ impl<T> Store<T> {
             self.reflector.wanted.notify_one();
             None
         };
-        self.reflector.wait_for(is_synced).await
+        self.reflector.wait_for(&mut refusals, is_synced).await
     }
 
     /// Subscribes to the store. See [`Changes`] for an example.
@@ -224,7 +276,7 @@ impl<T> Store<T> {
         let backlog = Arc::new(Mutex::new(Backlog { merge_at: deltas.len() + BACKLOG_MAX, deltas }));
         cache.backlogs.retain(|backlog| backlog.strong_count() > 0);
         cache.backlogs.push(Arc::downgrade(&backlog));
-        Changes { store: self.clone(), backlog }
+        Changes { store: self.clone(), backlog, refusals: 0 }
     }
 
     pub(crate) fn namespace(&self) -> &Namespace {
@@ -236,13 +288,14 @@ impl<T> Changes<T> {
     /// Waits for the next change, which the store has already applied. Dropping the future loses no change.
     ///
     /// # Errors
-    /// The error that has stopped the store, such as [`Error::Denied`]. Outages and compactions do not stop it.
+    /// Each error with which the cluster refuses the store, such as [`Error::Denied`]. The store tries again, so a later
+    /// call continues without loss. Outages and compactions are no errors.
     pub async fn next(&mut self) -> Result<Change<T>, Error> {
         let take = |_: &Cache<T>| {
             let mut backlog = lock(&self.backlog);
             std::iter::from_fn(|| backlog.deltas.pop_front()).find_map(Delta::into_change)
         };
-        self.store.reflector.wait_for(take).await
+        self.store.reflector.wait_for(&mut self.refusals, take).await
     }
 }
 
@@ -278,9 +331,14 @@ struct Reflector<T> {
 
 struct Cache<T> {
     items: BTreeMap<Key, Item<T>>,
+    /// The wrapping sum of the fingerprints of all items.
+    digest_sum: u64,
     revision: i64,
     complete_at: Instant,
-    failure: Option<Error>,
+    /// Why the cluster has refused the last attempt, until the store makes progress again.
+    refusal: Option<Error>,
+    /// The number of refused attempts, by which a reader tells a new refusal from one that it knows.
+    refusals: u64,
     backlogs: Vec<Weak<Mutex<Backlog<T>>>>,
 }
 
@@ -291,38 +349,57 @@ struct Item<T> {
 
 /// Tells two states of a key apart. The revision is not enough, because a restored cluster uses revisions again.
 fn fingerprint(entry: &Entry) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    for number in [entry.create_revision, entry.mod_revision, entry.lease.unwrap_or(0)] {
-        hasher.write_i64(number);
-    }
-    hasher.write(&entry.value);
-    hasher.finish()
+    digest(&entry.to_wire())
 }
 
 impl<T> Reflector<T> {
-    /// Keeps the cache current. Returns the error that no new attempt can fix.
-    async fn run(&self) -> Error {
+    /// Keeps the cache current, and never returns.
+    async fn run(&self, mut events: Events) {
         let (caller, mut failures) = (&self.namespace.caller, 0);
         loop {
-            match self.follow(&mut failures).await {
-                Error::Compacted => {
-                    tracing::info!(prefix = %self.prefix, "the history is gone; listing again");
-                    let list = || async { Ok((Instant::now(), self.namespace.list(&self.prefix).await?)) };
-                    match caller.persist(list).await {
-                        Ok((begun, listing)) => self.replace(listing, begun),
-                        Err(error) => return error,
+            let error = self.follow(&mut events, &mut failures).await;
+            if !matches!(error, Error::Compacted) {
+                self.report(&error);
+                caller.pause(&mut failures, &error).await;
+                events = events.resumed();
+                continue;
+            }
+            tracing::info!(prefix = %self.prefix, "the history is gone; listing again");
+            events = loop {
+                let begun = Instant::now();
+                match self.namespace.list(&self.prefix).await {
+                    Ok(listing) => break self.replace(listing, begun),
+                    Err(error) => {
+                        self.report(&error);
+                        caller.pause(&mut failures, &error).await;
                     }
                 }
-                error if error.is_transient() => caller.pause(&mut failures, &error).await,
-                error => return error,
-            }
+            };
         }
     }
 
-    async fn follow(&self, failures: &mut u32) -> Error {
-        let revision = lock(&self.cache).revision;
-        let mut events = self.namespace.events(&self.prefix, revision);
+    /// Passes a failed attempt on to the readers, unless its cause is an outage.
+    fn report(&self, error: &Error) {
+        if error.is_fault() {
+            return;
+        }
+        let mut cache = lock(&self.cache);
+        cache.refusals += 1;
+        let is_first = cache.refusal.replace(error.clone()).is_none();
+        drop(cache);
+        if is_first {
+            tracing::error!(prefix = %self.prefix, %error, "the store is refused; its data grows old");
+        }
+        self.changed.notify_waiters();
+    }
+
+    async fn follow(&self, events: &mut Events, failures: &mut u32) -> Error {
         loop {
+            {
+                let cache = lock(&self.cache);
+                let hash = (cache.items.len() <= COMPARED_KEYS_MAX).then_some(Hash::Sum(cache.digest_sum));
+                events.summarize(cache.items.len() as i64, hash);
+            }
             let batch = tokio::select! {
                 batch = events.advance() => batch,
                 () = self.wanted.notified() => {
@@ -340,17 +417,33 @@ impl<T> Reflector<T> {
     }
 
     /// Applies the difference between the cache and a list that was begun at `begun`.
-    fn replace(&self, listing: Listing, begun: Instant) {
+    ///
+    /// Returns the watch that continues the list.
+    fn replace(&self, listing: Listing, begun: Instant) -> Events {
+        let mut newest: Vec<_> = listing.iter().collect();
+        newest.sort_unstable_by_key(|entry| Reverse(entry.mod_revision));
+        let newest: Vec<_> = newest.into_iter().take(SAMPLED_KEYS).map(Entry::to_wire).collect();
+        let seen = Fingerprint::of(0, listing.revision, &newest);
         let mut known: BTreeMap<Key, u64> =
             lock(&self.cache).items.iter().map(|(key, item)| (key.clone(), item.fingerprint)).collect();
         let changed = listing.entries.into_iter().filter(|entry| known.remove(&entry.key) != Some(fingerprint(entry)));
         let puts: Vec<_> = changed.map(|entry| (entry.key.clone(), Some(self.item(entry)))).collect();
         self.apply(known.into_keys().map(|key| (key, None)).chain(puts).collect(), listing.revision, Some(begun));
+        Events::continuing(&self.namespace, KeyRange::Prefix(self.namespace.full_key(&self.prefix)), seen)
     }
 
     fn item(&self, entry: Entry) -> Item<T> {
         let fingerprint = fingerprint(&entry);
-        let entry = entry.decode(self.decoder).inspect_err(|error| tracing::warn!(%error, "the store omits a key"));
+        let (key, decoder) = (entry.key.clone(), self.decoder);
+        // A panic would end the task, and leave a cache that never changes again.
+        let entry = catch_unwind(move || entry.decode(decoder)).unwrap_or_else(|_| {
+            Err(Error::InvalidValue { key: key.clone(), reason: "the decoder has panicked".to_owned() })
+        });
+        if let Err(error) = &entry
+            && !is_bookkeeping(&key, &self.prefix)
+        {
+            tracing::warn!(%error, "the store omits a key");
+        }
         Item { fingerprint, entry: entry.map(Arc::new) }
     }
 
@@ -360,29 +453,38 @@ impl<T> Reflector<T> {
         let backlogs: Vec<_> = cache.backlogs.iter().filter_map(Weak::upgrade).collect();
         for (key, item) in items {
             let new = item.as_ref().map(|item| item.entry.clone());
+            let added = item.as_ref().map_or(0, |item| item.fingerprint);
             let old = match item {
                 Some(item) => cache.items.insert(key.clone(), item),
                 None => cache.items.remove(&key),
             };
+            let removed = old.as_ref().map_or(0, |item| item.fingerprint);
+            cache.digest_sum = cache.digest_sum.wrapping_add(added).wrapping_sub(removed);
             let old = old.and_then(|item| item.entry.ok());
             for backlog in &backlogs {
                 lock(backlog).push(Delta { key: key.clone(), old: old.clone(), new: new.clone() });
             }
         }
         cache.revision = revision;
+        cache.refusal = None;
         cache.complete_at = complete_at.unwrap_or(cache.complete_at);
         drop(cache);
         self.changed.notify_waiters();
     }
 
-    async fn wait_for<R>(&self, mut find: impl FnMut(&Cache<T>) -> Option<R>) -> Result<R, Error> {
+    /// Waits until `find` finds something, or until there is a refusal with a higher number than `refusals`.
+    async fn wait_for<R>(&self, refusals: &mut u64, mut find: impl FnMut(&Cache<T>) -> Option<R>) -> Result<R, Error> {
         loop {
             // Created before the cache is read, so that a change in between is not missed.
             let changed = self.changed.notified();
             {
                 let cache = lock(&self.cache);
-                if let Some(outcome) = find(&cache).map(Ok).or_else(|| cache.failure.clone().map(Err)) {
-                    return outcome;
+                if let Some(found) = find(&cache) {
+                    return Ok(found);
+                }
+                if let Some(refusal) = cache.refusal.as_ref().filter(|_| cache.refusals > *refusals) {
+                    *refusals = cache.refusals;
+                    return Err(refusal.clone());
                 }
             }
             changed.await;
@@ -442,7 +544,15 @@ mod tests {
     fn delta(key: &str, old: Option<usize>, new: Option<usize>) -> Delta<usize> {
         let key = Key::new(key);
         let entry = |value| {
-            Arc::new(Entry { key: key.clone(), value, create_revision: 1, mod_revision: 1, version: 1, lease: None })
+            Arc::new(Entry {
+                key: key.clone(),
+                value,
+                create_revision: 1,
+                mod_revision: 1,
+                version: 1,
+                lease: None,
+                origin: Default::default(),
+            })
         };
         Delta { old: old.map(entry), new: new.map(entry).map(Ok), key }
     }

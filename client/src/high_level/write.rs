@@ -3,19 +3,20 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll},
 };
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{TxnResponse, response_op::Response};
 use serde_core::Serialize;
+use tonic::Code;
 
 use super::{
     attempt::Effect,
-    entry::{Entry, Key, to_json},
+    entry::{Entry, to_json},
     failure::Error,
     namespace::{Namespace, pair_of, revision_of},
+    observe::Observed,
     session::Session,
     task::Lazy,
     term::{Fence, Term},
@@ -30,7 +31,7 @@ impl Namespace {
     /// Sets a key. See [`Write`] for an example.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Write {
         let (key, value) = (self.full_key(key), Bytes::copy_from_slice(value.as_ref()));
-        Write::new(self, key.clone(), Step::Put { key, value, lease: 0 })
+        Write::new(self, key.clone(), Step::Put { key, value, lease: PutLease::Unspecified })
     }
 
     /// Sets a key to a value as JSON. See [`Write`] for an example.
@@ -39,6 +40,30 @@ impl Namespace {
         let mut write = self.put(key, encoded.as_deref().unwrap_or_default());
         write.plan.failure = encoded.err();
         write
+    }
+
+    /// Gives the key of `entry` a new value, and keeps its lease. The call fails with [`Error::Conflict`] if the key has
+    /// changed since it was read. The entry may come from any namespace of this cluster.
+    ///
+    /// ```no_run
+    /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
+    /// if let Some(worker) = client.get("workers/7").await? {
+    ///     client.update(&worker, "busy").await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn update<T>(&self, entry: &Entry<T>, value: impl AsRef<[u8]>) -> Write {
+        self.origin_of(entry).put(&entry.key, value).if_unchanged(entry).keep_lease()
+    }
+
+    /// As [`update`](Self::update), with a value as JSON. See the [crate](crate) for an example.
+    pub fn update_json<T>(&self, entry: &Entry<T>, value: &(impl Serialize + ?Sized)) -> Write {
+        self.origin_of(entry).put_json(&entry.key, value).if_unchanged(entry).keep_lease()
+    }
+
+    /// The namespace in which `entry` was read, with the fences of this one.
+    fn origin_of<T>(&self, entry: &Entry<T>) -> Self {
+        Self { prefix: entry.origin.0.clone(), ..self.clone() }
     }
 
     /// Deletes a key. See [`Write`] for an example.
@@ -60,7 +85,7 @@ impl Namespace {
 /// ```no_run
 /// # use daymark_client::{Client, Error, Session, Term};
 /// # async fn example(client: Client, session: Session, term: Term) -> Result<(), Error> {
-/// let owner = client.get("owner").await?;
+/// let owner = client.get("owner").observe().await?;
 /// client.put("owner", "me").lease(&session).if_unchanged(&owner).await?;
 ///
 /// let start = client.put_json("running/7", &["web", "db"]).if_absent();
@@ -93,31 +118,6 @@ pub struct Written {
     pub deleted: i64,
 }
 
-/// The result of an earlier read, as [`Write::if_unchanged`] accepts it: an [`Entry`], or an `Option` or `Arc` of one.
-/// See [`Write`] for an example.
-pub trait Observed {
-    /// The key and its `mod_revision`, or `None` if the key did not exist.
-    fn observed(&self) -> Option<(&Key, i64)>;
-}
-
-impl<T> Observed for Entry<T> {
-    fn observed(&self) -> Option<(&Key, i64)> {
-        Some((&self.key, self.mod_revision))
-    }
-}
-
-impl<O: Observed> Observed for Arc<O> {
-    fn observed(&self) -> Option<(&Key, i64)> {
-        O::observed(self)
-    }
-}
-
-impl<O: Observed> Observed for Option<O> {
-    fn observed(&self) -> Option<(&Key, i64)> {
-        self.as_ref()?.observed()
-    }
-}
-
 impl Write {
     fn new(namespace: &Namespace, key: Bytes, step: Step) -> Self {
         Self { key, plan: Plan { steps: vec![step], ..Plan::new(namespace) }, future: Lazy::new() }
@@ -126,22 +126,64 @@ impl Write {
     /// Attaches the keys that this write puts to the lease of `session`, so that they are deleted when the session
     /// ends. The call fails with [`Error::LeaseGone`] if the lease no longer exists. A put without this option detaches
     /// its key from any lease.
-    pub fn lease(mut self, session: &Session) -> Self {
+    pub fn lease(self, session: &Session) -> Self {
+        self.with_lease(PutLease::Attach(session.id()))
+    }
+
+    /// Leaves the keys that this write puts attached to the leases that they have, whoever owns these.
+    ///
+    /// The call fails with [`Error::Conflict`] if such a key does not exist, because its lease may just have ended, and
+    /// the put would bring it back for good. A key whose absence is a condition of this write is created without a
+    /// lease.
+    ///
+    /// ```no_run
+    /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
+    /// client.put("workers/7", "busy").keep_lease().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn keep_lease(self) -> Self {
+        self.with_lease(PutLease::Keep)
+    }
+
+    /// Detaches the keys that this write puts from their leases. A put without any option does that, too, but logs a
+    /// warning if its condition shows that the key has a lease.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Entry, Error};
+    /// # async fn example(client: Client, draft: Entry) -> Result<(), Error> {
+    /// client.update(&draft, "final").without_lease().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn without_lease(self) -> Self {
+        self.with_lease(PutLease::Detach)
+    }
+
+    /// Sets the lease of all puts so far, except for those that are [`PutLease::Never`].
+    pub(crate) fn with_lease(mut self, chosen: PutLease) -> Self {
         for step in &mut self.plan.steps {
-            if let Step::Put { lease, .. } = step {
-                *lease = session.id();
+            if let Step::Put { lease, .. } = step
+                && *lease != PutLease::Never
+            {
+                *lease = chosen;
             }
         }
         self
     }
 
     /// Writes only if the key of `read` has not changed since it was read, and fails with [`Error::Conflict`]
-    /// otherwise. `read` must come from the same namespace. If it is `None`, this acts as
-    /// [`if_absent`](Self::if_absent).
+    /// otherwise. `read` may come from any namespace of this cluster.
+    ///
+    /// `None` names no key, so with `None` this acts as [`if_absent`](Self::if_absent), and checks the key that is
+    /// *written*. To depend on another key that may be missing, pass its [`Observation`](crate::Observation). An
+    /// `Option` that holds another key than the written one is logged as a warning.
     pub fn if_unchanged(mut self, read: &impl Observed) -> Self {
         let Some((key, mod_revision)) = read.observed() else { return self.if_absent() };
-        let key = self.plan.namespace.full_key(key);
-        self.plan.expect(key, mod_revision);
+        let prefix = read.observed_prefix().map_or_else(|| self.plan.namespace.prefix.clone(), Bytes::copy_from_slice);
+        let key = Bytes::from([&prefix[..], key].concat());
+        if read.forgets_missing_key() && key != self.key {
+            tracing::warn!(read = ?key, written = ?self.key, "None would guard the written key: read with observe()");
+        }
+        self.plan.conditions.push(Condition { key, mod_revision, prefix, has_lease: read.observed_a_lease() });
         self
     }
 
@@ -163,7 +205,7 @@ impl Write {
     /// # Ok(()) }
     /// ```
     pub fn if_mod_revision(mut self, mod_revision: i64) -> Self {
-        self.plan.expect(self.key.clone(), mod_revision);
+        self.plan.expect(self.key.clone(), mod_revision, false);
         self
     }
 
@@ -192,11 +234,23 @@ impl Future for Write {
     }
 }
 
-/// One put or delete. Its keys include the prefix of their namespace. A `lease` of 0 means no lease.
+/// One put or delete. Its keys include the prefix of their namespace.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    Put { key: Bytes, value: Bytes, lease: i64 },
+    Put { key: Bytes, value: Bytes, lease: PutLease },
     Delete(KeyRange),
+}
+
+/// What a put does with the lease of its key.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum PutLease {
+    /// As `Detach`, but the caller may not have thought of a lease.
+    Unspecified,
+    Detach,
+    Keep,
+    Attach(i64),
+    /// As `Detach`, for a key of this library. The caller's options for the whole write do not apply to it.
+    Never,
 }
 
 /// A key must have this `mod_revision`, which is 0 if it does not exist.
@@ -204,8 +258,10 @@ pub(crate) enum Step {
 struct Condition {
     key: Bytes,
     mod_revision: i64,
-    /// The length of the prefix of the namespace that has named the key.
-    prefix_bytes: usize,
+    /// The prefix of the namespace that has named the key.
+    prefix: Bytes,
+    /// Whether the key is known to have a lease at that revision.
+    has_lease: bool,
 }
 
 /// The transaction behind a [`Write`] or an STM commit. Its steps run only if all conditions on keys hold, and all
@@ -229,9 +285,9 @@ impl Plan {
     }
 
     /// Adds the condition that `key`, which includes the namespace's prefix, has this `mod_revision`. With 0 the key
-    /// must not exist.
-    pub(crate) fn expect(&mut self, key: Bytes, mod_revision: i64) {
-        self.conditions.push(Condition { key, mod_revision, prefix_bytes: self.namespace.prefix.len() });
+    /// must not exist. `has_lease` says whether a read has shown a lease.
+    pub(crate) fn expect(&mut self, key: Bytes, mod_revision: i64, has_lease: bool) {
+        self.conditions.push(Condition { key, mod_revision, prefix: self.namespace.prefix.clone(), has_lease });
     }
 
     fn fence(&mut self, fence: Fence) {
@@ -261,7 +317,14 @@ impl Plan {
         if self.fences.iter().any(Fence::is_over) {
             return Err(Error::TermOver);
         }
-        let answer = self.namespace.caller.txn(Effect::Write, self.txn().into_wire()).await?;
+        let answer =
+            self.namespace.caller.txn(Effect::Write, self.txn().into_wire()).await.map_err(|error| match error {
+                // The answer to a put that keeps the lease of a missing key.
+                Error::Refused { code: Code::InvalidArgument, message } if message.contains("key not found") => {
+                    Error::Conflict(None)
+                }
+                error => error,
+            })?;
         if !answer.succeeded {
             return self.violation(&answer).map(Err);
         }
@@ -279,10 +342,25 @@ impl Plan {
             .when(fences.map(|fence| Compare::create_revision(fence.key.clone(), Is::Equal, fence.revision)))
             .when(conditions.map(|it| Compare::mod_revision(it.key.clone(), Is::Equal, it.mod_revision)))
             .then(self.steps.iter().cloned().map(|step| match step {
-                Step::Put { key, value, lease } => Op::put(key, value, PutOptions { lease, ..Default::default() }),
+                Step::Put { key, value, lease } => Op::put(key.clone(), value, self.put_options(&key, lease)),
                 Step::Delete(range) => Op::delete(range, DeleteOptions::default()),
             }))
             .or_else(keys.map(|key| Op::get(key.clone(), GetOptions::default())))
+    }
+
+    fn put_options(&self, key: &Bytes, lease: PutLease) -> PutOptions {
+        let mut conditions = self.conditions.iter().filter(|condition| condition.key == key);
+        match lease {
+            PutLease::Attach(lease) => PutOptions { lease, ..Default::default() },
+            PutLease::Keep => {
+                PutOptions { ignore_lease: conditions.all(|it| it.mod_revision != 0), ..Default::default() }
+            }
+            PutLease::Unspecified if conditions.any(|it| it.has_lease) => {
+                tracing::warn!(?key, "a put drops the key's lease: use update, or say that it is without a lease");
+                PutOptions::default()
+            }
+            PutLease::Unspecified | PutLease::Detach | PutLease::Never => PutOptions::default(),
+        }
     }
 
     fn violation(&self, answer: &TxnResponse) -> Result<Violation, Error> {
@@ -295,7 +373,7 @@ impl Plan {
         for (position, condition) in self.conditions.iter().enumerate() {
             let pair = pair_of(reads.next());
             if pair.map_or(0, |pair| pair.mod_revision) != condition.mod_revision {
-                let entry = pair.map(|pair| Entry::from_wire(pair, condition.prefix_bytes));
+                let entry = pair.map(|pair| Entry::from_wire(pair, &condition.prefix));
                 return Ok(Violation { position, entry });
             }
         }

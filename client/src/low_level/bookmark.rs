@@ -229,8 +229,19 @@ impl BookmarkWatcher {
     /// The error with which the server refuses the watch. [`must_list_again`] tells whether events are missing.
     pub async fn next(&mut self) -> Result<Update> {
         loop {
+            if let Some(update) = self.next_of_stream().await? {
+                return Ok(update);
+            }
+            self.attempts = self.attempts.saturating_add(1);
+            tokio::time::sleep(self.pool.backoff(self.attempts)).await;
+        }
+    }
+
+    /// As [`next`](Self::next), but returns `None` instead of opening another stream after a failure.
+    pub(crate) async fn next_of_stream(&mut self) -> Result<Option<Update>> {
+        loop {
             match self.receive().await {
-                Ok(Some(update)) => return Ok(update),
+                Ok(Some(update)) => return Ok(Some(update)),
                 Ok(None) => {}
                 Err(error) => {
                     let was_open = self.open.take().is_some();
@@ -238,8 +249,7 @@ impl BookmarkWatcher {
                     if !(error.is_transient() || was_open && super::login::is_token_refused(&error)) {
                         return Err(error);
                     }
-                    self.attempts = self.attempts.saturating_add(1);
-                    tokio::time::sleep(self.pool.backoff(self.attempts)).await;
+                    return Ok(None);
                 }
             }
         }

@@ -127,6 +127,8 @@ pub struct Watcher {
     attempts: u32,
     /// How often a stream was opened or has broken.
     epoch: u64,
+    /// How many attempts to open a stream have failed.
+    failed_opens: u64,
     /// Whether the caller has canceled the watch. Then no new stream is opened.
     is_canceled: bool,
     /// The result with which the watch has ended. Every later call of [`Watcher::next`] returns it again.
@@ -179,6 +181,7 @@ impl Watcher {
             returns_progress: AtomicBool::new(false),
             attempts: 0,
             epoch: 0,
+            failed_opens: 0,
             is_canceled: false,
             end: None,
         }
@@ -276,6 +279,11 @@ impl Watcher {
         self.epoch
     }
 
+    /// As [`epoch`](Self::epoch), but failed attempts to open a stream count, too. It is 1 until something has failed.
+    pub(crate) fn stream_number(&self) -> u64 {
+        self.epoch.max(1) + self.failed_opens
+    }
+
     /// Requests an [`Update::Progress`]. The server does not answer while the watcher is behind, and the answer is lost
     /// if the stream breaks: then request it again. The watcher may return further progress updates later.
     ///
@@ -325,6 +333,7 @@ impl Watcher {
             self.opening.spawn(open_after(pause, self.pool.clone(), self.create_request(), seen_revision));
         }
         let opened = self.opening.join_next().await.expect("there is one attempt");
+        self.failed_opens += u64::from(!matches!(opened, Ok(Ok(_))));
         let (open, created_at) = opened.map_err(|error| ClientError::Local(error.to_string()))??;
         if self.next_revision == 0 {
             self.next_revision = created_at + 1;

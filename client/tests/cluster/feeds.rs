@@ -2,7 +2,7 @@
 
 use daymark_client::{Error, Feed, KeyRange, Namespace};
 
-use crate::members::{Cluster, Program, pairs, run, set, until};
+use crate::members::{Cluster, LONG, Program, pairs, run, set, until};
 
 /// Adds the number of events to the key `total`, for one batch.
 async fn count(feed: &mut Feed, namespace: &Namespace) -> Result<(), Error> {
@@ -127,6 +127,51 @@ async fn an_old_copy_does_not_join_a_feed_after_a_restore() {
         client.delete_feed("count").await.unwrap();
         client.feed("count", "jobs/").await.unwrap();
         assert!(matches!(old.next().await, Err(Error::Compacted)));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_change_is_in_the_first_list_or_in_a_batch() {
+    run(Program::daymark(), async |program| {
+        let cluster = Cluster::start(&program, 1).await;
+        let team = cluster.client().namespace("team/");
+        set(&team, "jobs/before", "").await;
+        let mut feed = team.feed("count", "").await.unwrap();
+        set(&team, "jobs/between", "").await;
+        // The consumer fails before it has handled its list, and the history is compacted meanwhile.
+        let unhandled = feed.start().await.unwrap().expect("the feed is new");
+        drop(feed);
+        cluster.client().kv().compact(set(&team, "jobs/away", "").await, true).await.unwrap();
+
+        let mut feed = team.feed("count", "").await.unwrap();
+        let start = feed.start().await.unwrap().expect("the list is still missing");
+        let listed: Vec<_> = start.entries.iter().map(|entry| entry.key.name()).collect();
+        assert_eq!(listed, ["away", "before", "between"]);
+        let after = set(&team, "jobs/after", "").await;
+        start.done().await.unwrap();
+        assert!(matches!(unhandled.done().await, Err(Error::Conflict(_))));
+        for feed in [&mut team.feed("count", "").await.unwrap(), &mut feed] {
+            assert!(feed.start().await.unwrap().is_none());
+            let events = feed.next().await.unwrap().events;
+            assert_eq!(events.iter().map(|event| event.revision).collect::<Vec<_>>(), [after]);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_position_takes_no_lease_of_the_consumer() {
+    run(Program::daymark(), async |program| {
+        let cluster = Cluster::start(&program, 1).await;
+        let client = cluster.client();
+        let (mut feed, session) = (client.feed("claim", "jobs/").await.unwrap(), client.session(LONG).await.unwrap());
+        set(&client, "jobs/1", "").await;
+        feed.next().await.unwrap().done().and(client.put("claims/1", "")).lease(&session).await.unwrap();
+        session.close().await.unwrap();
+        assert!(pairs(&client, "claims/").await.is_empty());
+        set(&client, "jobs/2", "").await;
+        assert_eq!(feed.next().await.unwrap().events[0].key, "jobs/2");
     })
     .await;
 }

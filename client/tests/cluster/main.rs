@@ -25,6 +25,8 @@ macro_rules! against_both {
 mod calls;
 mod examples;
 mod feeds;
+mod followers;
+mod guards;
 // The sources of the links, because the crate `daymark-testing` would compile the server for these tests.
 #[path = "../../../testing/src/link.rs"]
 mod link;
