@@ -24,6 +24,10 @@ fn tool(path: &str) -> PathBuf {
     std::env::var_os("DAYMARK_TOOLS_DIR").map_or_else(default, PathBuf::from).join(path)
 }
 
+fn helm() -> PathBuf {
+    Some(tool("helm-4.2.0/bin/helm")).filter(|helm| helm.exists()).unwrap_or_else(|| "helm".into())
+}
+
 /// The standard output of a command that has to succeed.
 fn output(command: &mut Command) -> String {
     let done = command.stdin(Stdio::null()).output().expect("it starts");
@@ -104,9 +108,19 @@ fn image_and_archive_run_without_a_system_around_them() {
 #[test]
 fn the_chart_founds_scales_repairs_and_restores_a_cluster() {
     let test = "the_chart_founds_scales_repairs_and_restores_a_cluster";
-    let helm = Some(tool("helm-4.2.0/bin/helm")).filter(|helm| helm.exists()).unwrap_or_else(|| "helm".into());
+    let helm = helm();
     if can_isolate(test) && has(test, &["skopeo", "umoci", helm.to_str().expect("a plain path")]) {
         check(test, "check_chart.py", Some(&helm));
+    }
+}
+
+#[test]
+fn the_chart_takes_null_and_keeps_the_quorum() {
+    let helm = helm();
+    if has("the_chart_takes_null_and_keeps_the_quorum", &[helm.to_str().expect("a plain path")]) {
+        let mut python = Command::new("/usr/bin/python3");
+        python.arg("-B").arg(checkout().join("tests/packaging/check_rendering.py"));
+        output(python.arg(helm).arg(checkout().join("packaging/helm/daymark")));
     }
 }
 

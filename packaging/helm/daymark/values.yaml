@@ -1,4 +1,5 @@
 # docs/install.md explains how to install, scale and restore, and how to replace a member.
+# null removes a value. The chart refuses that for values without which it cannot work.
 
 image:
   # Where you have pushed the image of the release. Required.
@@ -13,6 +14,9 @@ replicas: 3
 # What a member with an empty volume does: found the cluster ("new"), or join it after `daymark member add` ("existing").
 clusterState: new
 clusterDomain: cluster.local
+# An upgrade fails if its restarts would lose the quorum, because a member is down. To upgrade all the same, give the
+# number that the error names. It counts for that one revision of the release.
+acceptOutageInRevision: 0
 
 # Further settings of the members, as variables. Put numbers in quotes. A change restarts one member after the other.
 #   ETCD_AUTO_COMPACTION_RETENTION: 1h
@@ -47,6 +51,8 @@ backup:
   keep: 168h
   # A secret with variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL, ETCDCTL_USER.
   secret: ""
+  # A secret whose ca.crt has the private authority of the object store.
+  caSecret: ""
   storage:
     size: 20Gi
     className: ""

@@ -51,7 +51,50 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- define "daymark.backupPlace" -}}{{ .Values.backup.to | default "/var/backups/daymark/backups" }}{{- end -}}
 
 {{/* Not empty during a restore. */}}
-{{- define "daymark.restoring" -}}{{ .Values.restore.time }}{{ .Values.restore.revision }}{{- end -}}
+{{- define "daymark.restoring" -}}
+{{- range $value := pick (.Values.restore | default dict) "time" "revision" }}
+{{- if not (kindIs "invalid" $value) }}{{ $value }}{{ end }}
+{{- end }}
+{{- end -}}
+
+{{/* A map as JSON, without the keys that were removed with null. Helm itself drops only those that have a default. */}}
+{{- define "daymark.withoutNulls" -}}
+{{- $kept := dict }}
+{{- range $key, $value := . }}{{ if not (kindIs "invalid" $value) }}{{ $_ := set $kept $key $value }}{{ end }}{{ end }}
+{{- toJson $kept }}
+{{- end -}}
+
+{{/* The labels and annotations of a pod. Takes a list of the chart's context and the component. */}}
+{{- define "daymark.podMetadata" -}}
+{{- $chart := first . -}}
+labels: {{- include "daymark.selector" $chart | nindent 2 }}
+  app.kubernetes.io/component: {{ last . }}
+  {{- with include "daymark.withoutNulls" $chart.Values.podLabels | fromJson }}{{ toYaml . | nindent 2 }}{{ end }}
+annotations: {{ include "daymark.withoutNulls" $chart.Values.podAnnotations }}
+{{- end -}}
+
+{{/* How the backup and the restore reach the backups: variables, mounts and volumes. */}}
+{{- define "daymark.placeVariables" -}}
+{{- if .Values.backup.caSecret }}
+- {name: AWS_CA_BUNDLE, value: /etc/daymark/store/ca.crt}
+{{- end }}
+{{- end -}}
+
+{{- define "daymark.placeMounts" -}}
+{{- if .Values.backup.caSecret }}
+- {name: store-ca, mountPath: /etc/daymark/store, readOnly: true}
+{{- end }}
+{{- end -}}
+
+{{- define "daymark.placeVolumes" -}}
+{{- if not .Values.backup.to }}
+- {name: backups, persistentVolumeClaim: {claimName: {{ include "daymark.name" . }}-backup}}
+{{- end }}
+{{- with .Values.backup.caSecret }}
+# Only the certificate: the secret may also hold the store's private key.
+- {name: store-ca, secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}}
+{{- end }}
+{{- end -}}
 
 {{/* What all pods have in common. */}}
 {{- define "daymark.pod" -}}
@@ -60,7 +103,7 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-nodeSelector: {{ toJson .Values.nodeSelector }}
+nodeSelector: {{ include "daymark.withoutNulls" .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
 priorityClassName: {{ quote .Values.priorityClassName }}
 serviceAccountName: {{ quote .Values.serviceAccountName }}

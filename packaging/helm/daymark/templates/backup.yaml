@@ -13,11 +13,7 @@ spec:
     matchLabels: {{- include "daymark.selector" . | nindent 6 }}
       app.kubernetes.io/component: backup
   template:
-    metadata:
-      labels: {{- include "daymark.selector" . | nindent 8 }}
-        app.kubernetes.io/component: backup
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      annotations: {{ toJson .Values.podAnnotations }}
+    metadata: {{- include "daymark.podMetadata" (list . "backup") | nindent 6 }}
     spec:
       {{- include "daymark.pod" . | nindent 6 }}
       containers:
@@ -43,8 +39,10 @@ spec:
             {{- if .Values.tls.enabled }}
             {{- include "daymark.clientTlsVariables" . | nindent 12 }}
             {{- end }}
+            {{- with include "daymark.placeVariables" . }}{{ trim . | nindent 12 }}{{ end }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            {{- with include "daymark.placeMounts" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- if not .Values.backup.to }}
             - {name: backups, mountPath: /var/backups/daymark}
             {{- end }}
@@ -53,9 +51,7 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        {{- if not .Values.backup.to }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}}}
-        {{- end }}
+        {{- with include "daymark.placeVolumes" . }}{{ trim . | nindent 8 }}{{ end }}
         {{- if .Values.tls.enabled }}
         - {name: client-tls, secret: {secretName: {{ include "daymark.clientSecret" . }}}}
         {{- end }}

@@ -1,4 +1,5 @@
-{{- if .Values.tls.certManager.issuerRef }}
+{{- $issuer := include "daymark.withoutNulls" (.Values.tls.certManager).issuerRef | fromJson }}
+{{- if $issuer }}
 {{- if not .Values.tls.enabled }}{{ fail "tls.certManager.issuerRef needs tls.enabled=true" }}{{ end }}
 {{- $name := include "daymark.name" . }}
 apiVersion: cert-manager.io/v1
@@ -8,7 +9,7 @@ metadata:
   labels: {{- include "daymark.labels" . | nindent 4 }}
 spec:
   secretName: {{ include "daymark.memberSecret" . }}
-  issuerRef: {{ toJson .Values.tls.certManager.issuerRef }}
+  issuerRef: {{ toJson $issuer }}
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, server auth, client auth]
   dnsNames:
@@ -25,7 +26,7 @@ metadata:
   labels: {{- include "daymark.labels" . | nindent 4 }}
 spec:
   secretName: {{ include "daymark.clientSecret" . }}
-  issuerRef: {{ toJson .Values.tls.certManager.issuerRef }}
+  issuerRef: {{ toJson $issuer }}
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, client auth]
   # The user, once users are enabled.

@@ -17,9 +17,7 @@ metadata:
 spec:
   backoffLimit: 0
   template:
-    metadata:
-      labels: {{- include "daymark.selector" . | nindent 8 }}
-        app.kubernetes.io/component: restore
+    metadata: {{- include "daymark.podMetadata" (list . "restore") | nindent 6 }}
     spec:
       {{- include "daymark.pod" . | nindent 6 }}
       restartPolicy: Never
@@ -44,8 +42,12 @@ spec:
           envFrom:
             - secretRef: {name: {{ . }}}
           {{- end }}
+          {{- with include "daymark.placeVariables" . }}
+          env: {{- trim . | nindent 12 }}
+          {{- end }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            {{- with include "daymark.placeMounts" . }}{{ trim . | nindent 12 }}{{ end }}
             - {name: data, mountPath: /var/lib/daymark}
             {{- if not .Values.backup.to }}
             - {name: backups, mountPath: /var/backups/daymark, readOnly: true}
@@ -53,9 +55,7 @@ spec:
       volumes:
         - {name: tmp, emptyDir: {}}
         - {name: data, persistentVolumeClaim: {claimName: data-{{ $pod }}}}
-        {{- if not .Values.backup.to }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ $name }}-backup}}
-        {{- end }}
+        {{- with include "daymark.placeVolumes" . }}{{ trim . | nindent 8 }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,0 +1,115 @@
+{{/* The pod of a member. Each change of it restarts all members. */}}
+{{- define "daymark.memberPod" -}}
+{{- $name := include "daymark.name" . }}
+{{- $scheme := include "daymark.scheme" . }}
+{{- $host := printf "$(ETCD_NAME).%s" (include "daymark.domain" .) -}}
+metadata: {{- include "daymark.podMetadata" (list . "member") | nindent 2 }}
+spec:
+  {{- include "daymark.pod" . | nindent 2 }}
+  topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
+  {{- $members := set (include "daymark.selector" . | fromYaml) "app.kubernetes.io/component" "member" }}
+  {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $members) }}
+  affinity:
+    podAntiAffinity:
+      {{- if eq .Values.antiAffinity "required" }}
+      requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
+      {{- else }}
+      preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
+      {{- end }}
+  containers:
+    - name: daymark
+      {{- include "daymark.container" . | nindent 6 }}
+      resources: {{ toJson .Values.resources }}
+      ports:
+        - {name: client, containerPort: 2379}
+        - {name: peer, containerPort: 2380}
+        - {name: metrics, containerPort: 2381}
+      envFrom:
+        - configMapRef: {name: {{ $name }}-first-start}
+      env:
+        - {name: ETCD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: ETCD_DATA_DIR, value: "/var/lib/daymark/{{ .Values.storage.directory }}"}
+        - {name: ETCD_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
+        - {name: ETCD_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
+        - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+        - {name: ETCD_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://{{ $host }}:2379"}
+        - {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "{{ $scheme }}://{{ $host }}:2380"}
+        # For `kubectl exec POD -- daymark status`.
+        - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
+        {{- if .Values.tls.enabled }}
+        {{- include "daymark.clientTlsVariables" . | nindent 8 }}
+        {{- range list "ETCD" "ETCD_PEER" }}
+        - {name: {{ . }}_CERT_FILE, value: /etc/daymark/member/tls.crt}
+        - {name: {{ . }}_KEY_FILE, value: /etc/daymark/member/tls.key}
+        - {name: {{ . }}_TRUSTED_CA_FILE, value: /etc/daymark/member/ca.crt}
+        - {name: {{ . }}_CLIENT_CERT_AUTH, value: "true"}
+        {{- end }}
+        # DNS learns the address of a new pod late. So a member is known by a name that only the members'
+        # certificate has, and a client of the same authority cannot pose as one.
+        - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+        - {name: ETCD_PEER_CERT_ALLOWED_HOSTNAME, value: "{{ $name }}-0.{{ include "daymark.domain" . }}"}
+        {{- end }}
+        {{- range $variable, $value := include "daymark.withoutNulls" .Values.settings | fromJson }}
+        - {name: {{ $variable }}, value: {{ quote $value }}}
+        {{- end }}
+      # An hour, because a member may have to apply a long log, or wait for the others.
+      startupProbe:
+        httpGet: {path: /livez, port: metrics}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 1800
+      # /livez does not depend on a leader: a restart would not bring a quorum back.
+      livenessProbe:
+        httpGet: {path: /livez, port: metrics}
+        periodSeconds: 10
+        timeoutSeconds: 10
+        failureThreshold: 6
+      readinessProbe:
+        httpGet: {path: /readyz, port: metrics}
+        periodSeconds: 5
+        timeoutSeconds: 5
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/daymark}
+        {{- if .Values.tls.enabled }}
+        - {name: member-tls, mountPath: /etc/daymark/member, readOnly: true}
+        - {name: client-tls, mountPath: /etc/daymark/client, readOnly: true}
+  volumes:
+    - {name: member-tls, secret: {secretName: {{ include "daymark.memberSecret" . }}}}
+    - {name: client-tls, secret: {secretName: {{ include "daymark.clientSecret" . }}}}
+        {{- end }}
+{{- end -}}
+
+{{/*
+Refuses an upgrade whose restarts would lose the quorum. Takes a list of the chart's context and the hash of the pod.
+
+With the policy Parallel, Kubernetes replaces the pods from the highest number down, and waits only for those that it
+has replaced. It overlooks a member with a lower number that is down, and the disruption budget does not bind it. So the
+worst moment is the restart of the highest member that is ready. If none is ready, there is no quorum to lose.
+*/}}
+{{- define "daymark.keepQuorum" -}}
+{{- $chart := first . }}
+{{- $name := include "daymark.name" $chart }}
+{{- $live := lookup "apps/v1" "StatefulSet" $chart.Release.Namespace $name }}
+{{- $isAccepted := eq (int $chart.Values.acceptOutageInRevision) $chart.Release.Revision }}
+{{- if and $live (not $isAccepted) (not (include "daymark.restoring" $chart)) }}
+{{- $restarts := ne (dig "metadata" "annotations" "daymark/pod-hash" "" $live) (last .) }}
+{{- $replicas := int $chart.Values.replicas }}
+{{- if and $restarts (lt (int (dig "status" "readyReplicas" 0 $live)) (max $replicas $live.spec.replicas)) }}
+{{- $down := list }}
+{{- $overlooked := list }}
+{{- range $index := until $replicas }}
+{{- $podName := printf "%s-%d" $name $index }}
+{{- $pod := lookup "v1" "Pod" $chart.Release.Namespace $podName }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}{{ $isReady = true }}{{ end }}
+{{- end }}
+{{- if $isReady }}{{ $overlooked = $down }}{{ else }}{{ $down = append $down $podName }}{{ end }}
+{{- end }}
+{{- if and $overlooked (le (sub $replicas (add1 (len $overlooked))) (div $replicas 2)) }}
+{{- $cause := printf "this upgrade restarts the members, and would lose the quorum, because these are not ready: %s" (join " and " $overlooked) }}
+{{- fail (printf "%s. Repair that first, or accept an outage with --set acceptOutageInRevision=%d" $cause $chart.Release.Revision) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end -}}
