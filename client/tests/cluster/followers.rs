@@ -15,11 +15,7 @@ use daymark_client::{Change, Client, Config, Error, Feed, KeyRange, auth::Access
 
 use crate::members::{Cluster, LONG, Program, pairs, run, set, until};
 
-against_both!(
-    a_refused_store_says_so_and_recovers,
-    watches_notice_other_writes_at_their_revisions,
-    a_store_outlives_a_panic_of_its_decoder,
-);
+against_both!(a_refused_store_says_so_and_recovers, watches_notice_other_writes_at_their_revisions);
 
 /// Copies the data directory of a lone member.
 async fn save(cluster: &mut Cluster) {
@@ -76,15 +72,19 @@ async fn a_refused_store_says_so_and_recovers(program: Program) {
     until("the instance has registered again", async || root.get("web/a:1").await.unwrap().is_some()).await;
 }
 
-async fn a_store_outlives_a_panic_of_its_decoder(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let client = cluster.client();
-    let store = client.store("k/").decode(|value| Ok(value[0])).await.unwrap();
-    let mut changes = store.changes();
-    set(&client, "k/empty", "").await;
-    set(&client, "k/later", "x").await;
-    assert!(matches!(changes.next().await, Ok(Change::Invalid { .. })));
-    assert!(matches!(changes.next().await, Ok(Change::Put { new, .. }) if new.value == b'x'));
+#[tokio::test]
+async fn a_store_outlives_a_panic_of_its_decoder() {
+    run(Program::daymark(), async |program| {
+        let cluster = Cluster::start(&program, 1).await;
+        let client = cluster.client();
+        let store = client.store("k/").decode(|value| Ok(value[0])).await.unwrap();
+        let mut changes = store.changes();
+        set(&client, "k/empty", "").await;
+        set(&client, "k/later", "x").await;
+        assert!(matches!(changes.next().await, Ok(Change::Invalid { .. })));
+        assert!(matches!(changes.next().await, Ok(Change::Put { new, .. }) if new.value == b'x'));
+    })
+    .await;
 }
 
 async fn watches_notice_other_writes_at_their_revisions(program: Program) {

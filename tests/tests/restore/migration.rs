@@ -11,7 +11,7 @@ use daymark_client::txn::{Op, Txn};
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_tests::process::{Dialect, Program, Server};
 use daymark_tests::{etcd, setting, skip, wire::runtime};
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use tokio::time::{interval, sleep};
 
 use super::path;
@@ -264,6 +264,185 @@ fn revisions_that_change_a_key_twice_are_replayed() {
         let last = revision(&old).await;
         assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
     });
+}
+
+/// A migration from one lone member into another one that is empty, and so a copy of revision 1.
+fn migration(old: &Server, new: &Server) -> Command {
+    daymark(&["migrate", "--endpoints", &old.endpoint(), "--to", &new.endpoint()])
+}
+
+/// Waits until `new` has the current revision of `old`.
+async fn caught_up(migration: &Running, old: &Client, new: &Client) {
+    let (wanted, begun) = (revision(old).await, Instant::now());
+    while revision(new).await < wanted {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{}", migration.said());
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[test]
+fn a_lease_that_is_granted_again_gets_its_new_ttl() {
+    let old_server = Server::start(&Program::daymark(), &[]);
+    // This cluster grants no TTL below 15 s.
+    let new_server = Server::start(&Program::daymark(), &["--election-timeout=10000"]);
+    runtime().block_on(async {
+        let (old, new) = (client(&old_server), client(&new_server));
+        let take = async |id, ttl_secs, keys: &[&str]| {
+            old.lease().grant(ttl_secs, id).await.expect("granted");
+            for key in keys {
+                let options = PutOptions { lease: id, ..PutOptions::default() };
+                old.kv().put_with(format!("{id}/{key}"), "", options).await.expect("put");
+            }
+        };
+        let mut migration = Running::start(&mut migration(&old_server, &new_server));
+        for id in 1..=4 {
+            take(id, 600, &["a"]).await;
+        }
+        old.kv().delete("3/a").await.expect("deleted");
+        migration.says("ready", 1).await;
+        caught_up(&migration, &old, &new).await;
+        // Longer, shorter, without a delete that shows its end, and without a put that shows its return.
+        for (id, ttl_secs, keys) in [(1, 3600, &["a", "b"][..]), (2, 300, &["b"]), (3, 900, &["a"]), (4, 700, &[])] {
+            old.lease().revoke(id).await.expect("revoked");
+            take(id, ttl_secs, keys).await;
+        }
+        take(5, 14, &["a"]).await;
+        let _keeper = old.lease().keep_alive(5).await;
+        caught_up(&migration, &old, &new).await;
+        migration.type_line("switch");
+        assert!(migration.end().await.success());
+        let mut found = leases(&new).await;
+        // The short lease may have expired since the switch.
+        found.retain(|lease| lease.0 != 5);
+        assert_eq!(found, [(1, 3600, 2), (2, 300, 1), (3, 900, 1), (4, 700, 0)]);
+        let last = revision(&old).await;
+        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+    });
+}
+
+const REQUEST_LIMIT: &str = "--max-request-bytes=50000";
+
+/// Makes small requests with large revisions, and requests that are as large as the limit allows.
+async fn write_at_the_limit(client: &Client) {
+    let kv = client.kv();
+    let lease = client.lease().grant(600, 0).await.expect("granted").id;
+    let long_key = |group: &str, n| format!("{group}/{n:020000}");
+    for n in 0..30 {
+        kv.put(format!("moved/{n}"), vec![n; 40_000]).await.expect("put");
+    }
+    let options = PutOptions { lease, ignore_value: true, ..PutOptions::default() };
+    // The first exceeds only the limit of requests, the second also that of gRPC.
+    for keys in [0..3, 3..30] {
+        kv.txn(Txn::new().then(keys.map(|n| Op::put(format!("moved/{n}"), "", options.clone())))).await.expect("moved");
+    }
+    let ending = client.lease().grant(600, 0).await.expect("granted").id;
+    for n in 0..5 {
+        kv.put(long_key("range", n), "").await.expect("put");
+        kv.put_with(long_key("leased", n), "", PutOptions { lease: ending, ..PutOptions::default() })
+            .await
+            .expect("put");
+    }
+    kv.delete(KeyRange::prefix("range/")).await.expect("deleted");
+    client.lease().revoke(ending).await.expect("revoked");
+
+    let largest = async |send: &dyn Fn(usize) -> BoxFuture<'static, bool>| {
+        for bytes in (49_000..50_000).rev() {
+            if send(bytes).await {
+                return;
+            }
+        }
+        panic!("no size is accepted");
+    };
+    for (key, ignore_lease) in [("full", false), ("moved/0", true)] {
+        let put = |bytes| {
+            let (kv, options) = (kv.clone(), PutOptions { ignore_lease, ..PutOptions::default() });
+            async move { kv.put_with(key, vec![b'v'; bytes], options).await.is_ok() }.boxed()
+        };
+        largest(&put).await;
+    }
+    let both = |bytes| {
+        let puts =
+            [("one", bytes), ("two", 0)].map(|(key, bytes)| Op::put(key, vec![b'v'; bytes], PutOptions::default()));
+        let kv = kv.clone();
+        async move { kv.txn(Txn::new().then(puts)).await.is_ok() }.boxed()
+    };
+    largest(&both).await;
+    kv.put("after", "").await.expect("put");
+}
+
+#[test]
+fn equal_limits_of_requests_are_enough() {
+    let [old_server, new_server] = [(); 2].map(|()| Server::start(&Program::daymark(), &[REQUEST_LIMIT]));
+    let small_server = Server::start(&Program::daymark(), &["--max-request-bytes=45000"]);
+    runtime().block_on(async {
+        let (old, new) = (client(&old_server), client(&new_server));
+        write_at_the_limit(&old).await;
+        let refused = run(migration(&old_server, &small_server).arg("--switch")).await.expect_err("too small");
+        assert!(refused.contains("needs a higher --max-request-bytes"), "{refused}");
+        run(migration(&old_server, &new_server).arg("--switch")).await.expect("switched");
+        let last = revision(&old).await;
+        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+    });
+}
+
+/// The old cluster goes back to a copy of its directory, in which other writes have taken the same revisions.
+///
+/// Each case has the value of the first key in the copy, that of 20 later keys, and the number of further writes. The
+/// old cluster had "v" in all keys.
+fn notices_a_replaced_history(program: &Program, cases: &[(&'static str, &'static str, u32)]) {
+    const QUICK_START: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
+    for &(first, others, extra_writes) in cases {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
+        let write = async |server: &Server, first: &'static str, others: &'static str, extra_writes| {
+            let client = client(server);
+            client.kv().put("first", first).await.expect("put");
+            put_many(&client, 20, |n| Op::put(format!("key/{n}"), others, PutOptions::default())).await;
+            for _ in 0..extra_writes {
+                client.kv().put("extra", "").await.expect("put");
+            }
+        };
+        let mut old_server = Server::start_on(program, &data, &QUICK_START);
+        old_server.kill();
+        assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("it runs").success());
+        old_server.restart();
+        let (copy_server, new_server) =
+            (Server::start_on(program, &copy, &QUICK_START), Server::start(&Program::daymark(), &[]));
+        runtime().block_on(async {
+            write(&copy_server, first, others, extra_writes).await;
+            drop(copy_server);
+            write(&old_server, "v", "v", 0).await;
+            let mut migration = Running::start(&mut migration(&old_server, &new_server));
+            migration.says("ready", 1).await;
+            caught_up(&migration, &client(&old_server), &client(&new_server)).await;
+            old_server.kill();
+            std::fs::remove_dir_all(&data).expect("removed");
+            std::fs::rename(&copy, &data).expect("renamed");
+            let old_server = start(old_server).await;
+            if others == "v" {
+                migration.type_line("switch");
+            }
+            assert_eq!(migration.end().await.success(), first == "v", "{}", migration.said());
+            if first != "v" {
+                let cause = if others == "v" { "differ in the key first" } else { "was replaced" };
+                assert!([cause, "start again with --snapshot"].iter().all(|text| migration.said().contains(text)));
+                client(&old_server).kv().put("later", "").await.expect("the old cluster serves on");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_migration_notices_a_replaced_history() {
+    // The copy differs in all keys, in only one that no sample shows, or in none.
+    notices_a_replaced_history(&Program::daymark(), &[("other", "other", 0), ("other", "v", 3), ("v", "v", 3)]);
+}
+
+#[test]
+fn a_migration_notices_a_replaced_history_of_etcd() {
+    if let Some(oracle) = etcd::oracle_or_skip("a_migration_notices_a_replaced_history_of_etcd") {
+        notices_a_replaced_history(&oracle, &[("other", "other", 3)]);
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! and tells the operator to move the clients. To stop the writes, the command raises the alarm CORRUPT in the old
 //! cluster. This alarm is the only means in etcd that also stops deletes and the expiry of leases.
 
+mod backlog;
 mod compare;
 mod leases;
 mod pace;
@@ -28,7 +29,8 @@ use daymark_client::{Client, ClientError, Config};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use self::replay::{Backlog, Replay};
+use self::backlog::{Backlog, WatchedHistory};
+use self::replay::Replay;
 use self::users::Users;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags};
@@ -37,6 +39,9 @@ use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
 use crate::source;
 
+/// The advice in the error message when the new cluster is not a copy of the old one.
+const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";
+
 /// Time between two lines about the progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The switch begins only when the new cluster is at most this far behind.
@@ -44,6 +49,8 @@ const LAG_MAX: Duration = Duration::from_millis(500);
 /// How long the switch waits for the new cluster to catch up while writes are stopped. After this time, the old cluster
 /// takes writes again.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How much longer the end of the switch may take for each lease, whose TTL it compares.
+const PAUSE_OF_LEASE: Duration = Duration::from_millis(1);
 /// How long the command tries to disarm its alarm in the old cluster, for example during an election.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts to reach the new cluster. It is short because leases there may expire two seconds after
@@ -119,7 +126,7 @@ impl MigrateArgs {
                 "the old cluster has an alarm, which a snapshot would copy: see daymark alarm list"
             );
             // The watch begins first, so a compaction during the restore does no harm.
-            let backlog = Backlog::after(&clusters.old, begun.revision).await?;
+            let backlog = Backlog::after(&clusters.old, begun.cluster_id, begun.revision).await?;
             let file = clusters.save(path).await?;
             users = Users::copied(file.auth()?);
             saved = Some((backlog, file.revision()?));
@@ -134,28 +141,30 @@ impl MigrateArgs {
             eprintln!("the old cluster refuses writes already; that ends only with daymark alarm disarm");
         }
         // Nothing is written before it is sure that this cluster is a copy.
-        let (backlog, is_compared) = match saved {
+        let (backlog, compared) = match saved {
             Some((backlog, revision)) => {
                 let hint = "restore it from this snapshot with daymark snapshot restore, without --bump-revision";
                 let at = found.revision;
                 ensure!(at == revision, "the new cluster is at revision {at}, the snapshot at {revision}: {hint}");
-                (backlog, false)
+                (backlog, None)
             }
             None => {
-                let backlog = Backlog::after(&clusters.old, found.revision).await?;
-                (backlog, clusters.compare_unwritten(found.revision).await?)
+                let backlog = Backlog::after(&clusters.old, begun.cluster_id, found.revision).await?;
+                let epoch = backlog.history.epoch();
+                (backlog, clusters.compare_unwritten(found.revision).await?.then_some(epoch))
             }
         };
-        let (position, applied) = watch::channel(found.revision);
+        let ((position, applied), history) = (watch::channel(found.revision), backlog.history.clone());
         let mut replay = Replay::new(&clusters.old, members, backlog, leases, position);
         let switch = async {
             let paused_at = tokio::select! {
                 // This branch ends once the old cluster is stopped and its last revision is replayed.
-                stopped = self.stop_old(&clusters, applied.clone(), users, is_compared) => stopped?,
+                stopped = self.stop_old(&clusters, applied.clone(), users, &history, compared) => stopped?,
                 Err(error) = replay.follow() => return Err(error),
                 never = clusters.report(applied.clone()) => match never {},
             };
-            timeout(PAUSE_MAX, replay.finish()).await.context("the new cluster does not answer")??;
+            let limit = PAUSE_MAX + PAUSE_OF_LEASE.saturating_mul(replay.lease_count().try_into().unwrap_or(u32::MAX));
+            timeout(limit, replay.finish()).await.context("the new cluster does not answer")??;
             Ok(paused_at)
         };
         let paused_at = match switch.await {
@@ -174,22 +183,20 @@ impl MigrateArgs {
 
     /// Waits for the operator's order to switch, stops the writes of the old cluster, and waits until the new cluster
     /// has its last revision. Returns the time at which the writes were stopped.
+    ///
+    /// `compared` is the [epoch](WatchedHistory::epoch) of the last comparison of all keys, if any.
     async fn stop_old(
         &self,
         clusters: &Clusters,
         mut applied: watch::Receiver<i64>,
         mut users: Users,
-        mut is_compared: bool,
+        history: &WatchedHistory,
+        mut compared: Option<u64>,
     ) -> anyhow::Result<Instant> {
         let mut orders = (!self.switch).then(orders);
         loop {
             let attempt = async {
-                if !is_compared {
-                    while !clusters.catches_up(&mut applied, LAG_MAX).await? {}
-                    let revision = *applied.borrow();
-                    compare::all_keys(&clusters.old, &clusters.new, revision).await?;
-                    is_compared = true;
-                }
+                clusters.compare_if_due(&mut applied, history, &mut compared).await?;
                 // One order is enough, also if the switch is postponed.
                 if let Some(mut orders) = orders.take() {
                     eprintln!("ready: type switch to stop the writes of the old cluster and end the migration");
@@ -197,8 +204,12 @@ impl MigrateArgs {
                         eprintln!("standard input has ended; to switch, start again with --switch and no --snapshot");
                         std::future::pending::<()>().await;
                     }
+                    clusters.compare_if_due(&mut applied, history, &mut compared).await?;
                 }
-                clusters.switch(&mut applied, &mut users).await
+                let stopped = clusters.switch(&mut applied, &mut users).await?;
+                history.check().await.map_err(with_remedy)?;
+                ensure!(compared == Some(history.epoch()), Postponed("the watch of the old cluster was interrupted"));
+                Ok(stopped)
             };
             match attempt.await {
                 Ok(stopped) => return Ok(stopped),
@@ -270,10 +281,30 @@ impl Clusters {
                 Some(cause) if source::is_compacted(cause) => return Ok(false),
                 Some(_) if is_transient(&error) => eprintln!("comparing again: {error:#}"),
                 Some(cause) if !source::says(cause, "future revision") => return Err(error),
-                _ => return Err(error.context(replay::START_AGAIN)),
+                _ => return Err(error.context(START_AGAIN)),
             }
             sleep(REPORT_INTERVAL).await;
         }
+    }
+
+    /// Catches up and compares all keys, unless that was done since the watch last broke. Updates `compared`, the epoch
+    /// of the last comparison.
+    async fn compare_if_due(
+        &self,
+        applied: &mut watch::Receiver<i64>,
+        history: &WatchedHistory,
+        compared: &mut Option<u64>,
+    ) -> anyhow::Result<()> {
+        // First, because a watch that is behind may not have noticed its break yet.
+        while !self.catches_up(applied, LAG_MAX).await? {}
+        if *compared == Some(history.epoch()) {
+            return Ok(());
+        }
+        let (epoch, revision) = (history.epoch(), *applied.borrow());
+        history.check().await.map_err(with_remedy)?;
+        compare::all_keys(&self.old, &self.new, revision).await.map_err(with_remedy)?;
+        *compared = Some(epoch);
+        Ok(())
     }
 
     /// Whether the old cluster has the alarm CORRUPT.
@@ -346,6 +377,11 @@ fn is_transient(error: &anyhow::Error) -> bool {
             || matches!(error, ClientError::Unreachable(_))
             || PASSING.iter().any(|words| source::says(error, words))
     })
+}
+
+/// Adds the remedy to the error of a comparison, unless it is a call that has failed.
+fn with_remedy(error: anyhow::Error) -> anyhow::Error {
+    if error.is::<ClientError>() { error } else { error.context(START_AGAIN) }
 }
 
 fn next_steps(snapshot: &Path) -> String {

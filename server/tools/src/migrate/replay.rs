@@ -7,59 +7,32 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use daymark_client::kv::GetOptions;
-use daymark_client::watch::{Update, WatchOptions, Watcher};
+use daymark_client::watch::WatchOptions;
 use daymark_client::{Client, ClientError, KeyRange};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::watch;
 
-use super::is_transient;
+use super::backlog::Backlog;
 use super::leases::Leases;
 use super::pace::{Pace, WINDOW_MAX};
-use super::transaction::Revision;
+use super::transaction::{Form, Revision};
+use super::{START_AGAIN, is_transient};
 use crate::source;
 
-/// The advice in the error message when the new cluster is not a copy of the old one.
-pub const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";
+/// The advice if a revision does not fit into a request with a comparison.
+const NEEDS_HEADROOM: &str = "needs a higher --max-request-bytes in the new cluster: restart its members with that, and \
+                              run this command again without --snapshot";
 
-/// The memory for buffered revisions: a quarter of an hour at 1,000 writes of 1 KiB a second. When it is full, the
-/// watch is no longer read, and later revisions stay in the history of the old cluster.
-const BACKLOG_BYTES_MAX: u32 = 1 << 30;
 /// A batch of transactions ends once its keys and values exceed this size.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 /// How often the set of leases and the compact revision are copied to the new cluster.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// A queue of revisions that have arrived from the old cluster but are not replayed yet. Its memory is bounded.
-pub struct Backlog(mpsc::UnboundedReceiver<Result<(Revision, OwnedSemaphorePermit), ClientError>>);
-
-impl Backlog {
-    /// Starts a task that watches all keys of the cluster `old` and queues every revision after `revision`.
-    pub async fn after(old: &Client, revision: i64) -> anyhow::Result<Self> {
-        let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
-        let mut watcher: Watcher = old.watch().start(KeyRange::All, options).await.context("the old cluster")?;
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let memory = Arc::new(Semaphore::new(BACKLOG_BYTES_MAX as usize));
-        tokio::spawn(async move {
-            loop {
-                let events = match watcher.next().await {
-                    Ok(Some(Update::Events(events))) => events,
-                    Ok(_) => continue,
-                    Err(error) => return sender.send(Err(error)).ok(),
-                };
-                for revision in Revision::split(events) {
-                    let bytes = u32::try_from(revision.bytes()).unwrap_or(u32::MAX).min(BACKLOG_BYTES_MAX);
-                    sender.send(Ok((revision, memory.clone().acquire_many_owned(bytes).await.ok()?))).ok()?;
-                }
-            }
-        });
-        Ok(Self(receiver))
-    }
-}
+/// How long an unguarded revision without an answer may take to appear in the new cluster.
+const UNGUARDED_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Applies the revisions of a [`Backlog`] to the new cluster. Also copies the leases and the compact revision of the
 /// old cluster.
@@ -76,6 +49,8 @@ pub struct Replay {
     pace: Pace,
     /// Whether transactions may have been applied beyond `position`.
     is_in_doubt: bool,
+    /// When the first of `next` was sent [unguarded](Form::Unguarded), if that may have been executed.
+    unguarded_since: Option<Instant>,
     /// The compact revision that was copied last.
     compacted: i64,
 }
@@ -92,7 +67,18 @@ impl Replay {
         position: watch::Sender<i64>,
     ) -> Self {
         let (old, next) = (old.clone(), VecDeque::new());
-        Self { old, members, backlog, leases, position, next, pace: Pace::default(), is_in_doubt: false, compacted: 1 }
+        Self {
+            old,
+            members,
+            backlog,
+            leases,
+            position,
+            next,
+            pace: Pace::default(),
+            is_in_doubt: false,
+            unguarded_since: None,
+            compacted: 1,
+        }
     }
 
     /// Replays revisions as they arrive, and retries through restarts and elections of both clusters. Returns only with
@@ -137,10 +123,16 @@ impl Replay {
 
     async fn try_to_finish(&mut self) -> anyhow::Result<()> {
         self.align().await?;
+        self.leases.finish().await?;
         let (old, new) =
             (source::header(&self.old).await?.revision, source::header(self.new_cluster()).await?.revision);
         ensure!(old == self.revision(), "the old cluster has taken writes again");
         self.check_revision(new, old)
+    }
+
+    /// The number of leases that [`Replay::finish`] has to compare.
+    pub fn lease_count(&self) -> usize {
+        self.leases.count()
     }
 
     fn new_cluster(&self) -> &Client {
@@ -155,11 +147,11 @@ impl Replay {
     async fn receive(&mut self) -> anyhow::Result<()> {
         while self.next.len() < WINDOW_MAX {
             let received = match self.next.is_empty() {
-                true => tokio::time::timeout(UPKEEP_INTERVAL, self.backlog.0.recv()).await.ok().flatten(),
-                false => self.backlog.0.try_recv().ok(),
+                true => tokio::time::timeout(UPKEEP_INTERVAL, self.backlog.revisions.recv()).await.ok().flatten(),
+                false => self.backlog.revisions.try_recv().ok(),
             };
             let Some(received) = received else { break };
-            let (revision, _) = received.context("the watch of the old cluster has ended").context(START_AGAIN)?;
+            let (revision, _) = received.context(START_AGAIN)?;
             let expected = self.next.back().map_or(self.revision(), |last| last.number) + 1;
             // The snapshot has the first few already.
             if revision.number >= expected {
@@ -175,10 +167,15 @@ impl Replay {
         if self.is_in_doubt {
             self.settle().await?;
         }
-        let count = self.batch_len();
+        if let Some(since) = self.unguarded_since {
+            let revision = self.revision() + 1;
+            ensure!(since.elapsed() < UNGUARDED_WAIT_MAX, "revision {revision} got no answer, and {NEEDS_HEADROOM}");
+            self.is_in_doubt = true;
+            tokio::time::sleep(RETRY_PAUSE).await;
+            return Ok(());
+        }
+        let count = self.grant_leases(self.batch_len()).await?;
         let batch = || self.next.iter().take(count);
-        let leases = batch().flat_map(|revision| &revision.changes).map(|change| change.kv.lease);
-        self.leases.grant(leases.filter(|id| *id != 0)).await?;
         let transactions = match self.next.front() {
             None => return Ok(()),
             Some(complex) if complex.is_complex() => match complex.ended_lease(self.new_cluster()).await? {
@@ -186,6 +183,7 @@ impl Replay {
                     self.leases.revoke(id).await?;
                     return self.settle().await;
                 }
+                None if complex.form == Form::Unguarded => return self.send_unguarded().await,
                 None => vec![complex.complex_transaction(self.new_cluster()).await?],
             },
             Some(_) => {
@@ -198,6 +196,11 @@ impl Replay {
         let before = self.revision();
         for (applied, answer) in answers.into_iter().enumerate() {
             let expected = self.revision() + 1;
+            if answer.as_ref().is_err_and(is_too_large) {
+                self.next[0].form = if self.next[0].form == Form::Full { Form::Short } else { Form::Unguarded };
+                // The revisions after it have failed their comparisons, unless an earlier attempt has arrived late.
+                return self.settle().await;
+            }
             let answer = answer.with_context(|| format!("the new cluster has not taken revision {expected}"))?;
             if !answer.succeeded {
                 self.pace.adapt(count, applied);
@@ -213,6 +216,35 @@ impl Replay {
         }
         self.pace.adapt(count, count);
         Ok(())
+    }
+
+    /// Provides the leases of the next `count` revisions. Returns how many of these revisions may be sent now: an
+    /// outdated lease can only be replaced right before the revision that uses it.
+    async fn grant_leases(&self, count: usize) -> Result<usize, ClientError> {
+        let batch = || self.next.iter().take(count);
+        let mut outdated = self.leases.grant(batch().flat_map(Revision::leases)).await?;
+        for id in batch().take(1).flat_map(Revision::leases).collect::<BTreeSet<_>>() {
+            if outdated.contains(&id) && self.leases.replace(id).await? {
+                outdated.remove(&id);
+            }
+        }
+        let later = batch().skip(1).position(|revision| revision.leases().any(|id| outdated.contains(&id)));
+        Ok(later.map_or(count, |position| position + 1))
+    }
+
+    /// Sends the next revision without a comparison.
+    async fn send_unguarded(&mut self) -> anyhow::Result<()> {
+        let (revision, cluster) = (&self.next[0], self.new_cluster());
+        let (number, request) = (revision.number, revision.unguarded_request(cluster).await?);
+        match request.send(cluster).await {
+            Ok(()) => (self.unguarded_since, self.is_in_doubt) = (Some(Instant::now()), true),
+            Err(error) if is_too_large(&error) => bail!("revision {number} is too large, and {NEEDS_HEADROOM}"),
+            Err(error) => {
+                self.unguarded_since = error.outcome_unknown().then(Instant::now);
+                return Err(error).with_context(|| format!("the new cluster has not taken revision {number}"));
+            }
+        }
+        self.settle().await
     }
 
     /// How many of the next revisions can be under way together.
@@ -254,6 +286,7 @@ impl Replay {
 
     fn advance(&mut self) {
         self.next.pop_front();
+        self.unguarded_since = None;
         self.position.send_modify(|revision| *revision += 1);
     }
 
@@ -296,4 +329,9 @@ impl Replay {
             Err(_) => Err(ClientError::TimedOut(UPKEEP_INTERVAL)),
         }
     }
+}
+
+/// Whether the server or its gRPC layer has refused a request for its size.
+fn is_too_large(error: &ClientError) -> bool {
+    source::says(error, "request is too large") || source::says(error, "received message larger than max")
 }

@@ -10,6 +10,9 @@
 //! the servers overlook the conflict in two cases. In the first case, the delete has a range without an upper bound. In
 //! the second case, the put is in one nested transaction and the delete is in a later one. To replay such a revision,
 //! this file builds a transaction of the same form.
+//!
+//! The events of a revision can be much larger than the request that has caused them. If the new cluster refuses a
+//! transaction for its size, the revision is sent again in a shorter [`Form`].
 
 use std::collections::BTreeSet;
 
@@ -30,6 +33,37 @@ const RANGE_KEYS_MIN: usize = 8;
 pub struct Revision {
     pub number: i64,
     pub changes: Vec<Change>,
+    pub form: Form,
+}
+
+/// How a revision is sent. Each form is shorter than the one before, and has a price.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// All keys and values.
+    Full,
+    /// Without the values and leases that the new cluster has already, and with ranges for all neighbouring deletes.
+    /// That takes reads of the new cluster.
+    Short,
+    /// Also without the comparison, for a request that was within a few bytes of the limit. Nothing keeps it from being
+    /// applied twice, so it must not be sent again while its outcome is unknown.
+    Unguarded,
+}
+
+/// A request without a comparison. A single change needs no transaction, which saves a few more bytes.
+pub enum Unguarded {
+    Put(Bytes, Bytes, PutOptions),
+    Delete(Bytes),
+    Txn(Txn),
+}
+
+impl Unguarded {
+    pub async fn send(self, cluster: &Client) -> Result<(), ClientError> {
+        match self {
+            Self::Put(key, value, options) => cluster.kv().put_with(key, value, options).await.map(drop),
+            Self::Delete(key) => cluster.kv().delete(KeyRange::Key(key)).await.map(drop),
+            Self::Txn(transaction) => cluster.kv().txn(transaction).await.map(drop),
+        }
+    }
 }
 
 /// The put or the delete of a key.
@@ -50,7 +84,9 @@ impl Revision {
             let change = Change { is_delete, kv: event.kv.unwrap_or_default(), is_superseded: false };
             match revisions.last_mut().filter(|last| last.number == change.kv.mod_revision) {
                 Some(last) => last.changes.push(change),
-                None => revisions.push(Self { number: change.kv.mod_revision, changes: vec![change] }),
+                None => {
+                    revisions.push(Self { number: change.kv.mod_revision, changes: vec![change], form: Form::Full })
+                }
             }
         }
         for revision in revisions.iter_mut().filter(|revision| revision.changes.len() > 1) {
@@ -67,11 +103,18 @@ impl Revision {
         self.changes.iter().map(|change| change.kv.key.len() + change.kv.value.len() + size_of::<Change>()).sum()
     }
 
+    /// The ids of the leases that the revision attaches keys to. An id may repeat.
+    pub fn leases(&self) -> impl Iterator<Item = i64> {
+        self.changes.iter().map(|change| change.kv.lease).filter(|id| *id != 0)
+    }
+
     /// Whether the revision has more than `OPS_MAX` changes, or changes a key more than once. A plain list of puts and
     /// deletes cannot replay such a revision. Its transaction comes from [`Revision::complex_transaction`], and must be
-    /// the only one in flight.
+    /// the only one in flight. The same holds for a revision that was too large in its full form.
     pub fn is_complex(&self) -> bool {
-        self.changes.len() > OPS_MAX || self.changes.iter().any(|change| change.is_superseded)
+        self.form != Form::Full
+            || self.changes.len() > OPS_MAX
+            || self.changes.iter().any(|change| change.is_superseded)
     }
 
     /// Returns the witness: the change whose key shows whether this revision has been applied. The witness is the first
@@ -101,6 +144,7 @@ impl Revision {
     /// `cluster`, the new cluster, which must be at the previous revision.
     pub async fn complex_transaction(&self, cluster: &Client) -> Result<Txn, ClientError> {
         let mut ops = Vec::new();
+        let range_keys_min = if self.form == Form::Full { RANGE_KEYS_MIN } else { 2 };
         let ascend = |one: &Change, next: &Change| one.is_delete && next.is_delete && one.kv.key < next.kv.key;
         // A stack, with the first run on top.
         let mut runs: Vec<_> = self.changes.chunk_by(ascend).rev().collect();
@@ -114,7 +158,14 @@ impl Revision {
                 }
                 continue;
             }
-            if run.len() < RANGE_KEYS_MIN {
+            if let [Change { kv, is_delete: false, .. }] = run
+                && self.form != Form::Full
+            {
+                let (value, options) = short_put(kv, cluster).await?;
+                ops.push(Op::put(kv.key.clone(), value, options));
+                continue;
+            }
+            if run.len() < range_keys_min {
                 ops.extend(run.iter().map(op));
                 continue;
             }
@@ -139,7 +190,20 @@ impl Revision {
         while ops.len() > levels {
             ops = ops.chunks(OPS_OF_LEVEL).map(|ops| Op::txn(Txn::new().then(ops.iter().cloned()))).collect();
         }
-        Ok(self.guarded(ops))
+        Ok(if self.form == Form::Unguarded { Txn::new().then(ops) } else { self.guarded(ops) })
+    }
+
+    /// Builds the request for a revision in the form [`Form::Unguarded`]. This method reads from `cluster`, the new
+    /// cluster, which must be at the previous revision.
+    pub async fn unguarded_request(&self, cluster: &Client) -> Result<Unguarded, ClientError> {
+        Ok(match &self.changes[..] {
+            [Change { kv, is_delete: true, .. }] => Unguarded::Delete(kv.key.clone()),
+            [Change { kv, .. }] => {
+                let (value, options) = short_put(kv, cluster).await?;
+                Unguarded::Put(kv.key.clone(), value, options)
+            }
+            _ => Unguarded::Txn(self.complex_transaction(cluster).await?),
+        })
     }
 
     /// Looks in `cluster`, the new cluster, for a lease that has exactly the keys that this revision deletes. Returns
@@ -170,6 +234,18 @@ impl Revision {
         };
         Txn::new().when([once]).then(ops)
     }
+}
+
+/// The value and the options of the shortest put that results in `kv`. `cluster` must be at the previous revision.
+async fn short_put(kv: &KeyValue, cluster: &Client) -> Result<(Bytes, PutOptions), ClientError> {
+    // Version 1 creates the key, perhaps after a delete in the same revision.
+    let before = if kv.version > 1 { cluster.kv().get(KeyRange::Key(kv.key.clone())).await?.kvs.pop() } else { None };
+    let before = before.filter(|before| before.version == kv.version - 1);
+    let ignore_value = before.as_ref().is_some_and(|before| !kv.value.is_empty() && before.value == kv.value);
+    let ignore_lease = before.is_some_and(|before| kv.lease != 0 && before.lease == kv.lease);
+    let (value, lease) =
+        (if ignore_value { Bytes::new() } else { kv.value.clone() }, if ignore_lease { 0 } else { kv.lease });
+    Ok((value, PutOptions { lease, ignore_value, ignore_lease, ..PutOptions::default() }))
 }
 
 fn op(Change { kv, is_delete, .. }: &Change) -> Op {

@@ -15,7 +15,7 @@ use daymark_state::apply::state::auth::StoredAuth;
 use prost::Message;
 
 use super::Clusters;
-use super::replay::START_AGAIN;
+use super::START_AGAIN;
 use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::reader::Checksum;
 use crate::source;
