@@ -122,7 +122,7 @@ def run_members(states: str) -> None:
     live["status"] = {"readyReplicas": states.count("r")}
     ApiServer.objects = discovery() | {"/apis/apps/v1/namespaces/store/statefulsets/daymark": live}
     for index, state in enumerate(states):
-        metadata = {"name": f"daymark-{index}"} | ({"deletionTimestamp": "2026-03-01T14:05:00Z"} if state == "t" else {})
+        metadata = {"name": f"daymark-{index}", "deletionTimestamp": "2026-03-01T14:05:00Z" if state == "t" else None}
         conditions = [{"type": "Initialized", "status": "True"}, {"type": "Ready", "status": str(state in "rt")}]
         if state != "m":
             pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"conditions": conditions}}

@@ -2,7 +2,7 @@
 //! etcd's `KeyValue` with the namespace's prefix removed from the key, and optionally with a decoded value. This file
 //! also has the JSON encoding of values.
 
-use std::{borrow::Borrow, fmt, ops::Deref};
+use std::{borrow::Borrow, fmt, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use daymark_api::mvccpb::KeyValue;
@@ -100,8 +100,16 @@ pub struct Entry<T = Bytes> {
 
 /// The prefix of the namespace in which an entry was read. A write in another namespace needs it to find the key. It
 /// takes no part in comparing entries.
+///
+/// It is one pointer, because an [`Error`] may hold an entry, and clippy warns the callers of an error of 128 bytes.
 #[derive(Clone, Debug, Default, Eq)]
-pub(crate) struct Origin(pub(crate) Bytes);
+pub(crate) struct Origin(Option<Arc<Bytes>>);
+
+impl Origin {
+    pub(crate) fn prefix(&self) -> &[u8] {
+        self.0.as_deref().map_or(&[], |prefix| prefix)
+    }
+}
 
 impl PartialEq for Origin {
     fn eq(&self, _: &Self) -> bool {
@@ -120,14 +128,14 @@ impl Entry {
             mod_revision: pair.mod_revision,
             version: pair.version,
             lease: (pair.lease != 0).then_some(pair.lease),
-            origin: Origin(prefix.clone()),
+            origin: Origin((!prefix.is_empty()).then(|| Arc::new(prefix.clone()))),
         }
     }
 
     /// The pair as the server stores it.
     pub(crate) fn to_wire(&self) -> KeyValue {
         let Self { key, value, create_revision, mod_revision, version, lease, origin } = self.clone();
-        let key = [&origin.0[..], &key].concat().into();
+        let key = [origin.prefix(), &key].concat().into();
         KeyValue { key, value, create_revision, mod_revision, version, lease: lease.unwrap_or(0) }
     }
 

@@ -88,8 +88,8 @@ impl Namespace {
 /// The feed's [bookmark](crate::bookmark) makes the cluster keep up to 256 MiB of unhandled events, even if their
 /// revisions are compacted.
 ///
-/// If the cluster goes back to a copy of its data directory, the position and the consumer's writes go back with it. The
-/// feed then logs a warning, drops the events that it has received, and continues at that position.
+/// If the cluster goes back to a copy of its data directory, the position and the consumer's writes go back with it.
+/// The feed then logs a warning, drops the events that it has received, and continues at that position.
 ///
 /// A consumer that also needs the keys that exist already begins with [`start`](Self::start).
 ///

@@ -87,7 +87,7 @@ impl<T> Observed for Entry<T> {
     }
 
     fn observed_prefix(&self) -> Option<&[u8]> {
-        Some(&self.origin.0)
+        Some(self.origin.prefix())
     }
 
     fn observed_a_lease(&self) -> bool {

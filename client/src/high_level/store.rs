@@ -288,8 +288,8 @@ impl<T> Changes<T> {
     /// Waits for the next change, which the store has already applied. Dropping the future loses no change.
     ///
     /// # Errors
-    /// Each error with which the cluster refuses the store, such as [`Error::Denied`]. The store tries again, so a later
-    /// call continues without loss. Outages and compactions are no errors.
+    /// Each error with which the cluster refuses the store, such as [`Error::Denied`]. The store tries again, so a
+    /// later call continues without loss. Outages and compactions are no errors.
     pub async fn next(&mut self) -> Result<Change<T>, Error> {
         let take = |_: &Cache<T>| {
             let mut backlog = lock(&self.backlog);

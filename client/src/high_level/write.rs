@@ -42,8 +42,8 @@ impl Namespace {
         write
     }
 
-    /// Gives the key of `entry` a new value, and keeps its lease. The call fails with [`Error::Conflict`] if the key has
-    /// changed since it was read. The entry may come from any namespace of this cluster.
+    /// Gives the key of `entry` a new value, and keeps its lease. The call fails with [`Error::Conflict`] if the key
+    /// has changed since it was read. The entry may come from any namespace of this cluster.
     ///
     /// ```no_run
     /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
@@ -63,7 +63,7 @@ impl Namespace {
 
     /// The namespace in which `entry` was read, with the fences of this one.
     fn origin_of<T>(&self, entry: &Entry<T>) -> Self {
-        Self { prefix: entry.origin.0.clone(), ..self.clone() }
+        Self { prefix: Bytes::copy_from_slice(entry.origin.prefix()), ..self.clone() }
     }
 
     /// Deletes a key. See [`Write`] for an example.

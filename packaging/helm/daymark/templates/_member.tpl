@@ -107,8 +107,9 @@ worst moment is the restart of the highest member that is ready. If none is read
 {{- if $isReady }}{{ $overlooked = $down }}{{ else }}{{ $down = append $down $podName }}{{ end }}
 {{- end }}
 {{- if and $overlooked (le (sub $replicas (add1 (len $overlooked))) (div $replicas 2)) }}
-{{- $cause := printf "this upgrade restarts the members, and would lose the quorum, because these are not ready: %s" (join " and " $overlooked) }}
-{{- fail (printf "%s. Repair that first, or accept an outage with --set acceptOutageInRevision=%d" $cause $chart.Release.Revision) }}
+{{- $cause := "this upgrade restarts the members, and would lose the quorum, because these are not ready" }}
+{{- $remedy := "Repair them first, or accept an outage with --set acceptOutageInRevision" }}
+{{- fail (printf "%s: %s. %s=%d" $cause (join " and " $overlooked) $remedy $chart.Release.Revision) }}
 {{- end }}
 {{- end }}
 {{- end }}

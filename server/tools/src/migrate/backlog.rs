@@ -64,8 +64,8 @@ impl Backlog {
 }
 
 impl WatchedHistory {
-    /// The [epoch](Watcher::epoch) of the watch. A fingerprint has only samples, so a comparison of all keys counts only
-    /// as long as this number stays the same.
+    /// The [epoch](Watcher::epoch) of the watch. A fingerprint has only samples, so a comparison of all keys counts
+    /// only as long as this number stays the same.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
     }

@@ -7,8 +7,8 @@
 //! any other change.
 //!
 //! A client may end a lease, and grant its id again with another TTL. No event shows that. The TTL of a lease cannot be
-//! changed, and revoking a lease with keys would create a revision. So the copy has to be replaced while it has no keys:
-//! the TTLs are compared before each put with a lease, and once more at the switch.
+//! changed, and revoking a lease with keys would create a revision. So the copy has to be replaced while it has no
+//! keys: the TTLs are compared before each put with a lease, and once more at the switch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -23,8 +23,8 @@ use super::{START_AGAIN, is_transient};
 use crate::source;
 
 /// The advice if a revision does not fit into a request with a comparison.
-const NEEDS_HEADROOM: &str = "needs a higher --max-request-bytes in the new cluster: restart its members with that, and \
-                              run this command again without --snapshot";
+const NEEDS_HEADROOM: &str = "needs a higher --max-request-bytes in the new cluster: restart its members with that, \
+                              and run this command again without --snapshot";
 
 /// A batch of transactions ends once its keys and values exceed this size.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
