@@ -23,7 +23,7 @@
 //!     .run(async |app, client| {
 //!         if app.value.ready != app.value.replicas {
 //!             let scaled = App { ready: app.value.replicas, ..app.value };
-//!             client.put_json(&app.key, &scaled).if_unchanged(&app).await?;
+//!             client.update_json(&app, &scaled).await?;
 //!         }
 //!         Ok(Next::OnChange)
 //!     })
@@ -51,8 +51,9 @@ pub use high_level::{
     entry::{Entry, Key},
     events::{Event, Events},
     failure::Error,
-    feed::{Batch, Feed},
+    feed::{Batch, Feed, FeedStart},
     namespace::Namespace,
+    observe::{Observation, Observed},
     queue::{Work, WorkQueue},
     read::{Get, List, Listing},
     registry::{Registration, Service},
@@ -60,12 +61,13 @@ pub use high_level::{
     stm::Stm,
     store::{Change, Changes, OpenStore, Store},
     term::Term,
-    write::{Observed, Write, Written},
+    write::{Write, Written},
 };
 #[doc(hidden)]
 pub use low_level::channel;
 pub use low_level::{
-    auth, bookmark, cluster, config, dial, election, error, key_range, kv, lease, lock, maintenance, txn, watch,
+    auth, bookmark, cluster, config, dial, election, error, history, key_range, kv, lease, lock, maintenance, txn,
+    watch,
 };
 pub use {
     config::Config,
@@ -155,6 +157,12 @@ impl Client {
     /// The client of Daymark's Bookmarks service: named watch positions that the cluster stores.
     pub fn bookmarks(&self) -> bookmark::Bookmarks {
         bookmark::Bookmarks::new(self.pool.clone())
+    }
+
+    /// Tells whether the keys in `range` still have the history that a follower has read. See
+    /// [`Fingerprint`](history::Fingerprint) for an example.
+    pub fn history(&self, range: impl Into<KeyRange>) -> history::History {
+        history::History::new(self.pool.clone(), range.into())
     }
 
     /// The client of etcd's Lease service.
