@@ -65,7 +65,8 @@ pub use high_level::{
 #[doc(hidden)]
 pub use low_level::channel;
 pub use low_level::{
-    auth, bookmark, cluster, config, dial, election, error, key_range, kv, lease, lock, maintenance, txn, watch,
+    auth, bookmark, cluster, config, dial, election, error, history, key_range, kv, lease, lock, maintenance, txn,
+    watch,
 };
 pub use {
     config::Config,
@@ -155,6 +156,12 @@ impl Client {
     /// The client of Daymark's Bookmarks service: named watch positions that the cluster stores.
     pub fn bookmarks(&self) -> bookmark::Bookmarks {
         bookmark::Bookmarks::new(self.pool.clone())
+    }
+
+    /// Tells whether the keys in `range` still have the history that a follower has read. See
+    /// [`Fingerprint`](history::Fingerprint) for an example.
+    pub fn history(&self, range: impl Into<KeyRange>) -> history::History {
+        history::History::new(self.pool.clone(), range.into())
     }
 
     /// The client of etcd's Lease service.

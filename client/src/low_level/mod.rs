@@ -10,6 +10,7 @@ pub mod config;
 pub mod dial;
 pub mod election;
 pub mod error;
+pub mod history;
 pub mod key_range;
 pub mod kv;
 pub mod lease;

@@ -125,6 +125,8 @@ pub struct Watcher {
     returns_progress: AtomicBool,
     /// Attempts to open a stream since the last response, or since a stream that lasted longer than `backoff_max`.
     attempts: u32,
+    /// How often a stream was opened or has broken.
+    epoch: u64,
     /// Whether the caller has canceled the watch. Then no new stream is opened.
     is_canceled: bool,
     /// The result with which the watch has ended. Every later call of [`Watcher::next`] returns it again.
@@ -176,6 +178,7 @@ impl Watcher {
             fragments: Vec::new(),
             returns_progress: AtomicBool::new(false),
             attempts: 0,
+            epoch: 0,
             is_canceled: false,
             end: None,
         }
@@ -267,6 +270,12 @@ impl Watcher {
         self.next_revision
     }
 
+    /// A number that rises whenever a stream opens or breaks. The next stream may come from a cluster whose history was
+    /// replaced meanwhile. See [`Fingerprint`](crate::history::Fingerprint) for an example.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
     /// Requests an [`Update::Progress`]. The server does not answer while the watcher is behind, and the answer is lost
     /// if the stream breaks: then request it again. The watcher may return further progress updates later.
     ///
@@ -321,6 +330,7 @@ impl Watcher {
             self.next_revision = created_at + 1;
         }
         self.open = Some(open);
+        self.epoch += 1;
         Ok(())
     }
 
@@ -329,6 +339,7 @@ impl Watcher {
     }
 
     fn handle_break(&mut self) {
+        self.epoch += 1;
         // A stream that lasted for long has worked, even if it had no events.
         if self.open.take().is_some_and(|open| open.since.elapsed() > self.pool.config().backoff_max) {
             self.attempts = 0;
