@@ -161,6 +161,11 @@ impl Events {
         self.complete_at
     }
 
+    /// Rises whenever a stream of the watch opens or breaks.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.watcher.epoch()
+    }
+
     /// Begins a check of whether the watch is up to date, unless one is under way.
     pub(crate) fn check_now(&mut self) {
         if self.target.is_none() && self.reading.is_empty() {

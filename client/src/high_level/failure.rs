@@ -66,6 +66,9 @@ pub enum Error {
     /// The history that the call needs is gone: it was compacted, or the cluster was restored from a backup.
     #[error("the revision has been compacted")]
     Compacted,
+    /// The source of a copy was restored, rebuilt or exchanged, so the copy cannot be continued.
+    #[error("{0}")]
+    HistoryReplaced(String),
     /// The login failed, or the user lacks a permission.
     #[error("denied: {0}")]
     Denied(String),

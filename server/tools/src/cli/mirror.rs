@@ -6,11 +6,11 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb::RangeResponse;
 use daymark_client::kv::GetOptions;
-use daymark_client::{Client, ClientError, KeyRange};
+use daymark_client::{Client, ClientError, Error, KeyRange};
 
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags};
@@ -23,7 +23,7 @@ pub struct MirrorArgs {
     /// Put this before each key in the target.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     to_namespace: OsString,
-    /// Start although the target has keys of its own with the prefix. They are deleted.
+    /// Start although the target has keys of its own with the prefix, or a copy of another history. They are deleted.
     #[arg(long)]
     overwrite: bool,
     #[command(flatten, next_help_heading = "Target")]
@@ -57,8 +57,19 @@ impl MirrorArgs {
                 copy.count
             );
             eprintln!("mirroring {} keys and their changes; stop it with Ctrl-C", original.count);
-            let Err(error) = source.mirror(prefix, &target).await;
-            Err::<(), _>(anyhow::Error::from(error))
+            let Err(error) = match self.overwrite {
+                true => source.mirror_overwriting(prefix, &target).await,
+                false => source.mirror(prefix, &target).await,
+            };
+            Err::<(), _>(match &error {
+                Error::HistoryReplaced(_) => anyhow!(
+                    "{error}. The copy is kept. Check the endpoints; to replace the copy, start once with --overwrite"
+                ),
+                Error::Refused { message, .. } if message.contains("request is too large") => anyhow!(
+                    "{error}. A mirror writes its position with each value: raise --max-request-bytes of the target"
+                ),
+                _ => error.into(),
+            })
         };
         Background::start()?.wait(self.source.within_timeout(mirror))?
     }
