@@ -5,16 +5,24 @@
 //! [`Catalog`] can tell from the names alone which times and revisions can be restored, and which files have expired.
 //! The catalog opens no file.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
 use super::place::Place;
 
 /// How a time is written in a name, so that names sort by time.
 const TIME_IN_NAME: &str = "%Y%m%dT%H%M%S%.3fZ";
+
+/// A time that is further ahead than this comes from a wrong clock.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
+
+/// For the expiry, a pause in which no file was written counts as at most half of the time to keep, or as this if that
+/// is more. So one run whose clock is far ahead cannot delete the recent backups.
+const PAUSE_COUNTED_MIN: Duration = Duration::from_secs(3600);
 
 /// A point in time, in milliseconds since the Unix epoch.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,15 +36,32 @@ impl Time {
 
     /// Reads `2026-03-01T14:05:00Z`, or `2026-03-01 14:05` in the time zone of this machine.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let local = || TimeZone::system().to_timestamp(text.parse::<DateTime>()?);
-        let time = text.parse::<Timestamp>().or_else(|_| local());
-        let time = time.map_err(|_| "a time is expected, as in \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z")?;
+        const REMEDY: &str = "add Z or an offset such as +01:00";
+        if let Ok(time) = text.parse::<Timestamp>() {
+            return Ok(Self(time.as_millisecond()));
+        }
+        let local = text.parse::<DateTime>();
+        let local = local.map_err(|_| "a time is expected, as in \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z")?;
+        let zone = match (TimeZone::try_system(), std::env::var_os("TZ")) {
+            (Ok(zone), _) => zone,
+            (Err(_), Some(name)) => return Err(format!("this machine does not know the zone TZ={name:?}: {REMEDY}")),
+            (Err(_), None) => {
+                eprintln!("warning: this machine has no time zone, so {text} is read as UTC");
+                TimeZone::UTC
+            }
+        };
+        let time = zone.to_ambiguous_timestamp(local).unambiguous();
+        let time = time.map_err(|_| format!("the clocks of this zone skip or repeat that time: {REMEDY}"))?;
         Ok(Self(time.as_millisecond()))
     }
 
     /// The time from `earlier` to `self`, or zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(u64::try_from(self.0 - earlier.0).unwrap_or(0))
+    }
+
+    fn from_name(text: &str) -> Option<Self> {
+        Some(Self(TimeZone::UTC.to_timestamp(DateTime::strptime(TIME_IN_NAME, text).ok()?).ok()?.as_millisecond()))
     }
 
     fn timestamp(self) -> Timestamp {
@@ -104,9 +129,34 @@ impl Entry {
             ("changes", [after, last]) => Content::Changes { after: after.parse().ok()?, last: last.parse().ok()? },
             _ => return None,
         };
-        let time = TimeZone::UTC.to_timestamp(DateTime::strptime(TIME_IN_NAME, parts[0]).ok()?).ok()?;
-        let series = u32::from_str_radix(parts[1], 16).ok()?;
-        Some(Self { time: Time(time.as_millisecond()), series, content, bytes }).filter(|entry| entry.name() == name)
+        let (time, series) = (Time::from_name(parts[0])?, u32::from_str_radix(parts[1], 16).ok()?);
+        Some(Self { time, series, content, bytes }).filter(|entry| entry.name() == name)
+    }
+}
+
+/// A file whose name gives a [series](Entry::series) its place in the order of all series. Times cannot do that,
+/// because a clock may be wrong.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct SeriesNumber {
+    /// When the series began.
+    pub time: Time,
+    pub series: u32,
+    /// Higher than the number of each earlier series.
+    pub number: u64,
+}
+
+impl SeriesNumber {
+    /// The name of the file.
+    pub fn name(&self) -> String {
+        format!("{}-{:08x}-{}.series", self.time.timestamp().strftime(TIME_IN_NAME), self.series, self.number)
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let [time, series, number] = name.strip_suffix(".series")?.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let (time, series) = (Time::from_name(time)?, u32::from_str_radix(series, 16).ok()?);
+        Some(Self { time, series, number: number.parse().ok()? }).filter(|found| found.name() == name)
     }
 }
 
@@ -126,9 +176,12 @@ pub struct Span {
 }
 
 /// The backup files in one directory or bucket, the oldest first.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Catalog {
+    /// When the place was listed.
+    now: Time,
     entries: Vec<Entry>,
+    numbers: Vec<SeriesNumber>,
     /// The name of each unfinished `.part` file, and the time in that name. A killed backup leaves such files behind.
     partial: Vec<(String, Time)>,
 }
@@ -141,7 +194,8 @@ impl Catalog {
         entries.sort_unstable();
         let partial =
             |(name, _): &(String, u64)| Some((name.clone(), Entry::parse(name.strip_suffix(".part")?, 0)?.time));
-        Ok(Self { entries, partial: files.iter().filter_map(partial).collect() })
+        let numbers = files.iter().filter_map(|(name, _)| SeriesNumber::parse(name)).collect();
+        Ok(Self { now: Time::now(), entries, numbers, partial: files.iter().filter_map(partial).collect() })
     }
 
     /// All files, the oldest first.
@@ -152,6 +206,48 @@ impl Catalog {
     /// The files of one [series](Entry::series), the oldest first.
     pub fn series(&self, series: u32) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.series == series)
+    }
+
+    /// Whether `time` is so far ahead that a clock is wrong.
+    pub fn is_future(&self, time: Time) -> bool {
+        time.since(self.now) > CLOCK_SKEW_MAX
+    }
+
+    /// The number of a series. Those of version 0.2.0 have none.
+    pub fn number_of(&self, series: u32) -> Option<u64> {
+        self.numbers.iter().filter(|found| found.series == series).map(|found| found.number).max()
+    }
+
+    /// The number for a series that begins now.
+    pub fn next_number(&self) -> u64 {
+        self.numbers.iter().map(|found| found.number.saturating_add(1)).max().unwrap_or(1)
+    }
+
+    /// All series that have files, the oldest first. Those without a number come first, by the time of their last file.
+    pub fn series_in_order(&self) -> Vec<u32> {
+        let ends: BTreeMap<_, _> = self.entries.iter().map(|entry| (entry.series, entry.time)).collect();
+        let mut all: Vec<_> = ends.keys().copied().collect();
+        all.sort_by_cached_key(|series| (self.number_of(*series), ends[series]));
+        all
+    }
+
+    /// The full backups of a series, the oldest first. The revision counts before the time, because a clock may be
+    /// wrong.
+    pub fn full_backups(&self, series: u32) -> Vec<Entry> {
+        let mut files: Vec<_> = self.series(series).filter(|entry| entry.is_full()).copied().collect();
+        files.sort_by_key(|entry| (entry.revision(), !self.is_future(entry.time), entry.time));
+        files
+    }
+
+    /// The file of changes that has the last revision of a series.
+    pub fn last_changes(&self, series: u32) -> Option<&Entry> {
+        let files = self.series(series).filter(|entry| !entry.is_full());
+        files.max_by_key(|entry| (entry.revision(), !self.is_future(entry.time), entry.time))
+    }
+
+    /// The latest of `times`. Those in the future count only if there are no others.
+    fn latest(&self, times: impl Iterator<Item = Time>) -> Option<Time> {
+        times.max_by_key(|time| (!self.is_future(*time), *time))
     }
 
     /// The files of changes that continue the full backup `full`, in the order of revisions and up to the first gap.
@@ -181,7 +277,7 @@ impl Catalog {
             series: full.series,
             from_time: full.time,
             from_revision: full.revision(),
-            to_time: all().map(|entry| entry.time).max().unwrap_or(full.time),
+            to_time: self.latest(all().map(|entry| entry.time)).unwrap_or(full.time),
             to_revision: all().map(Entry::revision).max().unwrap_or_default(),
             full_backups: 1,
             bytes: all().map(|entry| entry.bytes).sum(),
@@ -192,33 +288,87 @@ impl Catalog {
     /// between them have no gap.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans: Vec<Span> = Vec::new();
-        for full in self.entries.iter().filter(|entry| entry.is_full()) {
+        for full in self.series_in_order().into_iter().flat_map(|series| self.full_backups(series)) {
             match spans.iter_mut().find(|span| span.series == full.series && span.to_revision >= full.revision()) {
                 Some(span) => {
-                    span.to_time = span.to_time.max(full.time);
+                    span.from_time = span.from_time.min(full.time);
+                    span.to_time = self.latest([span.to_time, full.time].into_iter()).unwrap_or(full.time);
                     span.full_backups += 1;
                     span.bytes += full.bytes;
                 }
-                None => spans.push(self.span_of(full)),
+                None => spans.push(self.span_of(&full)),
             }
         }
         spans
     }
 
-    /// Returns the names of the files that can be deleted. The period `keep` before `now` must stay restorable, so a
+    /// The range that ends with the newest state, of `series` or else of all series. `None` if there is no full backup.
+    /// Fails if that state is behind a gap, or if the files do not show which series is the newest.
+    pub fn newest(&self, series: Option<u32>) -> anyhow::Result<Option<Span>> {
+        let spans = self.spans();
+        let Some(newest) = spans.iter().rfind(|span| series.is_none_or(|series| series == span.series)) else {
+            return Ok(None);
+        };
+        let is_guess = self.number_of(newest.series).is_none()
+            && self.series(newest.series).any(|entry| self.is_future(entry.time));
+        for other in spans.iter().filter(|other| series.is_none() && other.series != newest.series) {
+            let is_later = other.to_time > newest.to_time && !self.is_future(other.to_time);
+            ensure!(
+                !is_later && !is_guess,
+                "it is unclear whether the series {:08x} (up to {}) or {:08x} (up to {}) is the newest: a clock was \
+                 wrong, or two backups have written here; choose one with --series",
+                other.series,
+                other.to_time,
+                newest.series,
+                newest.to_time
+            );
+        }
+        if let Some(later) = self.series(newest.series).find(|entry| entry.revision() > newest.to_revision) {
+            let flags = self.flags_for(newest.series, newest.to_revision);
+            anyhow::bail!("a file before {} is missing; {flags} restores what comes before the gap", later.name());
+        }
+        Ok(Some(*newest))
+    }
+
+    /// The time up to which the newest state can be restored, unless that time is in the future.
+    pub fn restorable_until(&self) -> Option<Time> {
+        self.spans().last().map(|span| span.to_time).filter(|time| !self.is_future(*time))
+    }
+
+    /// The flags that restore `revision` of `series`, as advice in a message.
+    pub fn flags_for(&self, series: u32, revision: i64) -> String {
+        match self.entries.iter().all(|entry| entry.series == series) {
+            true => format!("--revision {revision}"),
+            false => format!("--series {series:08x} --revision {revision}"),
+        }
+    }
+
+    /// Returns the names of the files that can be deleted. The period `keep` before now must stay restorable, so a
     /// finished file expires when no restore to that period needs the file. An unfinished file expires when it is older
     /// than the newest full backup.
-    pub fn expired(&self, now: Time, keep: Duration) -> Vec<String> {
-        let newest = self.entries.iter().rfind(|entry| entry.is_full());
+    pub fn expired(&self, keep: Duration) -> Vec<String> {
+        let past = || self.entries.iter().rev().filter(|entry| !self.is_future(entry.time));
+        let newest = past().find(|entry| entry.is_full());
         let is_abandoned = |time: Time| newest.is_some_and(|newest| time < newest.time);
         let partial = self.partial.iter().filter(|(_, time)| is_abandoned(*time)).map(|(name, _)| name.clone());
-        let base = self.entries.iter().rfind(|entry| entry.is_full() && now.since(entry.time) >= keep);
+        let (mut age, mut later) = (Duration::ZERO, self.now);
+        let base = past().find(|entry| {
+            age += later.since(entry.time).min(PAUSE_COUNTED_MIN.max(keep / 2));
+            later = later.min(entry.time);
+            entry.is_full() && age >= keep
+        });
+        let Some(base) = base else { return partial.collect() };
+        let earlier: Vec<_> = self.series_in_order().into_iter().take_while(|series| *series != base.series).collect();
         let is_expired = |entry: &&Entry| {
-            base.is_some_and(|base| {
-                entry.time < base.time && (entry.series != base.series || entry.revision() <= base.revision())
-            })
+            let is_covered = entry.series == base.series && entry.revision() <= base.revision();
+            entry.time < base.time && (is_covered || earlier.contains(&entry.series))
         };
-        self.entries.iter().filter(is_expired).map(Entry::name).chain(partial).collect()
+        // A number goes in the expiry after its series, so that it is still there if a deletion fails.
+        let is_unused = |found: &&SeriesNumber| {
+            Some(found.number) < self.number_of(base.series) && self.series(found.series).next().is_none()
+        };
+        let numbers = self.numbers.iter().filter(is_unused).map(SeriesNumber::name);
+        self.entries.iter().filter(is_expired).map(Entry::name).chain(numbers).chain(partial).collect()
     }
 }
 
@@ -237,7 +387,41 @@ mod tests {
     }
 
     fn catalog(entries: &[Entry]) -> Catalog {
-        Catalog { entries: entries.to_vec(), partial: Vec::new() }
+        let now = entries.iter().map(|entry| entry.time).max().unwrap_or(Time(0));
+        Catalog { now, entries: entries.to_vec(), numbers: Vec::new(), partial: Vec::new() }
+    }
+
+    const DAY: i64 = 86_400_000;
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
+
+    /// The catalog on day `today`. Each series has its id as its number.
+    fn numbered(entries: &[Entry], today: i64) -> Catalog {
+        let mut catalog = Catalog { now: Time(today * DAY), ..catalog(entries) };
+        catalog.entries.sort_unstable();
+        let number =
+            |entry: &Entry| SeriesNumber { time: entry.time, series: entry.series, number: entry.series.into() };
+        catalog.numbers = entries.iter().map(number).collect();
+        catalog
+    }
+
+    #[test]
+    fn numbers_order_series_whatever_the_clock_said() {
+        let newest = |catalog: Catalog| catalog.newest(None).ok().flatten().map(|span| span.series);
+        let ahead = [full(900 * DAY, 1, 10), full(100 * DAY, 2, 5)];
+        assert_eq!(newest(numbered(&ahead, 100)), Some(2));
+        assert_eq!(newest(Catalog { numbers: Vec::new(), ..numbered(&ahead, 100) }), None);
+        let behind = [full(90 * DAY, 1, 10), full(0, 2, 5), changes(100 * DAY, 2, 5, 6)];
+        assert_eq!(newest(numbered(&behind[..2], 100)), None);
+        assert_eq!(newest(numbered(&behind, 100)), Some(2));
+        assert_eq!(numbered(&behind, 200).expired(Duration::from_secs(1)), [""; 0], "the newest full backup stays");
+    }
+
+    #[test]
+    fn a_clock_far_ahead_expires_no_recent_backup() {
+        let mut entries: Vec<_> = (0..8).map(|day| full(day * DAY, 1, day + 1)).collect();
+        entries.push(full(400 * DAY, 1, 9));
+        assert_eq!(numbered(&entries, 400).expired(WEEK), entries[..3].iter().map(Entry::name).collect::<Vec<_>>());
+        assert_eq!(numbered(&entries, 8).expired(WEEK), [entries[0].name()]);
     }
 
     #[test]
@@ -294,7 +478,7 @@ mod tests {
                 revision += written;
             }
             let now = entries[entries.len() - 1].time;
-            let expired = catalog(&entries).expired(now, Duration::from_millis(keep.cast_unsigned()));
+            let expired = catalog(&entries).expired(Duration::from_millis(keep.cast_unsigned()));
             entries.retain(|entry| !expired.contains(&entry.name()));
             let spans = catalog(&entries).spans();
             prop_assert_eq!(spans.len(), 1);

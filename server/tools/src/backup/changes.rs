@@ -4,15 +4,14 @@
 //! A file is one [`Changes`] message in protobuf, compressed with gzip. The checksum of gzip detects damage. See
 //! `docs/formats/backup.md`.
 
-use std::collections::BTreeSet;
 use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
-use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
+use daymark_api::mvccpb::Event;
+use daymark_client::history::Fingerprint;
 use daymark_state::snapshot_writer::Lease;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::catalog::Entry;
 use super::place::Place;
@@ -50,15 +49,12 @@ pub struct Position {
     /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// The witness: a key that serves as a sample of the history, normally the most recently put key that still exists.
-    /// A cluster that was rebuilt may have the same id and revision but another history. So a later run reads this key
-    /// at `revision` and compares its digest with `witness_digest`. If the cluster has no keys, the witness is the
-    /// placeholder [`ANY_KEY`] and the digest is empty.
+    /// Version 0.2.0 reads this key, and continues the series only if the key has `witness_digest`. The two are written
+    /// so that they never match, because that check is too weak.
     #[prost(bytes = "bytes", tag = "3")]
-    pub witness_key: bytes::Bytes,
-    /// The [`digest`] of `witness_key` at `revision`.
+    witness_key: bytes::Bytes,
     #[prost(bytes = "vec", tag = "4")]
-    pub witness_digest: Vec<u8>,
+    witness_digest: Vec<u8>,
     /// The cluster's auth version at the last full backup. This number changes whenever users or roles change (see
     /// `source::auth_version_of`). Events do not include such changes, so a new auth version triggers a full backup.
     #[prost(uint64, tag = "5")]
@@ -66,6 +62,9 @@ pub struct Position {
     /// The size of the events since the last full backup. A large value triggers a new full backup.
     #[prost(uint64, tag = "6")]
     pub bytes_since_full: u64,
+    /// The encoded [`Fingerprint`] of `revision`. Version 0.2.0 wrote none.
+    #[prost(bytes = "vec", tag = "7")]
+    fingerprint: Vec<u8>,
 }
 
 /// Records that the cluster had reached `revision` at the time `unix_millis`.
@@ -77,47 +76,18 @@ pub struct Mark {
     pub revision: i64,
 }
 
-/// Returns the SHA-256 of a key-value pair with its revisions, version and lease. For `None`, a key that does not
-/// exist, the result is empty.
-pub fn digest(kv: Option<&KeyValue>) -> Vec<u8> {
-    kv.map(|kv| Sha256::digest(kv.encode_to_vec()).to_vec()).unwrap_or_default()
-}
-
 impl Position {
-    /// Makes `kv` the witness. `None` means that the cluster has no keys at this revision.
-    pub fn set_witness(&mut self, kv: Option<&KeyValue>) {
-        self.witness_key = kv.map_or(ANY_KEY, |kv| kv.key.clone());
-        self.witness_digest = digest(kv);
+    /// What identifies the cluster's history at this position.
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        Fingerprint::from_bytes(&self.fingerprint)
     }
 
-    /// Whether the witness has been deleted. A deleted witness proves little, because another history may lack that
-    /// key, too.
-    pub fn is_witness_deleted(&self) -> bool {
-        self.witness_digest.is_empty() && self.witness_key != ANY_KEY
+    /// Moves the position to the state that `fingerprint` describes.
+    pub fn set_fingerprint(&mut self, fingerprint: &Fingerprint) {
+        (self.cluster_id, self.revision) = (fingerprint.cluster_id, fingerprint.revision);
+        (self.witness_key, self.witness_digest) = (ANY_KEY, vec![0]);
+        self.fingerprint = fingerprint.to_bytes();
     }
-
-    /// Moves the position past `events`. The events must follow the position without a gap.
-    pub fn advance(&mut self, events: &[Event]) {
-        let changed = || events.iter().filter_map(|event| event.kv.as_ref());
-        self.revision = changed().next_back().map_or(self.revision, |kv| kv.mod_revision);
-        match last_live_put(events) {
-            Some(kv) => self.set_witness(Some(kv)),
-            None if changed().any(|kv| kv.key == self.witness_key) => self.witness_digest.clear(),
-            None => {}
-        }
-    }
-}
-
-/// Returns the last put in `events` whose key is not deleted by a later event.
-pub fn last_live_put(events: &[Event]) -> Option<&KeyValue> {
-    let mut deleted = BTreeSet::new();
-    events.iter().rev().find_map(|event| {
-        let kv = event.kv.as_ref()?;
-        if event.r#type() == EventType::Delete {
-            deleted.insert(&kv.key[..]);
-        }
-        (!deleted.contains(&kv.key[..])).then_some(kv)
-    })
 }
 
 impl Changes {

@@ -15,12 +15,16 @@
 
 mod catalog;
 mod changes;
+mod choice;
+mod compare;
 mod metrics;
+mod newest;
 mod place;
 mod recorder;
 mod restore;
 mod s3;
 mod signature;
+mod verify;
 
 use std::net::SocketAddr;
 use std::sync::mpsc;
@@ -31,9 +35,11 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use self::catalog::{Catalog, Time};
+pub use self::newest::{BackupsFlags, NewestBackup};
 use self::place::Place;
 use self::recorder::{INCOMPLETE, Recorder, Schedule};
 use self::restore::RestoreArgs;
+use self::verify::VerifyArgs;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, duration};
 use crate::etcd_snapshot::status::size;
@@ -50,6 +56,8 @@ pub enum BackupCommand {
     List(ListArgs),
     /// Create the data directory of one member from backups. For a cluster, repeat it for each member.
     Restore(Box<RestoreArgs>),
+    /// Restore into a scratch directory, and compare the result with the hash that the cluster had.
+    Verify(Box<VerifyArgs>),
 }
 
 /// The flags of `daymark backup run`.
@@ -107,6 +115,7 @@ impl BackupCommand {
             Self::Run(args) => run(args, &runtime),
             Self::List(args) => list(args, &runtime),
             Self::Restore(args) => restore::restore(args, &runtime),
+            Self::Verify(args) => verify::verify(args, &runtime),
         }
     }
 }
@@ -161,17 +170,23 @@ fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
         let end = |time: Time, revision: i64| json!({ "time": time.to_string(), "revision": revision });
         let spans = spans.iter().map(|span| {
             let (from, to) = (end(span.from_time, span.from_revision), end(span.to_time, span.to_revision));
-            json!({ "from": from, "to": to, "full_backups": span.full_backups, "bytes": span.bytes })
+            let series = format!("{:08x}", span.series);
+            json!({ "series": series, "from": from, "to": to, "full_backups": span.full_backups, "bytes": span.bytes })
         });
         println!("{}", json!({ "spans": spans.collect::<Vec<_>>() }));
         return Ok(());
     }
     ensure!(!spans.is_empty(), "{} has no backups", args.from);
-    println!("{:<22}{:<22}{:<28}{:<14}SIZE", "FROM", "TO", "REVISIONS", "FULL BACKUPS");
+    println!("{:<22}{:<22}{:<28}{:<14}{:<10}SERIES", "FROM", "TO", "REVISIONS", "FULL BACKUPS", "SIZE");
     for span in spans {
         let (from, to) = (span.from_time.to_string(), span.to_time.to_string());
         let revisions = format!("{} to {}", span.from_revision, span.to_revision);
-        println!("{from:<22}{to:<22}{revisions:<28}{:<14}{}", span.full_backups, size(span.bytes));
+        println!(
+            "{from:<22}{to:<22}{revisions:<28}{:<14}{:<9} {:08x}",
+            span.full_backups,
+            size(span.bytes),
+            span.series
+        );
     }
     Ok(())
 }

@@ -5,25 +5,25 @@
 //! saves the snapshot, so that the watch continues without a gap. The files that belong to one unbroken history of
 //! revisions are called a series.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail, ensure};
 use daymark_api::etcdserverpb::ResponseHeader;
-use daymark_api::mvccpb::{Event, KeyValue};
-use daymark_client::kv::GetOptions;
+use daymark_api::mvccpb::Event;
+use daymark_client::history::{Fingerprint, Hash, History, Verdict};
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, ClientError, KeyRange};
 use daymark_state::snapshot_writer::Lease;
 use prost::Message;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::catalog::{Catalog, Content, Entry, Time};
-use super::changes::{Changes, Mark, Position, digest, last_live_put};
+use super::catalog::{Catalog, Content, Entry, SeriesNumber, Time};
+use super::changes::{Changes, Mark, Position};
 use super::place::Place;
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
@@ -48,6 +48,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The deletion of expired files gives up after this many failures, because each may take long if the place is down.
 const FAILED_DELETES_MAX: usize = 8;
+/// The recorder lists the place after this many files of changes, to see whether they can still be restored.
+const FILES_BETWEEN_LISTS: u32 = 5;
+/// How long a recorder that was told to stop waits for a full backup that a restore needs.
+const LAST_FULL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error message for a run that ends before it has saved all changes.
 pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
@@ -69,6 +73,7 @@ pub struct Recorder {
     reach: ClientFlags,
     endpoints: Vec<String>,
     client: Client,
+    history: History,
     place: Place,
     schedule: Schedule,
     /// Up to when a restore is possible, in seconds since 1970.
@@ -95,12 +100,22 @@ struct FullBackup {
 /// The series that is being recorded: its watch, and the changes that are not written yet.
 struct Series {
     id: u32,
+    /// The number of the series, until it is written to the place.
+    unwritten_number: Option<u64>,
     watcher: Watcher,
+    /// The epoch of `watcher` in which the cluster was last seen to have the history of the series.
+    checked_epoch: Option<u64>,
+    /// Events that `watcher` has returned, and that are not in `pending` yet.
+    received: Vec<Event>,
+    /// The state after the pending changes.
+    fingerprint: Fingerprint,
     /// The last revision that has been written to the place.
     written_revision: i64,
     /// The changes that have arrived after `written_revision`.
     pending: Changes,
     pending_leases: BTreeMap<i64, Lease>,
+    /// The leases whose TTL was read since the last mark. Later, the same id may belong to a new lease.
+    asked_leases: BTreeSet<i64>,
     pending_bytes: usize,
     /// When a write has last failed.
     failed_at: Option<Instant>,
@@ -112,8 +127,7 @@ impl Recorder {
     /// Creates a recorder that connects to a cluster with the client flags in `reach`. Fails if `place` cannot be
     /// listed.
     pub fn new(runtime: &Background, reach: &ClientFlags, place: Place, schedule: Schedule) -> anyhow::Result<Self> {
-        let newest = Catalog::read(&place)?.spans().iter().map(|span| span.to_time).max();
-        let last_success = Arc::new(AtomicI64::new(newest.map_or(0, |time| time.0 / 1000)));
+        let last_success = Arc::new(AtomicI64::new(restorable_secs(&Catalog::read(&place)?)));
         let (config, token) = reach.settings()?;
         let endpoints = config.endpoints.clone();
         let client = runtime.wait(async { source::connect(config, token) })?;
@@ -122,6 +136,7 @@ impl Recorder {
             runtime,
             reach,
             endpoints,
+            history: client.history(KeyRange::All),
             client,
             place,
             schedule,
@@ -160,7 +175,7 @@ impl Recorder {
     /// Fetches the changes since the last run, and makes a full backup if one is due. The caller writes the changes
     /// that are still pending afterwards.
     fn fetch_once(&mut self, series: &mut Series) -> anyhow::Result<()> {
-        self.catch_up(series)?;
+        self.catch_up(series, true)?;
         // A full backup takes long, and the run may be killed meanwhile.
         if !series.pending.events.is_empty() {
             self.write_or_keep(series)?;
@@ -170,7 +185,7 @@ impl Recorder {
             return Ok(());
         }
         let full = self.end_full(series);
-        full.and(self.catch_up(series))
+        full.and(self.catch_up(series, true))
     }
 
     /// Records until `stopped` receives a message. `stop` is the other end of that channel, and the recorder sends a
@@ -210,14 +225,12 @@ impl Recorder {
         {
             // The place may be full.
             self.begin_expiry();
-            let position = &series.pending.position;
-            if series.pending_bytes >= PENDING_BYTES_MAX
-                || self.runtime.wait(obstacle(&self.client, position))?.is_some()
-            {
+            if series.pending_bytes >= PENDING_BYTES_MAX || self.obstacle(&series.fingerprint)?.is_some() {
                 return Err(error);
             }
             // Collect more changes in memory. The old watch may have ended, or returned events that were not added.
-            series.watcher = self.watch_after(position.revision)?;
+            series.watcher = self.watch_after(series.fingerprint.revision)?;
+            (series.checked_epoch, series.received) = (None, Vec::new());
             return self.record(series);
         }
         *current = None;
@@ -227,11 +240,12 @@ impl Recorder {
 
     fn record(&mut self, series: &mut Series) -> anyhow::Result<()> {
         let mut follow = || {
-            let mut written_at = None::<Instant>;
+            let (mut written_at, mut files) = (None::<Instant>, 0_u32);
             loop {
-                self.catch_up(series)?;
                 let has_full_ended = self.full.as_ref().is_some_and(|full| full.thread.is_finished());
-                if has_full_ended || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every) {
+                let is_due = has_full_ended || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every);
+                self.catch_up(series, is_due)?;
+                if is_due {
                     written_at = Some(Instant::now());
                     // Neither failure stops the changes, which continue the older backups.
                     let upkeep = match has_full_ended {
@@ -245,9 +259,14 @@ impl Recorder {
                     if has_full_ended || series.failed_at.is_some() {
                         self.begin_expiry();
                     }
+                    files = (files + 1) % FILES_BETWEEN_LISTS;
+                    if files == 0 && series.failed_at.is_none() {
+                        self.check_place(series);
+                    }
                 }
                 if self.is_stopped_within(MARK_INTERVAL.min(self.schedule.every)) {
-                    return self.catch_up(series);
+                    self.catch_up(series, true)?;
+                    return self.finish(series);
                 }
             }
         };
@@ -256,42 +275,103 @@ impl Recorder {
         followed.and(self.write(series))
     }
 
+    /// After the order to stop, saves a full backup if a restore needs one. Fails if that takes too long.
+    fn finish(&mut self, series: &mut Series) -> anyhow::Result<()> {
+        self.write(series)?;
+        self.check_place(series);
+        let deadline = Instant::now() + LAST_FULL_TIMEOUT;
+        loop {
+            let lack = match series.full {
+                None => "this series cannot be restored",
+                Some(_) if self.auth_version()? != series.pending.position.auth_version => {
+                    "the last changes of users and roles are missing"
+                }
+                Some(_) => return Ok(()),
+            };
+            self.begin_full_if_due(series)?;
+            loop {
+                ensure!(Instant::now() < deadline, "it was stopped before the end of a full backup, so {lack}");
+                if self.full.as_ref().is_none_or(|full| full.thread.is_finished()) {
+                    break;
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            self.end_full(series).context(lack)?;
+            self.catch_up(series, true)?;
+        }
+    }
+
+    /// Makes a full backup due if the files of `series` have gone, for example with their volume. The pending changes
+    /// must have been written.
+    fn check_place(&self, series: &mut Series) {
+        let catalog = match Catalog::read(&self.place) {
+            Ok(catalog) => catalog,
+            Err(error) => return eprintln!("{} {error:#}", Time::now()),
+        };
+        if catalog.number_of(series.id).is_none() {
+            series.unwritten_number = Some(catalog.next_number());
+        }
+        if series.full.is_some() && full_leading_to(&catalog, series.id, series.written_revision).is_none() {
+            eprintln!("{} files of the backup have gone from {}, so a full one follows", Time::now(), self.place);
+            series.full = None;
+            self.last_success.store(restorable_secs(&catalog), Ordering::Relaxed);
+        }
+    }
+
     /// Continues the newest series, or begins one.
     fn open_series(&mut self) -> anyhow::Result<Series> {
         let catalog = Catalog::read(&self.place)?;
-        let (now, mut continued) = (self.runtime.wait(source::header(&self.client))?, None);
-        if let Some(newest) = catalog.entries().last() {
-            let last =
-                catalog.series(newest.series).filter(|entry| !entry.is_full()).max_by_key(|e| (e.revision(), e.time));
-            let position = last.context("it has no changes").and_then(|last| Changes::read(&self.place, last));
-            let obstacle = match &position {
-                Ok(changes) => self.runtime.wait(obstacle(&self.client, &changes.position))?.map(str::to_owned),
+        if let Some(entry) = catalog.entries().last().filter(|entry| catalog.is_future(entry.time)) {
+            eprintln!("warning: {} is dated in the future: check the clock of this machine", entry.name());
+        }
+        let mut continued = None;
+        if let Some(&id) = catalog.series_in_order().last() {
+            let last = catalog.last_changes(id).context("it has no changes").and_then(|last| {
+                let position = Changes::read(&self.place, last)?.position;
+                Ok((position.fingerprint().context("another version of Daymark has written it")?, position))
+            });
+            let obstacle = match &last {
+                Ok((fingerprint, _)) => self.obstacle(fingerprint)?,
                 Err(error) => Some(format!("{error:#}")),
             };
             match obstacle {
                 Some(why) => eprintln!("the last backup cannot be continued, so a full one follows: {why}"),
-                None => continued = Some((newest.series, position?.position)),
+                None => continued = Some((id, last?)),
             }
         }
-        let (id, position) = match continued {
+        let (id, (fingerprint, mut position)) = match continued {
             Some(continued) => continued,
             None => {
-                let mut position =
-                    Position { cluster_id: now.cluster_id, revision: now.revision, ..Position::default() };
-                position.set_witness(self.first_key(now.revision)?.as_ref());
-                (rand::random(), position)
+                let (id, fingerprint) = (rand::random(), self.runtime.wait(self.history.fingerprint(0))?);
+                eprintln!("the series {id:08x} begins at revision {}", fingerprint.revision);
+                (id, (fingerprint, Position::default()))
             }
         };
-        let full = catalog.series(id).rfind(|entry| entry.is_full());
+        position.set_fingerprint(&fingerprint);
         Ok(Series {
             id,
+            unwritten_number: catalog.number_of(id).is_none().then(|| catalog.next_number()),
             watcher: self.watch_after(position.revision)?,
+            checked_epoch: None,
+            received: Vec::new(),
+            fingerprint,
             written_revision: position.revision,
-            full: full.copied().filter(|full| catalog.span_of(full).to_revision >= position.revision),
+            // A full backup that is dated in the future would not become due again.
+            full: full_leading_to(&catalog, id, position.revision).filter(|full| !catalog.is_future(full.time)),
             pending: Changes::after(position),
             pending_leases: BTreeMap::new(),
+            asked_leases: BTreeSet::new(),
             pending_bytes: 0,
             failed_at: None,
+        })
+    }
+
+    /// Returns why the backup cannot continue from `fingerprint` with this cluster, or `None` if it can.
+    fn obstacle(&self, fingerprint: &Fingerprint) -> Result<Option<String>, ClientError> {
+        Ok(match self.runtime.wait(self.history.check(fingerprint))? {
+            Verdict::Same => None,
+            Verdict::Compacted { .. } => Some("the changes since then are compacted".to_owned()),
+            Verdict::Replaced(how) => Some(format!("it is of another cluster, or this one was restored since ({how})")),
         })
     }
 
@@ -301,59 +381,67 @@ impl Recorder {
     }
 
     /// Receives all events up to the cluster's current revision, and records that revision with the current time.
-    fn catch_up(&self, series: &mut Series) -> anyhow::Result<()> {
+    /// `ends_file` says that a file follows, which should have a summary of all keys.
+    fn catch_up(&self, series: &mut Series, ends_file: bool) -> anyhow::Result<()> {
         let now = self.runtime.wait(source::header(&self.client))?;
         // The time is taken after the answer, so that a restore to a time never includes a later write.
         let mark = Mark { unix_millis: Time::now().0, revision: now.revision };
-        let position = &series.pending.position;
-        let is_same = now.cluster_id == position.cluster_id && now.revision >= position.revision;
-        anyhow::ensure!(is_same, "the endpoints lead to another cluster now");
-        while series.pending.position.revision < now.revision {
-            let update = self.runtime.wait(async { tokio::time::timeout(SILENCE_MAX, series.watcher.next()).await });
-            if let Some(Update::Events(events)) = update.context("the cluster sends no events")?? {
-                self.add(series, events)?;
+        let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
+        ensure!(is_same, "the endpoints lead to another cluster now");
+        while series.fingerprint.revision < now.revision {
+            if series.received.is_empty() {
+                ensure!(self.receive(series, SILENCE_MAX)?, "the cluster sends no events");
             }
+            let events = std::mem::take(&mut series.received);
+            self.add(series, events)?;
             if series.pending_bytes >= FILE_BYTES_MAX {
                 self.write_or_keep(series)?;
             }
         }
-        series.pending.marks.push(mark);
-        Ok(self.replace_deleted_witness(&mut series.pending)?)
-    }
-
-    /// If the witness of `pending` has been deleted, chooses a key that exists instead.
-    fn replace_deleted_witness(&self, pending: &mut Changes) -> Result<(), ClientError> {
-        if !pending.position.is_witness_deleted() {
-            return Ok(());
+        // Daymark's hash is cheap. It is kept current, because the cluster may be lost before the next file.
+        let mut summarized = series.fingerprint.clone();
+        if (ends_file || summarized.summary.is_some_and(|it| matches!(it.hash, Some(Hash::Keyspace(_)))))
+            && let Err(error) = self.runtime.wait(self.history.summarize(&mut summarized))
+        {
+            eprintln!("{} the hash of revision {} is not recorded: {error}", Time::now(), summarized.revision);
         }
-        let live = match last_live_put(&pending.events) {
-            Some(kv) => Some(kv.clone()),
-            None => match self.first_key(pending.position.revision) {
-                // The next call tries again at a later revision.
-                Err(error) if source::is_compacted(&error) => return Ok(()),
-                first => first?,
-            },
-        };
-        pending.position.set_witness(live.as_ref());
+        // Mark and summary are of this history only if the stream has lasted, which even an idle watch must show.
+        self.receive(series, Duration::ZERO)?;
+        series.fingerprint = summarized;
+        series.pending.marks.push(mark);
+        series.asked_leases.clear();
         Ok(())
     }
 
-    /// Reads the smallest key that exists at `revision`.
-    fn first_key(&self, revision: i64) -> Result<Option<KeyValue>, ClientError> {
-        let options = GetOptions { limit: 1, revision, ..GetOptions::default() };
-        Ok(self.runtime.wait(self.client.kv().get_with(KeyRange::All, options))?.kvs.pop())
+    /// Waits up to `limit` for the watch, and returns whether it has answered. Fails if the watch has moved to a stream
+    /// of another history.
+    fn receive(&self, series: &mut Series, limit: Duration) -> anyhow::Result<bool> {
+        let update = self.runtime.wait(async { tokio::time::timeout(limit, series.watcher.next()).await }).ok();
+        let update = update.transpose()?;
+        if series.checked_epoch != Some(series.watcher.epoch()) {
+            if let Some(why) = self.obstacle(&series.fingerprint)? {
+                bail!("the series {:08x} ends: {why}", series.id);
+            }
+            series.checked_epoch = Some(series.watcher.epoch());
+        }
+        let has_answered = update.is_some();
+        if let Some(Some(Update::Events(events))) = update {
+            series.received.extend(events);
+        }
+        Ok(has_answered)
     }
 
     /// Adds `events` and the TTLs of their leases to the pending changes. After an error, none of the events is added.
     fn add(&self, series: &mut Series, events: Vec<Event>) -> anyhow::Result<()> {
-        let unknown = source::leases_of(&events).filter(|id| !series.pending_leases.contains_key(id));
+        let unknown = source::leases_of(&events).filter(|id| !series.asked_leases.contains(id));
         for (id, ttl) in self.runtime.wait(source::granted_ttls(&self.client, unknown.collect()))? {
-            series.pending_leases.insert(id, Lease { id, ttl, remaining_ttl: 0 });
+            let lease = series.pending_leases.entry(id).or_insert(Lease { id, ttl, remaining_ttl: 0 });
+            lease.ttl = if ttl > 0 { ttl } else { lease.ttl };
+            series.asked_leases.insert(id);
         }
-        let position = &mut series.pending.position;
-        position.advance(&events);
+        series.fingerprint.advance(&events);
         let bytes: usize = events.iter().map(Message::encoded_len).sum();
-        position.bytes_since_full += bytes as u64;
+        series.pending.position.bytes_since_full += bytes as u64;
         series.pending_bytes += bytes;
         series.pending.events.extend(events);
         Ok(())
@@ -381,6 +469,12 @@ impl Recorder {
         if pending.marks.is_empty() && pending.events.is_empty() {
             return Ok(());
         }
+        if let Some(number) = series.unwritten_number {
+            let name = SeriesNumber { time: Time::now(), series: series.id, number }.name();
+            self.place.write(&name, |write| Ok(write(b"\n", 0)?))?;
+            series.unwritten_number = None;
+        }
+        pending.position.set_fingerprint(&series.fingerprint);
         pending.leases = series.pending_leases.values().cloned().collect();
         let content = Content::Changes { after: series.written_revision, last: pending.position.revision };
         let (entry, bytes) = (Entry { time: Time::now(), series: series.id, content, bytes: 0 }, pending.pack()?);
@@ -391,16 +485,22 @@ impl Recorder {
         *pending = Changes::after(pending.position.clone());
         (series.written_revision, series.pending_bytes) = (entry.revision(), 0);
         series.pending_leases.clear();
+        series.asked_leases.clear();
         Ok(())
+    }
+
+    fn auth_version(&self) -> Result<u64, ClientError> {
+        Ok(self.runtime.wait(source::auth_version(&self.client))?.unwrap_or_default())
     }
 
     fn begin_full_if_due(&mut self, series: &Series) -> anyhow::Result<()> {
         if self.full.is_some() {
             return Ok(());
         }
-        let Position { auth_version: saved_auth_version, bytes_since_full, revision, .. } = series.pending.position;
+        let Position { auth_version: saved_auth_version, bytes_since_full, .. } = series.pending.position;
+        let Fingerprint { cluster_id, revision, .. } = series.fingerprint;
         // Only a snapshot has the hashes of passwords.
-        let auth_version = self.runtime.wait(source::auth_version(&self.client))?.unwrap_or_default();
+        let auth_version = self.auth_version()?;
         let is_due = series.full.is_none_or(|full| {
             Time::now().since(full.time) >= self.schedule.full_every
                 || auth_version != saved_auth_version
@@ -411,7 +511,8 @@ impl Recorder {
         }
         let mut entry = Entry { time: Time::now(), series: series.id, content: Content::Full { revision }, bytes: 0 };
         let (runtime, client, place) = (self.runtime.clone(), self.client.clone(), self.place.clone());
-        let (endpoints, cluster_id) = (self.endpoints.clone(), series.pending.position.cluster_id);
+        let (endpoints, history, fingerprint) =
+            (self.endpoints.clone(), self.history.clone(), series.fingerprint.clone());
         let header = ResponseHeader { cluster_id, revision, ..ResponseHeader::default() };
         let name = entry.name();
         let thread = std::thread::Builder::new().name("full backup".into()).spawn(move || {
@@ -422,7 +523,11 @@ impl Recorder {
                     bytes += piece.len() as u64;
                     write(piece, remaining)
                 };
-                runtime.wait(save::receive(&client, &endpoint, &mut count)).map(drop)
+                runtime.wait(save::receive(&client, &endpoint, &mut count))?;
+                match runtime.wait(history.check(&fingerprint))? {
+                    Verdict::Replaced(how) => bail!("the cluster was replaced meanwhile: {how}"),
+                    Verdict::Same | Verdict::Compacted { .. } => Ok(()),
+                }
             })?;
             entry.bytes = bytes;
             Ok(entry)
@@ -482,7 +587,7 @@ impl Recorder {
 /// Deletes the expired files. One that cannot be deleted is skipped, so that the place does not fill up behind it.
 /// Returns the first error.
 fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
-    let expired = Catalog::read(place)?.expired(Time::now(), keep);
+    let expired = Catalog::read(place)?.expired(keep);
     let errors: Vec<_> = expired.iter().filter_map(|name| place.delete(name).err()).take(FAILED_DELETES_MAX).collect();
     errors.into_iter().next().map_or(Ok(()), Err)
 }
@@ -494,18 +599,12 @@ fn try_to_delete_expired(place: &Place, keep: Duration) {
     }
 }
 
-/// Returns why the backup cannot continue from `position` with this cluster, or `None` if it can.
-async fn obstacle(client: &Client, position: &Position) -> Result<Option<&'static str>, ClientError> {
-    const OTHER: Option<&str> = Some("it is of another cluster, or this one was restored since");
-    let options = GetOptions { limit: 1, revision: position.revision, ..GetOptions::default() };
-    // If the cluster had no keys, any key shows another history.
-    let key = position.witness_key.clone();
-    let range = if key == source::ANY_KEY { KeyRange::All } else { KeyRange::Key(key) };
-    match client.kv().get_with(range, options).await {
-        Ok(answer) if answer.header.is_none_or(|header| header.cluster_id != position.cluster_id) => Ok(OTHER),
-        Ok(answer) => Ok(OTHER.filter(|_| digest(answer.kvs.first()) != position.witness_digest)),
-        Err(error) if source::is_compacted(&error) => Ok(Some("the changes since then are compacted")),
-        Err(error) if source::says(&error, "future revision") => Ok(OTHER),
-        Err(error) => Err(error),
-    }
+/// The newest full backup of `series`, if the changes after it reach `revision`.
+fn full_leading_to(catalog: &Catalog, series: u32, revision: i64) -> Option<Entry> {
+    catalog.full_backups(series).pop().filter(|full| catalog.span_of(full).to_revision >= revision)
+}
+
+/// The value of the metric, by the names of the files.
+fn restorable_secs(catalog: &Catalog) -> i64 {
+    catalog.restorable_until().map_or(0, |time| time.0 / 1000)
 }

@@ -7,17 +7,19 @@
 //! earlier revisions count as compacted. A client that resumes a watch then gets an error instead of missing events.
 
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::mpsc;
-use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
 use daymark_api::mvccpb::event::EventType;
 use daymark_state::snapshot_writer::Lease;
-use daymark_storage::mvcc::Revision;
+use daymark_storage::mvcc::{Keyspace, Revision, hash};
 
-use super::catalog::{Catalog, Entry, Span, Time};
-use super::changes::{Changes, Mark};
+use super::catalog::{Catalog, Entry};
+use super::changes::Changes;
+use super::choice::{Choice, Wanted};
+use super::compare::{Compared, Mismatch, compare};
 use super::place::Place;
 use super::s3;
 use crate::blocking::Background;
@@ -32,11 +34,6 @@ use crate::etcd_snapshot::restore::{NewDirectory, NewMember};
 /// days of 1,000 writes a second.
 const REVISION_GAP: i64 = 1_000_000_000;
 
-/// Every second, the backup records a mark: the time and the cluster's revision. If the last mark before the wanted
-/// time is older than this, no backup was running, and the state at that time is unknown unless the next mark has the
-/// same revision.
-const MARK_AGE_MAX: Duration = Duration::from_secs(5);
-
 /// Threads that fetch and unpack files of changes. Each holds one file in memory.
 const READERS: usize = 4;
 
@@ -46,12 +43,8 @@ pub struct RestoreArgs {
     /// A directory or s3://BUCKET/PREFIX with backups; or one snapshot as a file, a pipe, or - for standard input.
     #[arg(long, value_name = "PLACE")]
     from: String,
-    /// Restore the state at this time, as in "2026-03-01 14:05" (local) or 2026-03-01T14:05Z. Default: the newest.
-    #[arg(long, value_parser = Time::parse)]
-    time: Option<Time>,
-    /// Restore the state at this revision.
-    #[arg(long, conflicts_with = "time", value_parser = clap::value_parser!(i64).range(1..))]
-    revision: Option<i64>,
+    #[command(flatten)]
+    choice: Choice,
     #[command(flatten)]
     member: NewMember,
     /// Keep the revision and the history. Clients that have seen later revisions then miss events in silence.
@@ -63,7 +56,7 @@ pub struct RestoreArgs {
     /// Without effect: a raised revision always counts as compacted.
     #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     mark_compacted: Option<bool>,
-    /// Accept a single snapshot without a checksum.
+    /// Accept a single snapshot without a checksum, or a state that differs from the hash that the cluster had.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     skip_hash_check: Option<bool>,
     #[command(flatten)]
@@ -79,121 +72,78 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     let given = args.keep_revision.then_some(Numbering::Keep).or(args.bump_revision.map(Numbering::RaiseBy));
     let path = Path::new(&args.from);
     if args.from == "-" || path.metadata().is_ok_and(|found| !found.is_dir()) {
-        ensure!(args.time.is_none() && args.revision.is_none(), "a single snapshot has no --time or --revision");
+        ensure!(!args.choice.is_given(), "a single snapshot has no --time, --revision or --series");
         let file = directory.open(path, args.skip_hash_check == Some(true))?;
         return directory.fill(&file, None, given.unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
     }
     let place = Place::open(&args.from, &args.store, runtime)?;
     let catalog = Catalog::read(&place)?;
-    let (series, revision) = choose(&place, &catalog, args)?;
+    let wanted = args.choice.find(&place, &catalog)?;
     // Rounded, so that all members get the same number even if backups are still being written.
     let newest = catalog.entries().iter().map(Entry::revision).max().unwrap_or_default();
     let numbering = given.unwrap_or(Numbering::RaiseTo((newest / REVISION_GAP + 2) * REVISION_GAP));
-    let is_exact = args.time.is_some() || args.revision.is_some();
-    fill(&directory, &place, &catalog, Wanted { series, revision, is_exact }, numbering)
+    let checks = if args.skip_hash_check == Some(true) { Checks::Nothing } else { Checks::Hash };
+    fill(&directory, &place, &catalog, wanted, numbering, checks).map(drop)
 }
 
-/// The state to restore.
-#[derive(Copy, Clone)]
-struct Wanted {
-    series: u32,
-    revision: i64,
-    /// Whether exactly `revision` is wanted. Otherwise a later revision will do.
-    is_exact: bool,
+/// What a restore checks, besides the checksums of the files.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub enum Checks {
+    Nothing,
+    /// The result is compared with what the backup has recorded for its revision, if anything.
+    Hash,
+    /// Also, the restored records are read again, and no damaged file is passed over.
+    Everything,
 }
 
-/// The series and the revision that the flags ask for.
-fn choose(place: &Place, catalog: &Catalog, args: &RestoreArgs) -> anyhow::Result<(u32, i64)> {
-    let spans = catalog.spans();
-    let newest = spans.iter().max_by_key(|span| span.to_time).with_context(|| format!("{place} has no backups"))?;
-    let see = "daymark backup list shows what they have";
-    if let Some(revision) = args.revision {
-        let span = spans.iter().rfind(|span| (span.from_revision..=span.to_revision).contains(&revision));
-        let span = span.with_context(|| format!("the backups do not have revision {revision}; {see}"))?;
-        return Ok((span.series, revision));
-    }
-    let Some(time) = args.time else {
-        let later = catalog.series(newest.series).find(|entry| entry.revision() > newest.to_revision);
-        if let Some(later) = later {
-            let (name, last) = (later.name(), newest.to_revision);
-            bail!("a file before {name} is missing; --revision {last} restores what comes before the gap");
-        }
-        eprintln!("the newest backup is of {}, revision {}", newest.to_time, newest.to_revision);
-        return Ok((newest.series, newest.to_revision));
-    };
-    let span = spans.iter().rfind(|span| span.from_time <= time);
-    let span = span.with_context(|| format!("the backups begin after {time}; {see}"))?;
-    let (end, last) = (span.to_time, span.to_revision);
-    ensure!(time <= end, "the backups do not have {time}; the last one before it is of {end}: --revision {last}");
-    let (before, after) = marks_around(place, catalog, span, time)?;
-    let (at, revision) = (Time(before.unix_millis), before.revision);
-    if time.since(at) > MARK_AGE_MAX && after.is_none_or(|after| after.revision != revision) {
-        let (next_at, last) = after.map_or((end, last), |after| (Time(after.unix_millis), after.revision));
-        bail!("no backup was running at {time}; give --revision, from {revision} ({at}) to {last} ({next_at})");
-    }
-    eprintln!("the last state that is known at {time} is of {at}, revision {revision}");
-    Ok((span.series, revision.max(span.from_revision)))
-}
+/// A full backup has later revisions than the wanted one.
+#[derive(Debug)]
+pub struct TooNew(i64);
 
-/// Returns the last mark (a pair of time and revision) up to `time`, and the first one after it, if there is one. The
-/// start of `span` counts as a mark.
-fn marks_around(place: &Place, catalog: &Catalog, span: &Span, time: Time) -> anyhow::Result<(Mark, Option<Mark>)> {
-    // A file has the marks that were made since the previous file. It has none if it was written while a run was still
-    // fetching older changes, so the search may need several files in both directions.
-    let files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();
-    let (earlier, later) = files.split_at(files.partition_point(|entry| entry.time <= time));
-    let is_before = |mark: &Mark| mark.unix_millis <= time.0;
-    let (mut before, mut after) = (None, None);
-    for file in later {
-        let marks = Changes::read(place, file)?.marks;
-        before = marks.iter().copied().rfind(is_before).or(before);
-        after = marks.into_iter().find(|mark| !is_before(mark));
-        if after.is_some() {
-            break;
-        }
+impl std::fmt::Display for TooNew {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "it has changes up to revision {}, the earliest that it can restore", self.0)
     }
-    for file in earlier.iter().rev() {
-        if before.is_some() || file.time < span.from_time {
-            break;
-        }
-        before = Changes::read(place, file)?.marks.into_iter().rfind(is_before);
-    }
-    let start = Mark { unix_millis: span.from_time.0, revision: span.from_revision };
-    Ok((before.filter(|mark| mark.unix_millis >= start.unix_millis).unwrap_or(start), after))
 }
 
 /// Fills `directory` from the newest full backup that leads to the wanted revision. If that file is unusable, tries
-/// older ones.
-fn fill(
+/// older ones. Returns what the result was compared with.
+pub fn fill(
     directory: &NewDirectory,
     place: &Place,
     catalog: &Catalog,
     wanted: Wanted,
     numbering: Numbering,
-) -> anyhow::Result<()> {
+    checks: Checks,
+) -> anyhow::Result<Compared> {
     let covers = |full: &&Entry| {
-        full.is_full() && (full.revision()..=catalog.span_of(full).to_revision).contains(&wanted.revision)
+        wanted.time.is_none_or(|time| full.time <= time)
+            && (full.revision()..=catalog.span_of(full).to_revision).contains(&wanted.revision)
     };
     let mut failure = anyhow::anyhow!("the backups do not have revision {}", wanted.revision);
-    for full in catalog.series(wanted.series).rev().filter(covers) {
+    for full in catalog.full_backups(wanted.series).iter().rev().filter(covers) {
         let name = full.name();
         eprintln!("reading {name}");
         // Each member has to choose the same file, so a failed download ends the restore.
         let usable = place.snapshot(&name, full.bytes, directory.path())?.and_then(|file| {
             let revision = file.revision()?;
-            let is_too_new = wanted.is_exact && revision > wanted.revision;
-            ensure!(!is_too_new, "it has changes up to revision {revision}, the earliest that it can restore");
+            ensure!(!wanted.is_exact || revision <= wanted.revision, TooNew(revision));
             ensure!(revision >= full.revision(), "it ends at revision {revision}");
             Ok(file)
         });
-        let later = Later { place, files: catalog.changes_after(full), last: wanted.revision };
+        let (files, compared) = (catalog.changes_after(full), OnceLock::new());
+        let later = Later { place, files, last: wanted.revision, checks, compared };
         let filled = usable.and_then(|file| {
             let filled = directory.fill(&file, Some(&later), numbering);
             file.check().map(|()| filled)
         });
         match filled {
-            Ok(filled) => return filled,
-            Err(error) => failure = error.context(format!("{name} cannot be used")),
+            Ok(Ok(())) => return Ok(later.compared.into_inner().unwrap_or_default()),
+            Ok(Err(error)) if !error.is::<Mismatch>() => return Err(error),
+            Ok(Err(error)) | Err(error) => failure = error.context(format!("{name} cannot be used")),
+        }
+        if checks == Checks::Everything && !failure.is::<TooNew>() {
+            break;
         }
         eprintln!("{failure:#}; looking for an older full backup");
     }
@@ -205,11 +155,40 @@ struct Later<'a> {
     place: &'a Place,
     files: Vec<Entry>,
     last: i64,
+    checks: Checks,
+    compared: OnceLock<Compared>,
 }
 
 impl LaterChanges for Later<'_> {
     fn last_revision(&self) -> i64 {
         self.last
+    }
+
+    fn check(&self, restored: &Keyspace, revision: i64) -> anyhow::Result<()> {
+        match self.checks {
+            Checks::Nothing => return Ok(()),
+            Checks::Hash => {}
+            Checks::Everything => _ = hash::verify(restored, 0).context("the restored records cannot be read back")?,
+        }
+        // A file has the fingerprint of its last revision, whose summary may be of an earlier one.
+        let ending = self.files.iter().rfind(|file| file.revision() == revision);
+        let mut compared = Compared::default();
+        for file in ending.into_iter().chain(self.files.iter().find(|file| file.revision() > revision)) {
+            let fingerprint = match Changes::read(self.place, file) {
+                Ok(changes) => changes.position.fingerprint(),
+                Err(error) if self.checks == Checks::Everything => return Err(error),
+                // Its events were not needed, or it would have failed before.
+                Err(_) => None,
+            };
+            if let Some(fingerprint) = fingerprint {
+                compare(restored, revision, &fingerprint, &mut compared)?;
+            }
+            if compared.summary.is_some() {
+                break;
+            }
+        }
+        self.compared.get_or_init(|| compared);
+        Ok(())
     }
 
     fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>> {

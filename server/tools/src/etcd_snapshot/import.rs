@@ -4,7 +4,7 @@
 //!
 //! The caller, `restore.rs`, handles the flags and creates the rest of the data directory, including the Raft log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -22,7 +22,7 @@ use daymark_storage::bbolt::Sorter;
 use daymark_storage::codec::u64_at;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::mvcc::import::{Import, Imported};
-use daymark_storage::mvcc::{Revision, layout};
+use daymark_storage::mvcc::{Keyspace, Revision, layout};
 use sha1::{Digest, Sha1};
 
 use super::progress::Progress;
@@ -61,6 +61,9 @@ pub trait LaterChanges {
     /// Calls the closure `visit` for each change after `revision`, in order. Returns the leases that the changed keys
     /// are attached to.
     fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>>;
+
+    /// Fails if `restored`, the result of the restore, is not the state that the cluster had at `revision`.
+    fn check(&self, restored: &Keyspace, revision: i64) -> anyhow::Result<()>;
 }
 
 /// Creates a database in `dir` from the snapshot `file` and the `later` changes. `members` replace the members in the
@@ -101,13 +104,20 @@ pub fn import(
         if is_filler { Ok(()) } else { changes.add(change) }
     })?;
     drop(progress);
-    let mut leases = file.leases()?;
+    let (mut leases, mut later_leases) = (file.leases()?, Vec::new());
     if let Some(later) = later {
-        leases.extend(later.visit(file.revision()?, &mut |change| changes.add(change))?);
+        later_leases = later.visit(file.revision()?, &mut |change| changes.add(change))?;
+        // Renewals are not recorded, so the time that a lease had left in the snapshot says nothing.
+        leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
     }
     changes.write_sorted()?;
     let mut import = changes.import;
     let _progress = Progress::begin("indexing", 0);
+    // Nor are revocations. Of the later leases, only those with keys are known to exist.
+    let in_use: BTreeSet<_> = import.leased().into_iter().map(|(_, id)| id).collect();
+    leases.extend(later_leases.into_iter().filter(|lease| in_use.contains(&lease.id)));
+    // A key whose lease is missing is changed on purpose.
+    let is_faithful = in_use.is_subset(&leases.iter().map(|lease| lease.id).collect());
     import_leases(leases, &mut import)?;
     auth::import(&mut import, &file.auth()?)?;
     for alarm in file.alarms()? {
@@ -122,7 +132,11 @@ pub fn import(
     };
     file.check()?;
     import.finish(applied, bump)?;
-    Ok((revision + bump, digest(&*backend)?))
+    let digest = digest(&*backend)?;
+    if let Some(later) = later.filter(|_| is_faithful) {
+        later.check(&Keyspace::open(backend)?.0, revision)?;
+    }
+    Ok((revision + bump, digest))
 }
 
 /// Passes changes to an import. Those below the compact revision are sorted by their keys first, as far as the disk has
@@ -229,7 +243,6 @@ mod tests {
     use daymark_api::mvccpb;
     use daymark_storage::bbolt::BboltWriter;
     use daymark_storage::disk::OpenMode;
-    use daymark_storage::mvcc::Keyspace;
     use proptest::prelude::*;
     use prost::Message;
 

@@ -116,6 +116,8 @@ pub struct NewDirectory {
     founder: Identity,
     members: Vec<MemberInfo>,
     wal_dir: PathBuf,
+    /// Whether the directory is removed again, so that no member will start on it.
+    is_scratch: bool,
 }
 
 impl NewDirectory {
@@ -140,7 +142,7 @@ impl NewDirectory {
     /// alone. `numbering` chooses the revision at which the cluster continues. If writing fails, the function removes
     /// what it has written.
     pub fn fill(&self, file: &EtcdFile, later: Option<&dyn LaterChanges>, numbering: Numbering) -> anyhow::Result<()> {
-        let Self { config, founder, members, wal_dir } = self;
+        let Self { config, founder, members, wal_dir, is_scratch } = self;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let member = config.data_dir.join("member");
         disk.create_dir_all(&member)?;
@@ -170,6 +172,9 @@ impl NewDirectory {
                 let _ = disk.remove_dir(&path).or_else(|_| disk.remove(&path));
             }
         })?;
+        if *is_scratch {
+            return Ok(());
+        }
         let (cluster, me) = (identity.cluster_id, identity.member_id);
         eprintln!("restored revision {revision} into {}", config.data_dir.display());
         eprintln!(
@@ -188,7 +193,20 @@ impl NewMember {
         let (founder, members) = identity::identity_by_flags(&config, &mut |urls| names.resolve(urls))?;
         let wal_dir = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"));
         check_free(&RealDisk::new(), &config.data_dir, &wal_dir, config.wal_dir.is_some())?;
-        Ok(NewDirectory { config, founder, members, wal_dir })
+        Ok(NewDirectory { config, founder, members, wal_dir, is_scratch: false })
+    }
+
+    /// Returns the empty directory `path` as the target of a trial restore.
+    pub fn scratch(path: &Path) -> anyhow::Result<NewDirectory> {
+        let member = Self {
+            data_dir: Some(path.into()),
+            wal_dir: None,
+            name: "scratch".into(),
+            initial_cluster: "scratch=http://127.0.0.1:2380".into(),
+            initial_cluster_token: "scratch".into(),
+            initial_advertise_peer_urls: "http://127.0.0.1:2380".into(),
+        };
+        Ok(NewDirectory { is_scratch: true, ..member.directory()? })
     }
 
     /// The configuration of a member with the same flags.

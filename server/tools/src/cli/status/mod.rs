@@ -5,6 +5,7 @@
 //! members. The modules `certificates`, `space`, `peers` and `consumers` examine the reports and return `Finding`s.
 //! This file runs these steps and prints the result.
 
+mod backups;
 mod certificates;
 mod consumers;
 mod finding;
@@ -25,6 +26,7 @@ use serde_json::{Value, json};
 
 use super::connection::ConnectionArgs;
 use super::output::{self, paragraph};
+use crate::backup::BackupsFlags;
 use crate::client_flags::duration;
 pub use finding::listing;
 use finding::{Finding, Severity, count};
@@ -40,6 +42,11 @@ pub struct StatusArgs {
     /// A consumer lags if an event of its bookmark has waited for this long.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s")]
     max_lag_time: Duration,
+    /// With --backups: they are stale if they hold nothing of this long.
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h", requires = "backups")]
+    max_backup_age: Duration,
+    #[command(flatten)]
+    backups: BackupsFlags,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
@@ -48,6 +55,7 @@ impl StatusArgs {
     /// Runs `daymark status`. The exit code is 1 if any finding is a problem, and 0 if there are only warnings or no
     /// findings.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
+        let newest_backup = self.backups.newest();
         self.connection.run(async |connection| {
             // An invalid endpoint or TLS flag is an error of the command, not a finding about the cluster.
             connection.endpoints().iter().try_for_each(|endpoint| connection.dialer(endpoint).map(drop))?;
@@ -65,6 +73,10 @@ impl StatusArgs {
             findings.extend(space::findings(&survey));
             findings.extend(peers::findings(&survey, has_expired));
             findings.extend(consumers::findings(&survey, earlier.as_ref(), &bookmarks, self.max_lag_time));
+            if let Some(newest) = &newest_backup {
+                findings.extend(backups::findings(connection, &survey, newest, self.max_backup_age).await);
+            }
+            let backup = newest_backup.iter().flatten().next();
             findings.sort_by_key(|finding| finding.severity);
             let healthy = findings.iter().all(|finding| finding.severity != Severity::Problem);
             let json = json!({
@@ -73,9 +85,12 @@ impl StatusArgs {
                 "leader": survey.leader().map(|(member, _)| member.name()),
                 "members": survey.members.iter().map(|member| member_json(&survey, member)).collect::<Vec<_>>(),
                 "bookmarks": bookmarks.iter().map(bookmark_json).collect::<Vec<_>>(),
+                "backup": backup.map(backups::json),
                 "findings": findings,
             });
-            let text = overview(&survey, &bookmarks) + &findings_text(&findings);
+            let text = overview(&survey, &bookmarks)
+                + &backup.map(backups::text).unwrap_or_default()
+                + &findings_text(&findings);
             self.connection.write_out.print(&text, &json)?;
             Ok(output::exit_code(healthy))
         })

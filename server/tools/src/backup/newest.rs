@@ -1,0 +1,54 @@
+//! Finds the state that a restore would give now, for `daymark status --backups`. This reads the names of all files,
+//! and the last file of changes.
+
+use clap::Args;
+use daymark_client::history::Fingerprint;
+
+use super::catalog::{Catalog, Time};
+use super::changes::Changes;
+use super::place::Place;
+use super::s3;
+use crate::blocking::Background;
+
+/// The flags of a command that may look at backups.
+#[derive(Args, Clone, Debug)]
+pub struct BackupsFlags {
+    /// Also check that this cluster can be restored from these backups: a directory, or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "PLACE")]
+    pub backups: Option<String>,
+    #[command(flatten)]
+    store: s3::Flags,
+}
+
+/// The newest state that can be restored.
+pub struct NewestBackup {
+    /// The name of its series.
+    pub series: String,
+    pub revision: i64,
+    /// When it was recorded, as text.
+    pub time: String,
+    /// How long ago that was; `None` if the time is in the future.
+    pub age: Option<std::time::Duration>,
+    /// `None` if version 0.2.0 has recorded it.
+    pub fingerprint: Option<Fingerprint>,
+}
+
+impl BackupsFlags {
+    /// Returns `None` without `--backups`, and an error if a restore of the newest state would be refused. This blocks.
+    pub fn newest(&self) -> Option<anyhow::Result<NewestBackup>> {
+        let read = |text: &String| {
+            let place = Place::open(text, &self.store, &Background::start()?)?;
+            let catalog = Catalog::read(&place)?;
+            let Some(span) = catalog.newest(None)? else { anyhow::bail!("{place} has no backups") };
+            let last = catalog.last_changes(span.series).map(|last| Changes::read(&place, last)).transpose()?;
+            Ok(NewestBackup {
+                series: format!("{:08x}", span.series),
+                revision: span.to_revision,
+                time: span.to_time.to_string(),
+                age: (!catalog.is_future(span.to_time)).then(|| Time::now().since(span.to_time)),
+                fingerprint: last.and_then(|last| last.position.fingerprint()),
+            })
+        };
+        self.backups.as_ref().map(read)
+    }
+}
