@@ -155,11 +155,22 @@ fn backups_of_0_2_0_are_restored() {
     let (directory, place) = V0_2_0.unpack("backup");
     let data_dir = directory.path().join("data");
     let mut restore = Command::new(Program::daymark().binary);
-    restore.args(["backup", "restore", "--keep-revision", "--from"]).arg(place).arg("--data-dir").arg(&data_dir);
+    restore.args(["backup", "restore", "--keep-revision", "--from"]).arg(&place).arg("--data-dir").arg(&data_dir);
     let output = restore.output().expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let server = Server::start_on(&Program::daymark(), &data_dir, &[]);
     assert_holds(&Config::new([server.endpoint()]), &V0_2_0.fixture("cluster.txt"), "the restored member");
+
+    let backup = |args: &[&str]| {
+        let output = Command::new(Program::daymark().binary).arg("backup").args(args).arg(&place).output();
+        let output = output.expect("it runs");
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    assert!(backup(&["verify", "--from"]).contains("of series 555728b9 restores; the backup has no hash"));
+    backup(&["run", "--once", "--keep=1000000h", "--endpoints", &server.endpoint(), "--to"]);
+    assert!(backup(&["verify", "--from"]).contains("the hash that the cluster had"));
+    assert!(backup(&["list", "--from"]).contains("555728b9"), "the old series stays");
 }
 
 /// Starts the recorded cluster of a release, again after an end in order, and again after a crash. Each time, every

@@ -3,7 +3,9 @@
 //! are refused.
 
 mod backup;
+mod disasters;
 mod migration;
+mod mirror;
 mod running;
 
 use std::fs;

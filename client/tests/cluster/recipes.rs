@@ -211,6 +211,7 @@ async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
             .await
             .unwrap();
     }
+    set(&source, "k/stays", "").await;
     set(&copy, "k/stale", "").await;
     set(&copy, "other", "").await;
     let mirror = start();

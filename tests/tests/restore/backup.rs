@@ -1,5 +1,7 @@
 //! `daymark backup`: what is restored for a time or a revision is what the cluster had then.
 
+mod truth;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
