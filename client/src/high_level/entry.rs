@@ -2,7 +2,7 @@
 //! etcd's `KeyValue` with the namespace's prefix removed from the key, and optionally with a decoded value. This file
 //! also has the JSON encoding of values.
 
-use std::{borrow::Borrow, fmt, ops::Deref};
+use std::{borrow::Borrow, fmt, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use daymark_api::mvccpb::KeyValue;
@@ -95,20 +95,48 @@ pub struct Entry<T = Bytes> {
     pub version: i64,
     /// The id of the lease that the key is attached to, if any.
     pub lease: Option<i64>,
+    pub(crate) origin: Origin,
+}
+
+/// The prefix of the namespace in which an entry was read. A write in another namespace needs it to find the key. It
+/// takes no part in comparing entries.
+///
+/// It is one pointer, because an [`Error`] may hold an entry, and clippy warns the callers of an error of 128 bytes.
+#[derive(Clone, Debug, Default, Eq)]
+pub(crate) struct Origin(Option<Arc<Bytes>>);
+
+impl Origin {
+    pub(crate) fn prefix(&self) -> &[u8] {
+        self.0.as_deref().map_or(&[], |prefix| prefix)
+    }
+}
+
+impl PartialEq for Origin {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl Entry {
-    /// Converts a pair from a response, and removes the namespace's prefix, the first `prefix_bytes` bytes, from its
-    /// key. Key and value are copied, because a slice would keep the whole response in memory.
-    pub(crate) fn from_wire(pair: &KeyValue, prefix_bytes: usize) -> Self {
+    /// Converts a pair from a response, and removes the namespace's `prefix` from its key. Key and value are copied,
+    /// because a slice would keep the whole response in memory.
+    pub(crate) fn from_wire(pair: &KeyValue, prefix: &Bytes) -> Self {
         Self {
-            key: Key::new(pair.key.get(prefix_bytes..).unwrap_or_default()),
+            key: Key::new(pair.key.get(prefix.len()..).unwrap_or_default()),
             value: Bytes::copy_from_slice(&pair.value),
             create_revision: pair.create_revision,
             mod_revision: pair.mod_revision,
             version: pair.version,
             lease: (pair.lease != 0).then_some(pair.lease),
+            origin: Origin((!prefix.is_empty()).then(|| Arc::new(prefix.clone()))),
         }
+    }
+
+    /// The pair as the server stores it.
+    pub(crate) fn to_wire(&self) -> KeyValue {
+        let Self { key, value, create_revision, mod_revision, version, lease, origin } = self.clone();
+        let key = [origin.prefix(), &key].concat().into();
+        KeyValue { key, value, create_revision, mod_revision, version, lease: lease.unwrap_or(0) }
     }
 
     /// Decodes the value as JSON.
@@ -128,9 +156,9 @@ impl Entry {
 
     /// Decodes the value with `decoder`. Fails with [`Error::InvalidValue`].
     pub(crate) fn decode<T>(self, decoder: Decoder<T>) -> Result<Entry<T>, Error> {
-        let Self { key, value, create_revision, mod_revision, version, lease } = self;
+        let Self { key, value, create_revision, mod_revision, version, lease, origin } = self;
         match decoder(value) {
-            Ok(value) => Ok(Entry { key, value, create_revision, mod_revision, version, lease }),
+            Ok(value) => Ok(Entry { key, value, create_revision, mod_revision, version, lease, origin }),
             Err(reason) => Err(Error::InvalidValue { key, reason }),
         }
     }
