@@ -56,7 +56,6 @@ async fn episode(program: &Program, is_etcd: bool, seed: u64, disasters: u64, ta
     let rng = &mut StdRng::seed_from_u64(seed);
     let mut source = Source::start(program, is_etcd);
     source.write_some(rng, 20).await;
-    source.crash();
     let (mut backup, mut mirror) = (Backup::new(rng.random()), Mirror::new());
     // A consumer writes to the source, so that a replay would not reach the same revisions.
     let mut consumer = (!is_etcd && rng.random()).then(|| Consumer::new(&source));
@@ -106,6 +105,10 @@ async fn episode(program: &Program, is_etcd: bool, seed: u64, disasters: u64, ta
         }
         // Last, because it notes the state that the next disaster must not destroy.
         outcomes.push(("mirror", mirror.check(&mut source, round > 0 && is_replaced, has_compacted).await));
+        // A recent copy has the feed and the positions of the followers in its past.
+        if round == 0 || rng.random_ratio(1, 4) {
+            source.crash();
+        }
         backup.resume(&source);
         let mut tally = tally.lock().expect("no panic");
         if round > 0 {
