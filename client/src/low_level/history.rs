@@ -386,12 +386,12 @@ impl History {
             return Ok(None);
         }
         // Only Daymark has bookmarks. It does not matter whether this one exists.
-        match Bookmarks::new(self.pool.clone()).get("history").await {
+        match Box::pin(Bookmarks::new(self.pool.clone()).get("history")).await {
             Ok(_) | Err(ClientError::Refused { code: Code::NotFound, .. }) => {}
             Err(ClientError::Refused { .. }) => return Ok(None),
             Err(error) => return Err(error),
         }
-        let answer = retry::read(&self.pool, |channel| {
+        let answer = Box::pin(retry::read(&self.pool, |channel| {
             let request = self.pool.request(HashKvRequest { revision });
             async move {
                 // The call is not linearizable. A member that is behind has the revision soon, or another one has it.
@@ -401,7 +401,7 @@ impl History {
                     |status| if is_behind(&status) { tonic::Status::unavailable(status.message()) } else { status },
                 )
             }
-        });
+        }));
         match answer.await {
             Ok(answer) => Ok(Some(Hash::Keyspace(answer.hash))),
             Err(ClientError::Refused { code: Code::PermissionDenied | Code::Unimplemented, .. }) => Ok(None),
@@ -409,8 +409,10 @@ impl History {
         }
     }
 
+    /// The futures of calls are boxed here. They are large, and a check would otherwise overflow the stack of a program
+    /// that is built without optimization.
     async fn get(&self, range: KeyRange, options: GetOptions) -> Result<RangeResponse> {
-        Kv::new(self.pool.clone()).get_with(range, options).await
+        Box::pin(Kv::new(self.pool.clone()).get_with(range, options)).await
     }
 }
 
