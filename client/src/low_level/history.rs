@@ -313,6 +313,16 @@ impl History {
 
     /// Whether the cluster has the history of `fingerprint`. See [`Fingerprint`] for an example.
     pub async fn check(&self, fingerprint: &Fingerprint) -> Result<Verdict> {
+        match self.compare(fingerprint).await {
+            // The cluster was replaced between two of the reads.
+            Err(ClientError::Refused { message, .. }) if message.contains("future revision") => {
+                Ok(Verdict::Replaced(Difference::Revision))
+            }
+            verdict => verdict,
+        }
+    }
+
+    async fn compare(&self, fingerprint: &Fingerprint) -> Result<Verdict> {
         // The first key of the range, because the user may have no right to others.
         let first = KeyRange::Key(self.range.clone().into_wire().0);
         let options = GetOptions { count_only: true, ..Default::default() };
