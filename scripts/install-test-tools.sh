@@ -99,12 +99,17 @@ install_h2spec() {
     stamp "$source"/go.* >"$dir/built-from"
 }
 
-install_object_store() {
-    local source="$here/tests/tools/object-store" dir="$tools_dir/object-store"
-    is_built "$dir" "$source"/* && return 0
-    say "building an object store"
-    build_go "$source" . "$dir/store" || fail "the object store could not be built"
-    stamp "$source"/* >"$dir/built-from"
+# For the tests of backups: an object store, and the program that defines the format of encrypted files.
+install_backup_tools() {
+    if [ "$(uname -m)" = x86_64 ] || ! command -v minio >/dev/null; then
+        install_conda minio-server-2025.01.20.14.49.07-hbcca054_1 \
+            64ec235861580506d91aea596e7459afe2587322567246a35b247318606db43b "$tools_dir/minio-2025.01.20" bin/minio
+    fi
+    # Debian's has no post-quantum keys.
+    if [ "$(uname -m)" = x86_64 ] || ! command -v age >/dev/null; then
+        install_conda age-1.3.1-hfc2019e_1 08a4c0253f8a5059fb501092eaf370378d881a885134876d7324774fa5cfbbec \
+            "$tools_dir/age-1.3.1" bin/age bin/age-keygen
+    fi
 }
 
 # What Go's library says of certificates.
@@ -305,7 +310,7 @@ install_released
 install_go_client
 install_h2spec
 install_judge
-install_object_store
+install_backup_tools
 install_etcd_tests
 install_robustness
 install_kubernetes

@@ -3,8 +3,11 @@
 //! are refused.
 
 mod backup;
+mod encryption;
 mod migration;
 mod running;
+mod store_servers;
+mod stores;
 
 use std::fs;
 use std::path::Path;

@@ -40,7 +40,8 @@ tls:
 
 backup:
   enabled: false
-  # s3://bucket/prefix. Empty: a volume, which is kept when the chart is uninstalled.
+  # s3://bucket/prefix, gs://bucket/prefix or az://container/prefix. Empty: a volume, which is kept when the chart is
+  # uninstalled.
   to: ""
   every: 1m
   fullEvery: 24h

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::running::{Running, client, daymark, events, keys, revision, run};
+use super::store_servers::{Minio, SECRET};
 use super::{fill, path};
 
 /// A place for backups, and the members that are restored from it.
@@ -184,16 +185,13 @@ fn any_moment_is_restored_from_a_directory() {
 fn any_moment_of_etcd_is_restored_from_an_object_store() {
     let test = "any_moment_of_etcd_is_restored_from_an_object_store";
     let Some(oracle) = etcd::oracle_or_skip(test) else { return };
-    let (pki, port) = (Authority::new(), ports::free());
-    pki.issue("store", "store");
-    let mut store = Command::new(etcd::tools_directory().join("object-store/store"));
-    let _store =
-        Running::start(store.args([&format!("127.0.0.1:{port}"), &pki.file("store.pem"), &pki.file("store.key")]));
+    let pki = Authority::new();
+    let Some(store) = Minio::start(test, Some(&pki)) else { return };
     let variables = vec![
-        ("AWS_ENDPOINT_URL_S3", format!("https://127.0.0.1:{port}")),
+        ("AWS_ENDPOINT_URL_S3", store.url.clone()),
         ("AWS_CA_BUNDLE", pki.file("ca.pem")),
         ("AWS_ACCESS_KEY_ID", "backup".into()),
-        ("AWS_SECRET_ACCESS_KEY", "secret".into()),
+        ("AWS_SECRET_ACCESS_KEY", SECRET.into()),
     ];
     let backups = Backups { place: "s3://backups/a cluster+ü/".into(), variables, ..Backups::in_directory() };
     runtime().block_on(async {

@@ -13,14 +13,18 @@
 //! A restore starts from the newest full backup before the wanted revision, and applies the changes that follow that
 //! backup. `docs/formats/backup.md` describes the files. This file defines the sub-commands and implements `list`.
 
+mod answer;
+mod bucket;
 mod catalog;
 mod changes;
+mod clouds;
+mod encryption;
 mod metrics;
 mod place;
 mod recorder;
 mod restore;
 mod s3;
-mod signature;
+mod transport;
 
 use std::net::SocketAddr;
 use std::sync::mpsc;
@@ -55,7 +59,7 @@ pub enum BackupCommand {
 /// The flags of `daymark backup run`.
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
-    /// A directory, or s3://BUCKET/PREFIX. Use one place for one cluster.
+    /// A directory, or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Use one place for one cluster.
     #[arg(long, value_name = "PLACE")]
     to: String,
     /// Time between two files of changes. A disaster loses at most this much.
@@ -75,6 +79,8 @@ pub struct RunArgs {
     listen_metrics: Option<SocketAddr>,
     #[command(flatten)]
     store: s3::Flags,
+    #[command(flatten)]
+    keys: encryption::EncryptFlags,
     #[command(flatten, next_help_heading = "Connection")]
     reach: ClientFlags,
 }
@@ -144,7 +150,7 @@ fn record(
     stopped: mpsc::Receiver<()>,
 ) -> anyhow::Result<()> {
     ensure!(!args.every.is_zero() && !args.full_every.is_zero(), "--every and --full-every must be above 0");
-    let place = Place::open(&args.to, &args.store, runtime)?;
+    let place = Place::open(&args.to, &args.store, runtime)?.encrypting(&args.keys)?;
     place.create()?;
     let schedule = Schedule { every: args.every, full_every: args.full_every, keep: args.keep };
     let recorder = Recorder::new(runtime, &args.reach, place, schedule)?;

@@ -1,16 +1,24 @@
-//! The storage for `daymark backup`. A [`Place`] is a local directory or a prefix in an S3 bucket, and offers the same
+//! The storage for `daymark backup`. A [`Place`] is a local directory or a prefix in a bucket, and offers the same
 //! blocking operations for both: list, write, read and delete files by name. A file gets its final name only after all
 //! its content is written.
+//!
+//! A place with public keys encrypts all that it writes. It recognises an encrypted file by its first bytes when it
+//! reads, so a file has the same name with and without encryption.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
-use super::s3::{self, Bucket};
+use super::bucket::Bucket;
+use super::encryption::{
+    DecryptFlags, EncryptFlags, HEADER_BYTES_MAX, Identities, Label, Recipients, Unreadable, is_encrypted,
+};
+use super::{clouds, s3};
 use crate::blocking::Background;
 use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::output::Output;
@@ -18,36 +26,75 @@ use crate::etcd_snapshot::progress::Progress;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::save::{PieceWriter, save_to};
 
+/// Bytes that are read from a directory at once.
+const READ_BYTES: usize = 1 << 20;
+
 /// Where the backups of one cluster are stored: the value of `--to` or `--from`.
 #[derive(Clone)]
-pub enum Place {
+pub struct Place {
+    storage: Storage,
+    recipients: Option<Arc<Recipients>>,
+    identities: Arc<Identities>,
+}
+
+#[derive(Clone)]
+enum Storage {
     Directory(PathBuf),
     Bucket(Box<Bucket>),
 }
 
 impl Place {
-    /// Parses `text`, which is a path or `s3://BUCKET/PREFIX`. `flags` and `runtime` are used only for a bucket. This
-    /// does not check that the directory or bucket exists.
+    /// Parses `text`, which is a path or `SCHEME://BUCKET/PREFIX`. `flags` and `runtime` are used only for a bucket.
+    /// This does not check that the directory or bucket exists.
     pub fn open(text: &str, flags: &s3::Flags, runtime: &Background) -> anyhow::Result<Self> {
-        if let Some(location) = text.strip_prefix("s3://") {
-            return Ok(Self::Bucket(Box::new(Bucket::open(location, flags, runtime)?)));
-        }
-        ensure!(!text.is_empty() && !text.contains("://"), "{text:?} is neither a directory nor s3://BUCKET/PREFIX");
-        Ok(Self::Directory(text.into()))
+        let storage = match text.split_once("://") {
+            None if !text.is_empty() => Storage::Directory(text.into()),
+            Some((scheme @ ("s3" | "gs" | "az"), location)) => {
+                Storage::Bucket(Box::new(Bucket::open(scheme, location, runtime, |name| match scheme {
+                    "s3" => flags.open(name),
+                    "gs" => clouds::google(name, flags.other_transport()?),
+                    _ => clouds::azure(name, flags.other_transport()?),
+                })?))
+            }
+            _ => bail!(
+                "{text:?} is neither a directory nor s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
+            ),
+        };
+        Ok(Self { storage, recipients: None, identities: Arc::default() })
+    }
+
+    /// Makes the place encrypt what it writes, if `flags` name public keys.
+    pub fn encrypting(self, flags: &EncryptFlags) -> anyhow::Result<Self> {
+        Ok(Self { recipients: Recipients::from_flags(flags)?.map(Arc::new), ..self })
+    }
+
+    /// Lets the place read the files that are encrypted to the private keys of `flags`.
+    pub fn decrypting(self, flags: &DecryptFlags) -> anyhow::Result<Self> {
+        Ok(Self { identities: Arc::new(Identities::from_flags(flags)?), ..self })
     }
 
     /// Creates the directory if it is missing, with access for its owner only. Does nothing for a bucket: the bucket
     /// must already exist.
     pub fn create(&self) -> anyhow::Result<()> {
-        let Self::Directory(dir) = self else { return Ok(()) };
+        let Storage::Directory(dir) = &self.storage else { return Ok(()) };
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("could not create {self}"))
+    }
+
+    /// Fails if the place would write in the clear although the backup `newest` is encrypted. A forgotten flag must not
+    /// publish a cluster's secrets. A file that cannot be read stops no backup.
+    pub fn check_stays_encrypted(&self, newest: &str) -> anyhow::Result<()> {
+        ensure!(
+            self.recipients.is_some() || !self.beginning(newest).is_ok_and(|bytes| is_encrypted(&bytes)),
+            "the backups in {self} are encrypted: give --encrypt-to, or another place for backups in the clear"
+        );
+        Ok(())
     }
 
     /// Returns the name and the size in bytes of every file.
     pub fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
-        let dir = match self {
-            Self::Directory(dir) => dir,
-            Self::Bucket(bucket) => return bucket.list(),
+        let dir = match &self.storage {
+            Storage::Directory(dir) => dir,
+            Storage::Bucket(bucket) => return bucket.list(),
         };
         let mut files = Vec::new();
         for entry in fs::read_dir(dir)? {
@@ -65,62 +112,123 @@ impl Place {
     /// Writes the file `name` durably. `fill` produces the content, and passes it piece by piece to the given
     /// `PieceWriter`. If `fill` fails, no file remains.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let written = match self {
-            Self::Directory(dir) => Output::open(&dir.join(name)).and_then(|output| save_to(output, fill)),
-            Self::Bucket(bucket) => bucket.write(name, fill),
+        self.write_with_note(name, &[], fill)
+    }
+
+    /// Like [`Place::write`]. An encrypted file also gets `note`, for a reader without the private key. Anybody can
+    /// read a note, so it must hold no key and no value of the cluster.
+    pub fn write_with_note(
+        &self,
+        name: &str,
+        note: &[u8],
+        fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let fill = |write: &mut PieceWriter| match &self.recipients {
+            Some(recipients) => recipients.encrypt(note, fill, write),
+            None => fill(write),
+        };
+        let written = match &self.storage {
+            Storage::Directory(dir) => Output::open(&dir.join(name)).and_then(|output| save_to(output, fill)),
+            Storage::Bucket(bucket) => bucket.write(name, fill),
         };
         written.with_context(|| format!("could not write {name} in {self}"))
     }
 
-    /// Reads the file `name` and passes its content to `take`, in one or more pieces.
-    pub fn read(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> anyhow::Result<()> {
-        match self {
-            Self::Directory(dir) => {
-                let mut bytes = Vec::new();
-                File::open(dir.join(name))?.read_to_end(&mut bytes)?;
-                Ok(take(&bytes)?)
-            }
-            Self::Bucket(bucket) => bucket.read(name, take),
-        }
+    /// Returns the note of the file `name`, or `None` if the place does not encrypt. Fails unless the file is encrypted
+    /// to the keys of this place, so that one private key restores a whole series.
+    pub fn note(&self, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
+        let Some(recipients) = &self.recipients else { return Ok(None) };
+        let beginning = self.beginning(name).with_context(|| format!("could not read {name} in {self}"))?;
+        ensure!(is_encrypted(&beginning), "it is not encrypted");
+        let label = Label::read(&beginning).with_context(|| format!("the header of {name} is damaged"))?;
+        ensure!(recipients.are_those_of(&label), "it is encrypted to other keys");
+        Ok(Some(label.note))
     }
 
-    /// Opens the file `name`, which is a full backup (an etcd snapshot) of size `bytes`. A file in a bucket is first
-    /// downloaded to a temporary file in `temporary_dir`. The outer error means that the download has failed, the inner
-    /// one that the file is unusable.
+    /// Reads the file `name` and passes its content to `take`, in one or more pieces.
+    pub fn read(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> anyhow::Result<()> {
+        self.read_content(name, take).map_err(Unreadable::into_error)
+    }
+
+    /// Opens the file `name`, which is a full backup (an etcd snapshot) of size `bytes`. A file that is encrypted or in
+    /// a bucket is first copied to a temporary file in `temporary_dir`. The outer error means that the download has
+    /// failed or the key is wrong, the inner one that the file is unusable.
     ///
     /// The snapshot's checksum is verified in the background. The caller must wait for the result with
     /// [`EtcdFile::check`].
     pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
-        if let Self::Directory(dir) = self {
-            return Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground).map(|(file, _)| file));
-        }
-        let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin("downloading", bytes));
-        self.read(name, &mut |piece| {
+        let step = match &self.storage {
+            Storage::Bucket(_) => "downloading",
+            Storage::Directory(_) if self.beginning(name).is_ok_and(|bytes| is_encrypted(&bytes)) => "decrypting",
+            Storage::Directory(dir) => {
+                return Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground).map(|(file, _)| file));
+            }
+        };
+        let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin(step, bytes));
+        let copied = self.read_content(name, &mut |piece| {
             progress.add(piece.len() as u64);
             copy.write(piece)
-        })?;
+        });
         drop(progress);
-        Ok(copy.open(Checksum::InBackground).map(|(file, _)| file))
+        match copied {
+            Ok(()) => Ok(copy.open(Checksum::InBackground).map(|(file, _)| file)),
+            Err(Unreadable::Damaged(error)) => Ok(Err(error)),
+            Err(Unreadable::Failed(error)) => Err(error.context(format!("could not read {name} in {self}"))),
+        }
     }
 
     /// Deletes a file, if it exists.
     pub fn delete(&self, name: &str) -> anyhow::Result<()> {
-        let deleted = match self {
-            Self::Directory(dir) => match fs::remove_file(dir.join(name)) {
+        let deleted = match &self.storage {
+            Storage::Directory(dir) => match fs::remove_file(dir.join(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
                 _ => Ok(()),
             },
-            Self::Bucket(bucket) => bucket.delete(name),
+            Storage::Bucket(bucket) => bucket.delete(name),
         };
         deleted.with_context(|| format!("could not delete {name} in {self}"))
+    }
+
+    /// The first bytes of the file `name` as it is stored. They include the header of an encrypted file.
+    fn beginning(&self, name: &str) -> anyhow::Result<Vec<u8>> {
+        match &self.storage {
+            Storage::Directory(dir) => {
+                let mut bytes = Vec::new();
+                File::open(dir.join(name))?.take(HEADER_BYTES_MAX).read_to_end(&mut bytes)?;
+                Ok(bytes)
+            }
+            Storage::Bucket(bucket) => Ok(bucket.beginning(name, HEADER_BYTES_MAX)?.into()),
+        }
+    }
+
+    fn read_content(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Unreadable> {
+        let failed = |error: io::Error| Unreadable::Failed(error.into());
+        let mut file: Box<dyn BufRead> = match &self.storage {
+            Storage::Directory(dir) => {
+                Box::new(BufReader::with_capacity(READ_BYTES, File::open(dir.join(name)).map_err(failed)?))
+            }
+            Storage::Bucket(bucket) => Box::new(bucket.read(name).map_err(Unreadable::Failed)?),
+        };
+        if is_encrypted(file.fill_buf().map_err(failed)?) {
+            file = Box::new(BufReader::with_capacity(READ_BYTES, self.identities.decrypt(file)?));
+        }
+        loop {
+            let piece = file.fill_buf().map_err(Unreadable::from_io)?;
+            if piece.is_empty() {
+                return Ok(());
+            }
+            take(piece).map_err(failed)?;
+            let count = piece.len();
+            file.consume(count);
+        }
     }
 }
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Directory(dir) => dir.display().fmt(f),
-            Self::Bucket(bucket) => bucket.fmt(f),
+        match &self.storage {
+            Storage::Directory(dir) => dir.display().fmt(f),
+            Storage::Bucket(bucket) => bucket.fmt(f),
         }
     }
 }

@@ -112,7 +112,9 @@ impl Recorder {
     /// Creates a recorder that connects to a cluster with the client flags in `reach`. Fails if `place` cannot be
     /// listed.
     pub fn new(runtime: &Background, reach: &ClientFlags, place: Place, schedule: Schedule) -> anyhow::Result<Self> {
-        let newest = Catalog::read(&place)?.spans().iter().map(|span| span.to_time).max();
+        let catalog = Catalog::read(&place)?;
+        catalog.entries().last().map_or(Ok(()), |newest| place.check_stays_encrypted(&newest.name()))?;
+        let newest = catalog.spans().iter().map(|span| span.to_time).max();
         let last_success = Arc::new(AtomicI64::new(newest.map_or(0, |time| time.0 / 1000)));
         let (config, token) = reach.settings()?;
         let endpoints = config.endpoints.clone();
@@ -263,7 +265,10 @@ impl Recorder {
         if let Some(newest) = catalog.entries().last() {
             let last =
                 catalog.series(newest.series).filter(|entry| !entry.is_full()).max_by_key(|e| (e.revision(), e.time));
-            let position = last.context("it has no changes").and_then(|last| Changes::read(&self.place, last));
+            let position = last.context("it has no changes").and_then(|last| {
+                anyhow::ensure!(self.place.note(&last.name())?.is_none(), "its witness is encrypted");
+                Changes::read(&self.place, last)
+            });
             let obstacle = match &position {
                 Ok(changes) => self.runtime.wait(obstacle(&self.client, &changes.position))?.map(str::to_owned),
                 Err(error) => Some(format!("{error:#}")),

@@ -68,6 +68,8 @@ pub struct RestoreArgs {
     skip_hash_check: Option<bool>,
     #[command(flatten)]
     store: s3::Flags,
+    #[command(flatten)]
+    keys: super::encryption::DecryptFlags,
 }
 
 /// Runs `daymark backup restore`.
@@ -83,7 +85,7 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
         let file = directory.open(path, args.skip_hash_check == Some(true))?;
         return directory.fill(&file, None, given.unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
     }
-    let place = Place::open(&args.from, &args.store, runtime)?;
+    let place = Place::open(&args.from, &args.store, runtime)?.decrypting(&args.keys)?;
     let catalog = Catalog::read(&place)?;
     let (series, revision) = choose(&place, &catalog, args)?;
     // Rounded, so that all members get the same number even if backups are still being written.

@@ -252,6 +252,7 @@ fn refuse_packed(file: &dyn DiskFile, path: &Path) -> anyhow::Result<()> {
     let mut beginning = [0; 8];
     let count = file.read_at(&mut beginning, 0)?;
     ensure!(count > 0, "{} is empty: the backup has failed, or was not copied", path.display());
+    ensure!(&beginning != b"age-encr", "{} is encrypted: decrypt it first, with age --decrypt", path.display());
     for (magic, unpack) in PACKED {
         ensure!(!beginning[..count].starts_with(magic), "{} is packed: unpack it first, with {unpack}", path.display());
     }

@@ -1,0 +1,125 @@
+//! Judges the HTTP answers of object stores and of the services that issue their credentials.
+//!
+//! `object_store` trusts the status 200. But a store sends that status before it has the result, and a proxy sends it
+//! with a page of its own. The library would take such an answer to a listing for an empty bucket, and a backup would
+//! then be reported as missing. So [`judge`] looks at each whole answer first.
+
+use std::fmt;
+
+use bytes::Bytes;
+use http::{Method, Response, StatusCode, Uri};
+use roxmltree::{Document, Node};
+
+/// A longer text of a store is cut to this many characters in a message.
+const MESSAGE_CHARS_MAX: usize = 300;
+
+/// Why a request has failed. The text has the cause and a remedy, and never the URL, which may hold a credential.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// The status of the answer, if there was one.
+    pub status: Option<StatusCode>,
+    /// Whether another attempt may succeed.
+    pub is_transient: bool,
+    /// Whether the server has refused the credentials.
+    pub is_denied: bool,
+    pub cause: String,
+    pub remedy: &'static str,
+}
+
+impl Failure {
+    /// A failure without a usable answer, which another attempt may not have.
+    pub fn transient(cause: String, remedy: &'static str) -> Self {
+        Self { status: None, is_transient: true, is_denied: false, cause, remedy }
+    }
+
+    /// A failure without an answer, which each attempt would have.
+    pub fn lasting(cause: String, remedy: &'static str) -> Self {
+        Self { is_transient: false, ..Self::transient(cause, remedy) }
+    }
+
+    /// The failure of `host`, whose answer was incomplete or not that of an object store.
+    pub fn incomplete(host: &str, what: impl fmt::Display) -> Self {
+        let cause = format!("the answer of {host} is incomplete: {what}");
+        Self::transient(cause, "check the store, and the proxies on the way to it")
+    }
+
+    /// The failure that has caused `error`, if a request has failed.
+    pub fn behind(error: &anyhow::Error) -> Option<&Self> {
+        error.chain().find_map(|cause| cause.downcast_ref())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.cause, self.remedy)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+/// Fails unless `answer` says that the request with this `method` and `uri` has succeeded.
+pub fn judge(method: &Method, uri: &Uri, answer: &Response<Bytes>) -> Result<(), Failure> {
+    let host = uri.authority().map_or("", |authority| authority.as_str());
+    let has = |start: &str| uri.query().unwrap_or_default().split('&').any(|pair| pair.starts_with(start));
+    let expected = match *method {
+        _ if !answer.status().is_success() => return Err(refusal(host, answer)),
+        Method::GET if has("list-type=") => "ListBucketResult",
+        Method::GET if has("comp=list") => "EnumerationResults",
+        Method::POST if has("uploads=") => "InitiateMultipartUploadResult",
+        Method::POST if has("uploadId=") => "CompleteMultipartUploadResult",
+        _ => return Ok(()),
+    };
+    let document = parse(answer.body());
+    match document.as_ref().map(Document::root_element) {
+        Some(root) if root.has_tag_name("Error") => Err(refusal(host, answer)),
+        Some(root) if !root.has_tag_name(expected) => Err(Failure::incomplete(host, format!("it is no {expected}"))),
+        Some(root) if field(root, "IsTruncated") == Some("true") && field(root, "NextContinuationToken").is_none() => {
+            Err(Failure::incomplete(host, "the listing names no next page"))
+        }
+        Some(_) => Ok(()),
+        None => Err(Failure::incomplete(host, format!("it has no whole {expected}"))),
+    }
+}
+
+/// The store's error, with a remedy for the usual ones.
+fn refusal(host: &str, answer: &Response<Bytes>) -> Failure {
+    let (status, document) = (answer.status(), parse(answer.body()));
+    let text_of = |name| field(document.as_ref()?.root(), name);
+    let code = text_of("Code").map_or_else(|| status.to_string(), str::to_owned);
+    let is_transient = status.is_success()
+        || status.is_server_error()
+        || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
+        || code == "RequestTimeout";
+    let (remedy, is_denied) = match code.as_str() {
+        "NoSuchBucket" => ("create the bucket first", false),
+        "ContainerNotFound" => ("create the container first", false),
+        "PermanentRedirect" | "AuthorizationHeaderMalformed" => ("give the bucket's region with --s3-region", false),
+        "RequestTimeTooSkewed" => ("set the clock of this machine", false),
+        "SecondLevelDomainForbidden" | "PathStyleDomainForbidden" => ("give --s3-addressing-style virtual", false),
+        "NoSuchKey" | "BlobNotFound" => ("the file was deleted meanwhile, so try again", false),
+        _ if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) || code == "ExpiredToken" => {
+            ("check the credentials and their rights", true)
+        }
+        _ if is_transient => ("check the store, or try again later", false),
+        _ => ("check the endpoint, the region and the bucket", false),
+    };
+    // The services of tokens answer in JSON, as RFC 6749 has it.
+    let json = serde_json::from_slice::<serde_json::Value>(answer.body()).unwrap_or_default();
+    let message = text_of("Message").or(json["error_description"].as_str()).unwrap_or_default();
+    let message: String = message.lines().next().unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect();
+    let cause = match message.trim_end_matches('.') {
+        "" => format!("{host} answers {code}"),
+        message => format!("{host} answers {code}: {message}"),
+    };
+    Failure { status: Some(status), is_transient, is_denied, cause, remedy }
+}
+
+/// Azure begins with a byte order mark, and Amazon sends blanks while it works.
+fn parse(body: &[u8]) -> Option<Document<'_>> {
+    Document::parse(str::from_utf8(body).ok()?.trim_start_matches('\u{feff}').trim_start()).ok()
+}
+
+/// The text of the first element with this name.
+fn field<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    node.descendants().find(|node| node.has_tag_name(name))?.text()
+}

@@ -1,0 +1,314 @@
+//! Encrypts the files of `daymark backup` in the format of [age](https://age-encryption.org/v1), so that the program
+//! `age` can read them, too. [`Recipients`] are the public keys that a run writes with, and [`Identities`] the private
+//! keys that a restore reads with.
+//!
+//! A run has no private key, but has to learn where the last run has stopped. So the header of each file has one more
+//! stanza, the [`Label`], which is not encrypted. Other programs skip a stanza that they do not know.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashSet};
+use std::fs;
+use std::io::{self, BufRead, Write};
+use std::path::PathBuf;
+
+use age::stream::StreamReader;
+use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, IdentityFile, Recipient};
+use age_core::format::{FileKey, Stanza};
+use anyhow::{Context, anyhow, bail, ensure};
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
+use clap::Args;
+use sha2::{Digest, Sha256};
+
+use crate::etcd_snapshot::save::PieceWriter;
+
+/// How each encrypted file begins. No snapshot and no gzip file begins so.
+const MAGIC: &[u8] = b"age-encryption.org/";
+/// The type of the stanza that holds a [`Label`].
+const LABEL_TAG: &str = "daymark-backup";
+/// A label names each public key by this many of its first characters, which hold at least 80 bits of it.
+const KEY_NAME_CHARS: usize = 24;
+
+/// The most public keys. Each adds up to 1.6 kB to a header.
+const RECIPIENTS_MAX: usize = 64;
+/// No header is larger.
+pub const HEADER_BYTES_MAX: u64 = 128 << 10;
+/// age adds a tag of 16 bytes to each 64 KiB.
+const BYTES_PER_TAG_BYTE: u64 = 4096;
+
+/// The flags that make `daymark backup run` encrypt.
+#[derive(Args, Clone, Debug)]
+pub struct EncryptFlags {
+    /// Encrypt to this public key of age, as in age1..., or to those in this file. May be repeated. Default:
+    /// DAYMARK_BACKUP_ENCRYPT_TO, with commas between keys.
+    #[arg(long, value_name = "KEY")]
+    encrypt_to: Vec<String>,
+}
+
+/// The flags of the commands that read encrypted backups.
+#[derive(Args, Clone, Debug)]
+pub struct DecryptFlags {
+    /// Decrypt with the private keys in this file of age-keygen. May be repeated. Default: the private key in
+    /// DAYMARK_BACKUP_IDENTITY.
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
+}
+
+/// Whether a file with this beginning is encrypted.
+pub fn is_encrypted(beginning: &[u8]) -> bool {
+    beginning.starts_with(MAGIC)
+}
+
+/// What anybody can read of an encrypted file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Label {
+    /// The names of the public keys that the file is encrypted to, sorted.
+    pub keys: Vec<String>,
+    /// What the writer has left for the next run.
+    pub note: Vec<u8>,
+}
+
+impl Label {
+    /// Reads the label of the file that has this `beginning`. Returns `None` if it is damaged, or if another program
+    /// has encrypted the file.
+    pub fn read(beginning: &[u8]) -> Option<Self> {
+        let finder = LabelFinder::default();
+        // This always fails, because the finder has no key.
+        let _ = Decryptor::new_buffered(beginning).ok()?.decrypt([&finder as &dyn Identity].into_iter());
+        finder.0.take()
+    }
+
+    /// The MAC of the header covers the label, but only the holder of a private key can check it.
+    fn checksum(&self) -> String {
+        let hash = Sha256::new().chain_update(self.keys.join(" ")).chain_update(&self.note).finalize();
+        BASE64_STANDARD_NO_PAD.encode(&hash[..12])
+    }
+
+    fn to_stanza(&self) -> Stanza {
+        let args = [self.checksum()].into_iter().chain(self.keys.iter().cloned()).collect();
+        Stanza { tag: LABEL_TAG.to_owned(), args, body: self.note.clone() }
+    }
+
+    fn from_stanza(stanza: &Stanza) -> Option<Self> {
+        let (checksum, keys) = stanza.args.split_first().filter(|_| stanza.tag == LABEL_TAG)?;
+        Some(Self { keys: keys.to_vec(), note: stanza.body.clone() }).filter(|label| label.checksum() == *checksum)
+    }
+}
+
+/// The library shows the stanzas of a header only to an identity. This one keeps the label, and opens nothing.
+#[derive(Default)]
+struct LabelFinder(RefCell<Option<Label>>);
+
+impl Identity for LabelFinder {
+    fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<FileKey, DecryptError>> {
+        if let Some(label) = Label::from_stanza(stanza) {
+            self.0.replace(Some(label));
+        }
+        None
+    }
+}
+
+/// A recipient that adds a label to its own stanzas.
+struct Labelled<'a>(&'a dyn Recipient, Label);
+
+impl Recipient for Labelled<'_> {
+    fn wrap_file_key(&self, file_key: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
+        let (mut stanzas, kinds) = self.0.wrap_file_key(file_key)?;
+        stanzas.push(self.1.to_stanza());
+        Ok((stanzas, kinds))
+    }
+}
+
+fn key_name(key: &str) -> String {
+    key.chars().take(KEY_NAME_CHARS).collect::<String>().to_ascii_lowercase()
+}
+
+/// The public keys that files are encrypted to, by their names. There is at least one.
+pub struct Recipients(BTreeMap<String, Box<dyn Recipient + Send + Sync>>);
+
+impl Recipients {
+    /// Returns the keys that the flags name, or `None` if nothing is to be encrypted.
+    pub fn from_flags(flags: &EncryptFlags) -> anyhow::Result<Option<Self>> {
+        let mut given = flags.encrypt_to.clone();
+        if given.is_empty() {
+            let Some(list) = std::env::var("DAYMARK_BACKUP_ENCRYPT_TO").ok().filter(|list| !list.is_empty()) else {
+                return Ok(None);
+            };
+            given = list.split(',').map(|key| key.trim().to_owned()).collect();
+        }
+        let mut recipients = Self(BTreeMap::new());
+        for text in &given {
+            if text.starts_with("age1") && !fs::exists(text).unwrap_or(false) || is_private(text) {
+                recipients.add(text).context("--encrypt-to")?;
+                continue;
+            }
+            let file = fs::read_to_string(text);
+            let file = file.with_context(|| format!("--encrypt-to: {text:?} is neither a key, age1..., nor a file"))?;
+            let lines = (1..).zip(file.lines().map(str::trim));
+            let keys: Vec<_> = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).collect();
+            ensure!(!keys.is_empty(), "--encrypt-to: {text} has no public key; age-keygen -y prints one");
+            for (number, key) in keys {
+                recipients.add(key).with_context(|| format!("--encrypt-to: line {number} of {text}"))?;
+            }
+        }
+        ensure!(recipients.0.len() <= RECIPIENTS_MAX, "--encrypt-to takes at most {RECIPIENTS_MAX} keys");
+        recipients.encryptor(&[])?;
+        Ok(Some(recipients))
+    }
+
+    /// No message shows `key`, which may be a secret that was given by mistake.
+    #[allow(deprecated, reason = "age-keygen makes classic keys by default")]
+    fn add(&mut self, key: &str) -> anyhow::Result<()> {
+        ensure!(!is_private(key), "this is a private key; give its public key, which age-keygen -y prints");
+        let recipient: Box<dyn Recipient + Send + Sync> = match (key.parse(), key.parse()) {
+            (Ok::<age::x25519::Recipient, _>(classic), _) => Box::new(classic),
+            (_, Ok::<age::pq::Recipient, _>(post_quantum)) => Box::new(post_quantum),
+            _ => bail!("this is no public key as age-keygen prints it; keys of SSH and of plugins are not supported"),
+        };
+        self.0.insert(key_name(key), recipient);
+        Ok(())
+    }
+
+    /// Whether a file with this `label` is encrypted to exactly these keys.
+    pub fn are_those_of(&self, label: &Label) -> bool {
+        self.0.keys().eq(&label.keys)
+    }
+
+    fn encryptor(&self, note: &[u8]) -> anyhow::Result<Encryptor> {
+        let mut recipients = self.0.values().map(|recipient| recipient.as_ref() as &dyn Recipient);
+        let label = Label { keys: self.0.keys().cloned().collect(), note: note.to_vec() };
+        let first = Labelled(recipients.next().context("there is no public key")?, label);
+        let all: Vec<&dyn Recipient> =
+            [&first as &dyn Recipient].into_iter().chain(recipients.map(|r| r as _)).collect();
+        Encryptor::with_recipients(all.into_iter()).map_err(|error| match error {
+            EncryptError::IncompatibleRecipients { .. } => {
+                anyhow!("--encrypt-to: a classic key would undo a post-quantum key, age1pq1...; give only one kind")
+            }
+            error => anyhow!("could not encrypt: {error}"),
+        })
+    }
+
+    /// Encrypts what `fill` produces, and passes the result to `write`. `note` goes into the label.
+    pub fn encrypt(
+        &self,
+        note: &[u8],
+        fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>,
+        write: &mut PieceWriter,
+    ) -> anyhow::Result<()> {
+        // `write` needs the size of the file with its first piece, so the header waits here until that is known.
+        let ready = RefCell::new(Vec::new());
+        let mut stream = self.encryptor(note)?.wrap_output(Appender(&ready))?;
+        fill(&mut |piece, remaining| {
+            stream.write_all(piece)?;
+            write(&ready.take(), remaining + remaining / BYTES_PER_TAG_BYTE)
+        })?;
+        stream.finish()?;
+        Ok(write(&ready.take(), 0)?)
+    }
+}
+
+fn is_private(key: &str) -> bool {
+    key.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
+}
+
+struct Appender<'a>(&'a RefCell<Vec<u8>>);
+
+impl Write for Appender<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.borrow_mut().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Why a file cannot be decrypted.
+pub enum Unreadable {
+    /// The file is damaged. Another file may serve instead.
+    Damaged(anyhow::Error),
+    /// The key is wrong or missing, or the file could not be fetched.
+    Failed(anyhow::Error),
+}
+
+impl Unreadable {
+    /// Classifies an error of the reader that [`Identities::decrypt`] returns.
+    pub fn from_io(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::InvalidData => Self::damaged("its content fails the check of the encryption"),
+            io::ErrorKind::UnexpectedEof => Self::damaged("it is cut short"),
+            _ => Self::Failed(error.into()),
+        }
+    }
+
+    fn damaged(how: &str) -> Self {
+        let remedy = "put back a good copy, or restore a revision that does not need this file";
+        Self::Damaged(anyhow!("it is damaged: {how}; {remedy}"))
+    }
+
+    /// The message.
+    pub fn into_error(self) -> anyhow::Error {
+        let (Self::Damaged(error) | Self::Failed(error)) = self;
+        error
+    }
+}
+
+/// The private keys that files are decrypted with. There may be none.
+#[derive(Default)]
+pub struct Identities {
+    keys: Vec<Box<dyn Identity + Send + Sync>>,
+    /// The names of their public keys.
+    names: Vec<String>,
+}
+
+impl Identities {
+    /// Reads the keys that the flags name.
+    pub fn from_flags(flags: &DecryptFlags) -> anyhow::Result<Self> {
+        let mut identities = Self::default();
+        for path in &flags.identity {
+            ensure!(!is_private(&path.to_string_lossy()), "--identity takes the name of a file, not the key itself");
+            let read =
+                fs::File::open(path).map_err(Into::into).and_then(|file| identities.add(io::BufReader::new(file)));
+            read.with_context(|| format!("--identity {}", path.display()))?;
+        }
+        let text = std::env::var("DAYMARK_BACKUP_IDENTITY").ok();
+        if let Some(text) = text.filter(|text| !text.is_empty() && flags.identity.is_empty()) {
+            identities.add(text.as_bytes()).context("DAYMARK_BACKUP_IDENTITY")?;
+        }
+        Ok(identities)
+    }
+
+    fn add(&mut self, text: impl BufRead) -> anyhow::Result<()> {
+        const EXPECTED: &str = "a private key of age-keygen is expected, AGE-SECRET-KEY-..., without a passphrase";
+        let file = IdentityFile::from_buffer(text).map_err(|error| anyhow!("{error}; {EXPECTED}"))?;
+        let mut public = Vec::new();
+        file.write_recipients_file(&mut public).map_err(|_| anyhow!("it has no key; {EXPECTED}"))?;
+        self.names.extend(str::from_utf8(&public)?.lines().map(key_name));
+        self.keys.extend(file.into_identities().map_err(|error| anyhow!("{error}"))?);
+        Ok(())
+    }
+
+    /// Opens an encrypted file. The reader checks each 64 KiB before it returns them, and the end of the file.
+    pub fn decrypt<R: BufRead>(&self, file: R) -> Result<StreamReader<R>, Unreadable> {
+        let finder = LabelFinder::default();
+        let keys = self.keys.iter().map(|key| key.as_ref() as &dyn Identity);
+        let keys: Vec<&dyn Identity> = [&finder as &dyn Identity].into_iter().chain(keys.map(|key| key as _)).collect();
+        let opened = Decryptor::new_buffered(file).and_then(|file| file.decrypt(keys.into_iter()));
+        let wanted = finder.0.take().map(|label| label.keys).unwrap_or_default();
+        opened.map_err(|error| match error {
+            DecryptError::Io(error) => Unreadable::from_io(error),
+            // If the label names one of our keys, then the stanza of that key is damaged.
+            DecryptError::NoMatchingKeys if !wanted.iter().any(|name| self.names.contains(name)) => {
+                let to = if wanted.is_empty() { String::new() } else { format!(" to {}...", wanted.join("..., ")) };
+                Unreadable::Failed(match &self.names[..] {
+                    [] => anyhow!("it is encrypted{to}; give the file of the private key with --identity"),
+                    names => anyhow!(
+                        "it is encrypted{to}, and the given private keys belong to {}...; give the right one with \
+                         --identity",
+                        names.join("..., ")
+                    ),
+                })
+            }
+            _ => Unreadable::damaged("its header is invalid"),
+        })
+    }
+}
