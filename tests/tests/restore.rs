@@ -3,8 +3,10 @@
 //! are refused.
 
 mod backup;
+mod disasters;
 mod encryption;
 mod migration;
+mod mirror;
 mod running;
 mod store_servers;
 mod stores;

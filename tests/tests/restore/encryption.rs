@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
+use daymark_tests::etcd;
 use daymark_tests::process::{Program, Server};
 use daymark_tests::wire::runtime;
 use tempfile::TempDir;
@@ -92,6 +94,7 @@ fn encrypted_backups_show_nothing_and_age_reads_them() {
                 .await
                 .expect("ran");
         }
+        assert_eq!(vault.files(".db").len(), 1, "the series is continued without a private key");
         for file in vault.files("") {
             assert_eq!(position(&readable(&file), "secret"), None, "{file:?}");
             let plain = Command::new(&vault.age).args(["-d", "-i", &ours.file, path(&file)]).output().expect("it runs");
@@ -101,6 +104,11 @@ fn encrypted_backups_show_nothing_and_age_reads_them() {
         run(&mut daymark(&["snapshot", "status", path(&vault.dir.path().join("db"))])).await.expect("a snapshot");
         refused(&mut daymark(&["snapshot", "status", path(&vault.files(".db")[0])]), &["with age --decrypt"]).await;
         run(&mut daymark(&["backup", "list", "--from", path(&vault.place)])).await.expect("listed without a key");
+        let mut status = daymark(&["status", "--endpoints", &server.endpoint(), "--backups", path(&vault.place)]);
+        let said = run(&mut status).await.unwrap_or_else(|said| said);
+        assert!(said.contains("The backups reach revision 4") && !said.contains("whether the backups"), "{said}");
+        let mut verify = daymark(&["backup", "verify", "--from", path(&vault.place), "--identity", &ours.file]);
+        assert!(run(&mut verify).await.expect("verified").contains("have the hash that the cluster had"));
         vault.assert_restores(&mut vault.restore(&["--identity", &theirs.file]), &server).await;
 
         // A way to change the key of old backups.
@@ -129,7 +137,8 @@ fn a_post_quantum_key_encrypts_into_a_bucket() {
             client(&server).kv().put("round", round.to_string()).await.expect("put");
             let mut once =
                 store.backup_with_key(&["run", "--once", "--to=s3://backups", "--endpoints", &server.endpoint()]);
-            run(once.env("DAYMARK_BACKUP_ENCRYPT_TO", &key.public)).await.expect("backed up");
+            let said = run(once.env("DAYMARK_BACKUP_ENCRYPT_TO", &key.public)).await.expect("backed up");
+            assert_eq!(said.contains("saved the full backup"), round == 0, "{said}");
         }
         let restore = || store.backup_with_key(&["restore", "--from=s3://backups"]);
         not_restored(&mut restore(), &["it is encrypted to age1pq1", "with --identity"]).await;
@@ -143,21 +152,16 @@ fn a_wrong_key_and_a_damaged_file_are_told_apart() {
     let Some(vault) = Vault::new("a_wrong_key_and_a_damaged_file_are_told_apart") else { return };
     let (server, key, wrong) = (Server::start(&Program::daymark(), &[]), vault.key("a", &[]), vault.key("b", &[]));
     runtime().block_on(async {
-        let value = || (0..200_000).map(|_| rand::random()).collect::<Vec<u8>>();
-        client(&server).kv().put("first", value()).await.expect("put");
-        let mut command = daymark(&["backup", "run", "--to", path(&vault.place), "--endpoints", &server.endpoint()]);
-        let mut recorder = Running::start(command.args(["--encrypt-to", &key.public]));
-        recorder.says("saved the full backup", 1).await;
-        client(&server).kv().put("second", value()).await.expect("put");
-        recorder.terminate();
-        assert!(recorder.end().await.success());
+        for round in 0..2 {
+            let value: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
+            client(&server).kv().put(format!("{round}"), value).await.expect("put");
+            run(&mut vault.once(&server, &["--encrypt-to", &key.public])).await.expect("backed up");
+        }
         let texts = [&key.public[..20], &wrong.public[..20], "give the right one with --identity"];
         not_restored(&mut vault.restore(&["--identity", &wrong.file]), &texts).await;
         not_restored(&mut vault.restore(&[]), &[&key.public[..20], "give the file of the private key"]).await;
 
-        let changes = vault.files(".changes");
-        let largest = changes.iter().max_by_key(|file| fs::metadata(file).expect("a file").len()).expect("a file");
-        for file in [&vault.files(".db")[0], largest] {
+        for file in [&vault.files(".db")[0], vault.files(".changes").last().expect("a file")] {
             let good = fs::read(file).expect("a file");
             let (stanza, mac) =
                 (position(&good, "X25519 ").expect("a key") + 10, position(&good, "\n--- ").expect("a MAC"));
@@ -178,6 +182,11 @@ fn a_wrong_key_and_a_damaged_file_are_told_apart() {
             }
             fs::write(file, good).expect("written");
         }
+
+        run(&mut vault.once(&server, &["--encrypt-to", &key.public, "--full-every=1ms"])).await.expect("backed up");
+        let newest = fs::File::options().write(true).open(&vault.files(".db")[1]).expect("opened");
+        newest.set_len(100_000).expect("cut");
+        vault.assert_restores(&mut vault.restore(&["--identity", &key.file]), &server).await;
     });
 }
 
@@ -196,6 +205,54 @@ fn other_keys_begin_a_series_and_no_key_is_refused() {
         let before = vault.files("");
         refused(&mut vault.once(&server, &[]), &["are encrypted: give --encrypt-to"]).await;
         assert_eq!(vault.files(""), before);
+    });
+}
+
+#[test]
+fn another_history_is_noticed_without_the_private_key() {
+    let Some(vault) = Vault::new("another_history_is_noticed_without_the_private_key") else { return };
+    let (mut server, key) = (Server::start(&Program::daymark(), &[]), vault.key("a", &[]));
+    runtime().block_on(async {
+        client(&server).kv().put("a", "first").await.expect("put");
+        run(&mut vault.once(&server, &["--encrypt-to", &key.public])).await.expect("backed up");
+        // The same id, revision and number of keys.
+        server.kill();
+        fs::remove_dir_all(server.data_dir()).expect("removed");
+        server.restart();
+        client(&server).kv().put("a", "other").await.expect("put");
+        let said = run(&mut vault.once(&server, &["--encrypt-to", &key.public])).await.expect("backed up");
+        assert!(said.contains("of another cluster"), "{said}");
+        vault.assert_restores(&mut vault.restore(&["--identity", &key.file]), &server).await;
+    });
+}
+
+#[test]
+fn a_large_etcd_is_continued_only_by_the_same_run() {
+    let test = "a_large_etcd_is_continued_only_by_the_same_run";
+    let (Some(vault), Some(oracle)) = (Vault::new(test), etcd::oracle_or_skip(test)) else { return };
+    let (mut server, key) = (Server::start(&oracle, &[]), vault.key("a", &[]));
+    runtime().block_on(async {
+        for n in 0..22 {
+            client(&server).kv().put(format!("large/{n:02}"), vec![n; 410_000]).await.expect("put");
+        }
+        let mut command = daymark(&["backup", "run", "--to", path(&vault.place), "--endpoints", &server.endpoint()]);
+        let mut recorder = Running::start(command.args(["--every=100ms", "--encrypt-to", &key.public]));
+        recorder.says("saved the full backup", 1).await;
+        server.kill();
+        recorder.says("tries again", 1).await;
+        server.restart();
+        let last = client(&server).kv().put("later", "").await.expect("put").header.expect("a header").revision;
+        let written = async {
+            while vault.files(&format!("-{last}.changes")).is_empty() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(120), written).await.expect("the put is backed up");
+        recorder.terminate();
+        assert!(recorder.end().await.success() && !recorder.said().contains("cannot be continued"));
+        let said = run(&mut vault.once(&server, &["--encrypt-to", &key.public])).await.expect("backed up");
+        assert!(said.contains("has no hash of all keys") && said.contains("saved the full backup"), "{said}");
+        vault.assert_restores(&mut vault.restore(&["--identity", &key.file]), &server).await;
     });
 }
 

@@ -84,7 +84,7 @@ impl Place {
     /// publish a cluster's secrets. A file that cannot be read stops no backup.
     pub fn check_stays_encrypted(&self, newest: &str) -> anyhow::Result<()> {
         ensure!(
-            self.recipients.is_some() || !self.beginning(newest).is_ok_and(|bytes| is_encrypted(&bytes)),
+            self.encrypts() || !self.beginning(newest).is_ok_and(|bytes| is_encrypted(&bytes)),
             "the backups in {self} are encrypted: give --encrypt-to, or another place for backups in the clear"
         );
         Ok(())
@@ -134,15 +134,29 @@ impl Place {
         written.with_context(|| format!("could not write {name} in {self}"))
     }
 
-    /// Returns the note of the file `name`, or `None` if the place does not encrypt. Fails unless the file is encrypted
-    /// to the keys of this place, so that one private key restores a whole series.
+    /// Returns the note of the file `name`, or `None` if the file is not encrypted. A note that is damaged is empty.
     pub fn note(&self, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
-        let Some(recipients) = &self.recipients else { return Ok(None) };
         let beginning = self.beginning(name).with_context(|| format!("could not read {name} in {self}"))?;
+        Ok(is_encrypted(&beginning).then(|| Label::read(&beginning).map(|label| label.note).unwrap_or_default()))
+    }
+
+    /// Whether the place encrypts what it writes.
+    pub fn encrypts(&self) -> bool {
+        self.recipients.is_some()
+    }
+
+    /// Fails unless the file `name` is encrypted as this place would encrypt it. A series is continued only then, so
+    /// that one private key restores all of it.
+    pub fn check_same_keys(&self, name: &str) -> anyhow::Result<()> {
+        let beginning = self.beginning(name).with_context(|| format!("could not read {name} in {self}"))?;
+        let Some(recipients) = &self.recipients else {
+            ensure!(!is_encrypted(&beginning), "it is encrypted");
+            return Ok(());
+        };
         ensure!(is_encrypted(&beginning), "it is not encrypted");
         let label = Label::read(&beginning).with_context(|| format!("the header of {name} is damaged"))?;
         ensure!(recipients.are_those_of(&label), "it is encrypted to other keys");
-        Ok(Some(label.note))
+        Ok(())
     }
 
     /// Reads the file `name` and passes its content to `take`, in one or more pieces.
