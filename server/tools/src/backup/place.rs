@@ -179,10 +179,16 @@ impl Place {
             }
         };
         let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin(step, bytes));
-        let copied = self.read_content(name, &mut |piece| {
-            progress.add(piece.len() as u64);
-            copy.write(piece)
-        });
+        let copied = match &self.storage {
+            Storage::Bucket(_) => self.read_content(name, &mut |piece| {
+                progress.add(piece.len() as u64);
+                copy.write(piece)
+            }),
+            Storage::Directory(dir) => self.identities.decrypt_in_parallel(&dir.join(name), &|block, offset| {
+                progress.add(block.len() as u64);
+                copy.write_at(block, offset)
+            }),
+        };
         drop(progress);
         match copied {
             Ok(()) => Ok(copy.open(Checksum::InBackground).map(|(file, _)| file)),
