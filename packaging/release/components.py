@@ -34,6 +34,8 @@ SYSTEM_LICENCES = {"glibc": "LGPL-2.1-or-later", "gcc": "GPL-3.0-or-later WITH G
 # A component under any other licence stops the release, so that somebody reads it first.
 PERMISSIVE = {"0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "BSL-1.0", "ISC", "LLVM-exception", "MIT", "MIT-0",
               "Unicode-3.0", "Unlicense", "Zlib"}
+# Choices of which Daymark takes the Apache License, and not the other one.
+CHOICES = {"Apache-2.0 OR GPL-2.0-only"}
 
 
 @dataclasses.dataclass
@@ -77,7 +79,7 @@ def linked_crates(target: str) -> set[tuple[str, str]]:
 def crate_component(package: dict[str, Any], sha256: str | None) -> Component:
     name, version = package["name"], package["version"]
     licence = re.sub(r" ?/ ?", " OR ", package["license"] or "unknown")
-    if set(re.findall(r"[^ ()]+", licence)) - {"AND", "OR", "WITH"} - PERMISSIVE:
+    if licence not in CHOICES and set(re.findall(r"[^ ()]+", licence)) - {"AND", "OR", "WITH"} - PERMISSIVE:
         sys.exit(f"error: {name} has the licence {licence}: if Daymark may ship it, add it to PERMISSIVE in {__file__}")
     files = sorted(Path(package["manifest_path"]).parent.iterdir())
     texts = [read(file) for file in files if file.is_file() and re.match(r"(?i)(un)?licen[cs]e|copy|notice", file.name)]
