@@ -19,6 +19,8 @@ const INTERNAL_ERROR: &str = "<Error><Code>InternalError</Code><Message>Oh no.</
 /// The status, and the blanks that keep the connection alive while the store works.
 const BLANKS: &[u8] = b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n<?xml version=\"1.0\"?>\n    ";
 
+type Variables<'a> = &'a [(&'a str, &'a str)];
+
 /// A member whose snapshot has two parts.
 async fn large_member() -> Server {
     let server = Server::start(&Program::daymark(), &[]);
@@ -213,7 +215,6 @@ fn credentials_come_from_variables_tokens_and_roles() {
         ("AZURE_TENANT_ID", "tenant"),
         ("AZURE_AUTHORITY_HOST", secure),
     ];
-    type Variables<'a> = &'a [(&'a str, &'a str)];
     let cases: [(_, Variables, _); 12] = [
         ("s3", &[("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "s"), ("AWS_SESSION_TOKEN", "of-me")], "of-me"),
         ("s3", &[], "of-instance"),
@@ -269,7 +270,7 @@ fn bad_places_and_settings_send_no_request() {
     let store = Mock::start(None, cloud);
     let dir = tempfile::tempdir().expect("a directory");
     let missing = dir.path().join("missing");
-    let cases: [(&[&str], &[(&str, &str)], &str); 17] = [
+    let cases: [(&[&str], Variables, &str); 17] = [
         (&["s3://bucket/./a"], &[], "has the part \".\""),
         (&["s3://bucket/a/../b"], &[], "has the part \"..\""),
         (&["s3://../a"], &[], "has the part \"..\""),

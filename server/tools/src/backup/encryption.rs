@@ -6,7 +6,7 @@
 //! stanza, the [`Label`], which is not encrypted. Other programs skip a stanza that they do not know.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufRead, Write};
 use std::path::PathBuf;
@@ -111,8 +111,9 @@ impl Identity for LabelFinder {
 struct Labelled<'a>(&'a dyn Recipient, Label);
 
 impl Recipient for Labelled<'_> {
-    fn wrap_file_key(&self, file_key: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
-        let (mut stanzas, kinds) = self.0.wrap_file_key(file_key)?;
+    #[allow(clippy::disallowed_types, reason = "the library's trait names this type")]
+    fn wrap_file_key(&self, key: &FileKey) -> Result<(Vec<Stanza>, std::collections::HashSet<String>), EncryptError> {
+        let (mut stanzas, kinds) = self.0.wrap_file_key(key)?;
         stanzas.push(self.1.to_stanza());
         Ok((stanzas, kinds))
     }
