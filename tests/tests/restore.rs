@@ -4,9 +4,12 @@
 
 mod backup;
 mod disasters;
+mod encryption;
 mod migration;
 mod mirror;
 mod running;
+mod store_servers;
+mod stores;
 
 use std::fs;
 use std::path::Path;

@@ -88,6 +88,29 @@ impl Position {
         (self.witness_key, self.witness_digest) = (ANY_KEY, vec![0]);
         self.fingerprint = fingerprint.to_bytes();
     }
+
+    /// The note of an encrypted file, which anybody can read. The samples are keys of the cluster, so they are left
+    /// out. Then only a hash of this very revision identifies the history; without one, the note has no fingerprint.
+    pub fn to_note(&self) -> Vec<u8> {
+        let has_hash =
+            |it: &Fingerprint| it.summary.is_some_and(|sum| sum.revision == it.revision && sum.hash.is_some());
+        let fingerprint = self.fingerprint().filter(has_hash).map(|mut fingerprint| {
+            fingerprint.samples.clear();
+            fingerprint.to_bytes()
+        });
+        Self { fingerprint: fingerprint.unwrap_or_default(), ..self.clone() }.encode_to_vec()
+    }
+
+    /// Reads the position after the file of changes `entry`. Of an encrypted file, this is its
+    /// [note](Self::to_note), which needs no private key.
+    pub fn read(place: &Place, entry: &Entry) -> anyhow::Result<Self> {
+        match place.note(&entry.name())? {
+            Some(note) => {
+                Ok(Self::decode(&note[..]).ok().filter(|it| it.revision == entry.revision()).unwrap_or_default())
+            }
+            None => Ok(Changes::read(place, entry)?.position),
+        }
+    }
 }
 
 impl Changes {

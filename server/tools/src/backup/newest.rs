@@ -5,7 +5,7 @@ use clap::Args;
 use daymark_client::history::Fingerprint;
 
 use super::catalog::{Catalog, Time};
-use super::changes::Changes;
+use super::changes::Position;
 use super::place::Place;
 use super::s3;
 use crate::blocking::Background;
@@ -29,7 +29,7 @@ pub struct NewestBackup {
     pub time: String,
     /// How long ago that was; `None` if the time is in the future.
     pub age: Option<std::time::Duration>,
-    /// `None` if version 0.2.0 has recorded it.
+    /// `None` if version 0.2.0 has recorded it, or if it is encrypted and has no hash.
     pub fingerprint: Option<Fingerprint>,
 }
 
@@ -40,13 +40,13 @@ impl BackupsFlags {
             let place = Place::open(text, &self.store, &Background::start()?)?;
             let catalog = Catalog::read(&place)?;
             let Some(span) = catalog.newest(None)? else { anyhow::bail!("{place} has no backups") };
-            let last = catalog.last_changes(span.series).map(|last| Changes::read(&place, last)).transpose()?;
+            let last = catalog.last_changes(span.series).map(|last| Position::read(&place, last)).transpose()?;
             Ok(NewestBackup {
                 series: format!("{:08x}", span.series),
                 revision: span.to_revision,
                 time: span.to_time.to_string(),
                 age: (!catalog.is_future(span.to_time)).then(|| Time::now().since(span.to_time)),
-                fingerprint: last.and_then(|last| last.position.fingerprint()),
+                fingerprint: last.and_then(|last| last.fingerprint()),
             })
         };
         self.backups.as_ref().map(read)

@@ -5,6 +5,7 @@
 //! saves the snapshot, so that the watch continues without a gap. The files that belong to one unbroken history of
 //! revisions are called a series.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -85,6 +86,8 @@ pub struct Recorder {
     full: Option<FullBackup>,
     /// Deletes expired files, which takes minutes in an object store.
     expiry: Option<JoinHandle<()>>,
+    /// The name of the last file of changes of this run, and its position. An encrypted file shows only a part of that.
+    last_written: RefCell<Option<(String, Position)>>,
 }
 
 /// A full backup under way.
@@ -127,7 +130,10 @@ impl Recorder {
     /// Creates a recorder that connects to a cluster with the client flags in `reach`. Fails if `place` cannot be
     /// listed.
     pub fn new(runtime: &Background, reach: &ClientFlags, place: Place, schedule: Schedule) -> anyhow::Result<Self> {
-        let last_success = Arc::new(AtomicI64::new(restorable_secs(&Catalog::read(&place)?)));
+        let catalog = Catalog::read(&place)?;
+        let newest = catalog.series_in_order().last().and_then(|&id| catalog.series(id).next_back());
+        newest.map_or(Ok(()), |newest| place.check_stays_encrypted(&newest.name()))?;
+        let last_success = Arc::new(AtomicI64::new(restorable_secs(&catalog)));
         let (config, token) = reach.settings()?;
         let endpoints = config.endpoints.clone();
         let client = runtime.wait(async { source::connect(config, token) })?;
@@ -145,6 +151,7 @@ impl Recorder {
             is_stopped: false,
             full: None,
             expiry: None,
+            last_written: RefCell::default(),
         })
     }
 
@@ -326,11 +333,11 @@ impl Recorder {
         }
         let mut continued = None;
         if let Some(&id) = catalog.series_in_order().last() {
-            let last = catalog.last_changes(id).context("it has no changes").and_then(|last| {
-                let position = Changes::read(&self.place, last)?.position;
-                Ok((position.fingerprint().context("another version of Daymark has written it")?, position))
-            });
-            let obstacle = match &last {
+            let mut last = catalog.last_changes(id).context("it has no changes").and_then(|last| self.end_of(last));
+            let obstacle = match &mut last {
+                Ok((fingerprint, _)) if self.place.encrypts() && fingerprint.samples.is_empty() => {
+                    self.obstacle_without_samples(fingerprint)?
+                }
                 Ok((fingerprint, _)) => self.obstacle(fingerprint)?,
                 Err(error) => Some(format!("{error:#}")),
             };
@@ -364,6 +371,35 @@ impl Recorder {
             pending_bytes: 0,
             failed_at: None,
         })
+    }
+
+    /// Where the file of changes `last` ends. An error says why its series cannot be continued.
+    fn end_of(&self, last: &Entry) -> anyhow::Result<(Fingerprint, Position)> {
+        self.place.check_same_keys(&last.name())?;
+        let known =
+            self.last_written.borrow().clone().filter(|(name, _)| self.place.encrypts() && *name == last.name());
+        let position = known.map_or_else(|| Position::read(&self.place, last), |(_, position)| Ok(position))?;
+        let lack = match self.place.encrypts() {
+            true => "it is encrypted, and has no hash of all keys to recognise the cluster by",
+            false => "another version of Daymark has written it",
+        };
+        Ok((position.fingerprint().context(lack)?, position))
+    }
+
+    /// Like [`Self::obstacle`] for the fingerprint in a note, which gets samples again. Its hash is the only evidence,
+    /// so a cluster that cannot compute the hash counts as another one.
+    fn obstacle_without_samples(&self, fingerprint: &mut Fingerprint) -> Result<Option<String>, ClientError> {
+        if let Some(why) = self.obstacle(fingerprint)? {
+            return Ok(Some(why));
+        }
+        match self.runtime.wait(self.history.fingerprint(fingerprint.revision)) {
+            Ok(found) if found.summary == fingerprint.summary => *fingerprint = found,
+            Ok(_) | Err(ClientError::TimedOut(_)) => {
+                return Ok(Some("the cluster does not confirm its hash".to_owned()));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(None)
     }
 
     /// Returns why the backup cannot continue from `fingerprint` with this cluster, or `None` if it can.
@@ -478,7 +514,8 @@ impl Recorder {
         pending.leases = series.pending_leases.values().cloned().collect();
         let content = Content::Changes { after: series.written_revision, last: pending.position.revision };
         let (entry, bytes) = (Entry { time: Time::now(), series: series.id, content, bytes: 0 }, pending.pack()?);
-        self.place.write(&entry.name(), |write| Ok(write(&bytes, 0)?))?;
+        self.place.write_with_note(&entry.name(), &pending.position.to_note(), |write| Ok(write(&bytes, 0)?))?;
+        self.last_written.replace(Some((entry.name(), pending.position.clone())));
         if let Some(mark) = pending.marks.last().filter(|_| series.full.is_some()) {
             self.last_success.store(mark.unix_millis / 1000, Ordering::Relaxed);
         }

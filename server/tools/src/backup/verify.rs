@@ -11,6 +11,7 @@ use clap::Args;
 use super::catalog::Catalog;
 use super::choice::{Choice, Wanted};
 use super::compare::Compared;
+use super::encryption::DecryptFlags;
 use super::place::Place;
 use super::restore::{Checks, TooNew, fill};
 use super::s3;
@@ -31,11 +32,13 @@ pub struct VerifyArgs {
     scratch_dir: Option<PathBuf>,
     #[command(flatten)]
     store: s3::Flags,
+    #[command(flatten)]
+    keys: DecryptFlags,
 }
 
 /// Runs `daymark backup verify`.
 pub fn verify(args: &VerifyArgs, runtime: &Background) -> anyhow::Result<()> {
-    let place = Place::open(&args.from, &args.store, runtime)?;
+    let place = Place::open(&args.from, &args.store, runtime)?.decrypting(&args.keys)?;
     let catalog = Catalog::read(&place)?;
     let wanted = args.choice.find(&place, &catalog)?;
     let parent = args.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
