@@ -47,15 +47,16 @@ struct Runs {
 }
 
 impl DeletedRuns {
-    /// The first key range without live keys at `revision` that a scan of `span` in `direction` meets. It joins adjacent
-    /// runs, and may extend beyond `span`. `revision` must be committed.
+    /// The first key range without live keys since `revision` that a scan of `span` in `direction` meets. It joins
+    /// adjacent runs, and may extend beyond `span`. `revision` must be committed.
     pub fn next(&self, shared: &KeyspaceState, span: Span<'_>, direction: Direction, revision: i64) -> Option<Run> {
         if !self.has_any.load(Ordering::Relaxed) || span.is_empty() {
             return None;
         }
         let mut runs = self.runs.lock();
         runs.overlapping(span).next()?;
-        runs.check_up_to(shared, revision);
+        // Not only up to `revision`: a reader of history wants the keys that were created after it, too.
+        runs.check_up_to(shared, shared.committed_revision.load(Ordering::Acquire));
         let mut usable = runs.overlapping(span).filter(|run| run.since <= revision);
         let (first, last) = match direction {
             Direction::Forward => {

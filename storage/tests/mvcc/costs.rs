@@ -8,7 +8,9 @@ use bytes::Bytes;
 use daymark_storage::LogId;
 use daymark_storage::backend::MemBackend;
 use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
-use daymark_storage::mvcc::{KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, TxnOptions, WriteTxn, Writer};
+use daymark_storage::mvcc::{
+    KeyHistoryBounds, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, TxnOptions, WriteTxn, Writer,
+};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -88,6 +90,18 @@ fn a_short_read_gives_up_among_deleted_keys_but_gets_further() {
     let read = || store.keyspace.read(0).unwrap().within(4096).range(&all, &RangeOptions::default());
     let refusals = (0..10).take_while(|_| matches!(read(), Err(ReadError::TooLong))).count();
     assert!((2..10).contains(&refusals), "{refusals}");
+}
+
+#[test]
+fn the_history_of_a_range_has_a_key_that_was_created_among_deleted_ones() {
+    let (mut store, all) = (Store::new(), KeyRange::prefix(b"k/"));
+    store.put((0..2000).map(key), b"job");
+    store.write(|txn| drop(txn.delete_range(&all).unwrap()));
+    assert!(store.keys(&all, false, 0).is_empty());
+    let created = store.put([key(1000)], b"again");
+    let bounds = KeyHistoryBounds { unchanged_keys_max: usize::MAX, changes_max: usize::MAX, bytes_max: usize::MAX };
+    let events = store.keyspace.history_by_key(&all, created..=created, false, bounds).unwrap().unwrap();
+    assert_eq!(events.into_iter().map(|event| event.kv.key).collect::<Vec<_>>(), [key(1000)]);
 }
 
 proptest! {
