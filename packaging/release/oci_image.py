@@ -2,21 +2,32 @@
 import datetime
 import hashlib
 import json
+import tempfile
+from pathlib import Path
 from typing import Any
 
 from components import CA_BUNDLE_SOURCES
 from file_tree import Tree, compress
-from release_inputs import Inputs
+from release_inputs import Inputs, output
 
 # The usual id of "nonroot". The Helm chart names it, too.
 USER = 65532
 SECOND = 1_000_000_000
 MEDIA = "application/vnd.oci.image"
+# Names of exception tables, of constants, and of the destructors that the compiler generates. A backtrace does without.
+UNNEEDED_SYMBOLS = ["GCC_except_table*", "anon.*", ".L*", "_ZN4core3ptr*drop_in_place*"]
+
+
+def smaller_program(inputs: Inputs) -> bytes:
+    with tempfile.TemporaryDirectory() as work:
+        program = Path(work) / "daymark"
+        output("objcopy", "--wildcard", *(f"--strip-symbol={names}" for names in UNNEEDED_SYMBOLS), inputs.program_path, program)
+        return program.read_bytes()
 
 
 def root_files(inputs: Inputs, licences: str) -> Tree:
     tree = Tree()
-    tree.add("usr/bin/daymark", inputs.program, 0o755)
+    tree.add("usr/bin/daymark", smaller_program(inputs), 0o755)
     for library in [inputs.loader, *inputs.libraries]:
         tree.add(str(library.relative_to("/")), library.read_bytes(), 0o755)
     # Not this machine's bundle, to which its owner may have added authorities.

@@ -84,6 +84,15 @@ def jobs_reach_the_bucket_as_the_backup_does() -> None:
         assert volume["secret"] == {"secretName": "ca", "items": [{"key": "ca.crt", "path": bundle.name}]}
 
 
+def only_the_jobs_get_the_private_key() -> None:
+    manifests = render(f"{BUCKET},{RESTORE},backup.secret=keys,restore.secret=private,restore.series=498aeb94")
+    for each in of_kind(manifests, "Deployment", "Job"):
+        (container,) = each["spec"]["template"]["spec"]["containers"]
+        is_job = each["kind"] == "Job"
+        assert [secret["secretRef"]["name"] for secret in container["envFrom"]] == ["keys", "private"][: 1 + is_job]
+        assert ("--series=498aeb94" in container["args"]) == is_job
+
+
 class ApiServer(BaseHTTPRequestHandler):
     """A stand-in for Kubernetes' API, just enough for Helm's `lookup`."""
 
@@ -169,4 +178,5 @@ def an_upgrade_keeps_the_quorum() -> None:
 
 null_removes_a_value_or_is_refused()
 jobs_reach_the_bucket_as_the_backup_does()
+only_the_jobs_get_the_private_key()
 an_upgrade_keeps_the_quorum()

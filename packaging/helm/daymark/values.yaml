@@ -50,7 +50,8 @@ backup:
   every: 1m
   fullEvery: 24h
   keep: 168h
-  # A secret with variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL, ETCDCTL_USER.
+  # A secret with variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL, ETCDCTL_USER,
+  # DAYMARK_BACKUP_ENCRYPT_TO.
   secret: ""
   # A secret whose ca.crt has the private authority of the object store.
   caSecret: ""
@@ -65,6 +66,10 @@ restore:
   # storage.directory, which has to be new. A restore needs clusterState=existing.
   time: ""
   revision: ""
+  # With them: the series of backups, as `daymark backup list` names it, if the cluster has had several histories.
+  series: ""
+  # A secret that only these jobs get, with DAYMARK_BACKUP_IDENTITY: the private key of encrypted backups.
+  secret: ""
 
 # A member takes a quarter of its memory limit, at most 400 MiB, unless ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
 resources:

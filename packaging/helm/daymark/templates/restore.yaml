@@ -34,13 +34,18 @@ spec:
             {{- else }}
             - --revision={{ int64 .Values.restore.revision }}
             {{- end }}
+            {{- with .Values.restore.series }}
+            - "--series={{ . }}"
+            {{- end }}
             - --data-dir=/var/lib/daymark/{{ .Values.storage.directory }}
             - --name={{ $pod }}
             - --initial-advertise-peer-urls={{ include "daymark.scheme" . }}://{{ $pod }}.{{ include "daymark.domain" . }}:2380
             - --initial-cluster={{ include "daymark.initialCluster" . }}
-          {{- with .Values.backup.secret }}
+          {{- with compact (list .Values.backup.secret .Values.restore.secret) }}
           envFrom:
+            {{- range . }}
             - secretRef: {name: {{ . }}}
+            {{- end }}
           {{- end }}
           {{- with include "daymark.placeVariables" . }}
           env: {{- trim . | nindent 12 }}
