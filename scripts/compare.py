@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Compares Daymark with etcd 3.7.1 on this machine and prints the table of docs/benchmarks.md.
+"""Compares Daymark with etcd 3.7.1 on this machine and prints a table.
 
     scripts/compare.py [--size quick] [--rounds N] [--json FILE] [LOAD ...]
 
 The two servers take turns under each load, on fresh data directories. The table shows medians, the ratio of Daymark to etcd, and
 the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build. Installs etcd and etcd's own load
 generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run,
-but size tiny leaves out the last three:
+but size tiny leaves out the last six:
 
   updates                1,000 and 5,000 guarded updates a second, as Kubernetes makes them, on one member; and their floor
   three-members-updates  1,000 and 3,000 of them a second on three members; and their floor
@@ -23,6 +23,9 @@ but size tiny leaves out the last three:
   resume                 1,000 watchers of different prefixes catch up with 100 events each, among many other changes
   progress               progress requests beside puts at full load
   slow-readers           puts and a watcher, without and with 100 watchers that never read
+  client-crate           random puts and reads by the Rust crate etcd-client
+  switches               context switches and system calls of 1,000 updates a second on three members; needs perf
+  capacity               the highest rate of updates on three members with a p99 below 50 ms
   overwrites             puts of new keys at full load, then of the same keys again
   soak                   20 times the quota passes through three members: rewrites, queues, leases, locks, lists, watchers
   api-server             a kube-apiserver on three members with TLS creates, then updates 150 objects a second
@@ -57,14 +60,18 @@ from members import (
     run,
     version_of,
 )
+from table import table
 
 TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
 INSTALL = pathlib.Path(__file__).with_name("install-test-tools.sh")
+BENCHMARK = f"{TOOLS}/benchmark-3.7.1/benchmark"
+KUBE_APISERVER = f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver"
 
 MANY_CLIENTS = ("--conns", 100, "--clients", 1000)
 READERS = ("--conns", 10, "--clients", 100)
 # Those of the API servers and controllers of a Kubernetes cluster.
 CONTROL_PLANE = ("--conns", 20, "--clients", 200)
+CAPACITY_P99_US_MAX = 50_000
 
 
 class Size(NamedTuple):
@@ -82,7 +89,7 @@ class Size(NamedTuple):
     missed_puts: int = 1_000_000
     watch_seconds: int = 60
     overwritten_keys: int = 300_000
-    soak_quota_mib: int = 1024
+    soak_mib: int = 1024
     rounds: int = 3
     # Every load runs once. It runs again only if that is expected to end within this time.
     minutes: float = 60
@@ -92,92 +99,20 @@ class Size(NamedTuple):
 
 SIZES = {
     "full": Size(),
-    "quick": Size(reads=100_000, one_client_puts=10_000, update_seconds=10, listed_keys=200_000, leases=200_000,
-                  idle_seconds=10, watch_seconds=20, soak_quota_mib=128, minutes=11),
+    "quick": Size(puts=300_000, missed_puts=300_000, reads=100_000, one_client_puts=10_000, update_seconds=10, listed_keys=200_000, leases=200_000,
+                  idle_seconds=10, watch_seconds=20, soak_mib=128, minutes=11),
     # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
     "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, rounds=1,
-                 left_out=("overwrites", "soak", "api-server")),
+                 left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server")),
 }
-
-
-class Row(NamedTuple):
-    """A line of the table."""
-    load: str
-    figure: str
-    what: str
-    # None if there is no aim beside etcd.
-    ratio_max: float | None
-    # What is compared with etcd.
-    side: str = "daymark"
-    # An aim for Daymark's figure itself, whatever etcd's is.
-    value_max: float | None = None
-
-
-ROWS = (
-    Row("updates-1000", "cpu_us", "1,000 guarded updates a second: server CPU of an update, us", 0.5),
-    Row("updates-1000", "cpu_us", "their floor, us", None, "floor"),
-    Row("updates-5000", "cpu_us", "5,000 a second, us", 0.7),
-    Row("updates-5000", "cpu_us", "their floor, us", None, "floor"),
-    Row("three-members-updates-1000", "cpu_us", "1,000 a second on three members: CPU of all members, us", 0.9),
-    Row("three-members-updates-1000", "cpu_us", "their floor, us", None, "floor"),
-    Row("three-members-updates-1000", "p50_us", "p50 of an update, us", 0.7),
-    Row("three-members-updates-1000", "p99_us", "p99, us", 0.5),
-    Row("three-members-updates-3000", "cpu_us", "3,000 a second on three members: CPU of all members, us", 0.9),
-    Row("three-members-updates-3000", "cpu_us", "their floor, us", None, "floor"),
-    Row("three-members-updates-3000", "p50_us", "p50 of an update, us", 0.7),
-    Row("three-members-updates-3000", "p99_us", "p99, us", 0.5),
-    Row("idle", "cpu_ms", "idle member: CPU in a second, ms", 0.3),
-    Row("idle", "resident_mb", "resident memory, MB", 0.9),
-    Row("one-client", "p50_us", "one client on one connection: p50 of a put, us", 0.85),
-    Row("one-client", "p99_us", "p99, us", 0.7),
-    Row("three-members-one-client", "p50_us", "one client of the leader of three: p50 of a put, us", 0.8),
-    Row("three-members-one-client", "p99_us", "p99, us", 0.6),
-    Row("official-puts", "seconds", "{puts:,} random puts by etcd's `benchmark`, s", 0.3),
-    Row("official-puts", "cpu_us", "server CPU of a put, us", 0.15),
-    Row("puts", "seconds", "{puts:,} random puts by `daymark bench`, s", 0.3),
-    Row("puts", "cpu_us", "server CPU of a put, us", 0.15),
-    Row("puts", "resident_mb", "resident memory afterwards, MB", 0.5),
-    Row("puts", "disk_mb", "disk afterwards, MB", 0.6),
-    Row("gets", "cpu_us", "linearizable read of one of these keys: server CPU, us", 0.33),
-    Row("serializable-gets", "cpu_us", "serializable read: server CPU, us", 0.33),
-    Row("restart", "after_stop_seconds", "healthy after SIGTERM with these keys, s", 0.1),
-    Row("restart", "after_kill_seconds", "healthy after kill -9, s", 0.1),
-    Row("three-members", "seconds", "{three_members_puts:,} random puts to three members, s", 0.4),
-    Row("three-members", "cpu_us", "CPU of all members for a put, us", 0.25),
-    Row("lists", "seconds", "a list of {listed_keys:,} keys in pages of 500, s", 0.2),
-    Row("counts", "p50_us", "count of {listed_keys:,} keys: p50, us", 0.002),
-    Row("leases", "growth_mb", "memory of {leases:,} idle leases, MB", 0.25),
-    Row("keepalives", "cpu_us", "server CPU of a lease renewal, us", 0.25),
-    Row("events", "cpu_us", "10,000 watchers of one prefix on 100 streams: server CPU of an event, us", 0.08),
-    Row("event-latency", "p50_us", "1,000 watchers, 1,000 puts a second: p50 from put to event, us", 0.4),
-    Row("event-latency", "p50_us", "its floor, us", None, "floor"),
-    Row("event-latency", "p99_us", "p99, us", 0.4),
-    Row("fan-out", "seconds", "one change until the last of {watchers:,} watchers has it, s", None),
-    Row("idle-watchers", "bytes", "{watchers:,} idle watchers, 100 a stream: memory of one, bytes", None, value_max=300),
-    Row("resume", "seconds", "1,000 watchers on 10 connections resume after {missed_puts:,} other changes, s", 0.05),
-    Row("resume", "records", "records read for them", None),
-    Row("progress", "p99_us", "progress request beside puts at full load: p99, us", None, value_max=5000),
-    Row("slow-readers", "p99_times", "100 watchers never read: p99 of puts, times that without them", None, value_max=1.2),
-    Row("slow-readers", "growth_mb", "memory that they add, MB", None),
-    Row("overwrites", "cpu_times",
-        "{overwritten_keys:,} keys put twice: server CPU of an update, times that of an insert", None, value_max=1.2),
-    Row("soak", "size_percent", "soak with a quota of {soak_quota_mib:,} MiB: largest size, % of the quota", 1.0),
-    Row("soak", "disk_mb", "files of a member a minute after the last compaction, MB", 1.0),
-    Row("soak", "p99_us", "highest p99 of any kind of request at the end, us", 1.0),
-    Row("soak", "p99_times", "p99 at the end, times that at the start: the worst kind", None, value_max=1.5),
-    Row("api-server", "leader_cpu_us",
-        "kube-apiserver on three members, 150 writes a second: leader's CPU for a write, us", 0.4),
-    Row("api-server", "create_us", "mean time of a create in the store, as the API server sees it, us", 0.6),
-    Row("api-server", "update_us", "of an update, us", 0.6),
-)
 
 
 class Side:
     """One of the two servers that are compared, with what its loads need."""
 
-    def __init__(self, name: str, binary: str, options: argparse.Namespace, results: Results, root: str) -> None:
+    def __init__(self, name: str, binary: str, options: argparse.Namespace, size: Size, results: Results, root: str) -> None:
         self.name, self.binary, self.options, self.results, self.root = name, binary, options, results, root
-        self.size = SIZES[options.size]
+        self.size = size
 
     @contextlib.contextmanager
     def cluster(self, members: int = 1, quota_bytes: int = 8 << 30) -> Iterator[list[Server]]:
@@ -358,6 +293,49 @@ def slow_readers(side: Side) -> None:
                               "growth_mb": beside["resident_mb"] - without["resident_mb"]})
 
 
+def client_crate(side: Side) -> None:
+    size = side.size
+    with side.cluster() as [server]:
+        for kind, shape, total in (("put", (100, 1000), size.puts), ("get", (10, 100), size.reads)):
+            before = server.cpu_seconds()
+            run([f"{TOOLS}/client-rust-load/target/release/load", kind, server.address(), *map(str, (*shape, total, size.puts))])
+            side.add(f"client-crate-{kind}s", {"cpu_us": (server.cpu_seconds() - before) * 1e6 / total})
+            # The background work of the puts ends.
+            time.sleep(2)
+
+
+def switches(side: Side) -> None:
+    """A load of its own, because counting system calls makes them slower."""
+    total = 1000 * side.size.update_seconds
+    with side.cluster(3) as cluster, tempfile.NamedTemporaryFile("r") as counted:
+        before = sum(member.context_switches() for member in cluster)
+        run(["perf", "stat", "-e", "raw_syscalls:sys_enter", "-x,", "-o", counted.name,
+             "-p", ",".join(str(member.running().pid) for member in cluster), "--",
+             side.options.daymark, "bench", "updates", *map(str, CONTROL_PLANE), "--rate", "1000", "--total", str(total),
+             "--endpoints", ",".join(member.address() for member in cluster)])
+        switched = sum(member.context_switches() for member in cluster) - before
+        calls = re.search(r"^(\d+),", counted.read(), re.MULTILINE)
+        if not calls:
+            sys.exit("perf has not counted the system calls: run this as root")
+        side.add("switches", {"switches": switched / total, "system_calls": int(calls[1]) / total})
+
+
+def capacity(side: Side) -> None:
+    with side.cluster(3) as cluster:
+        def is_carried(rate: int) -> bool:
+            # Latency counts from the time at which an update was due, so a backlog shows.
+            values = side.bench(cluster, "updates", *CONTROL_PLANE, "--rate", rate, "--total", rate * side.size.update_seconds // 3)
+            return values["p99_us"] < CAPACITY_P99_US_MAX and values["per_second"] > 0.95 * rate
+
+        carried, too_high = 0, 1000
+        while is_carried(too_high):
+            carried, too_high = too_high, 2 * too_high
+        for _ in range(3):
+            rate = (carried + too_high) // 2
+            carried, too_high = (rate, too_high) if is_carried(rate) else (carried, rate)
+        side.add("capacity", {"per_second": carried})
+
+
 def overwrites(side: Side) -> None:
     total = side.size.overwritten_keys
     with side.cluster() as [server]:
@@ -375,16 +353,19 @@ def overwrites(side: Side) -> None:
 
 
 def soak(side: Side) -> None:
-    quota_bytes = side.size.soak_quota_mib << 20
+    """etcd runs first, with an ample quota. Daymark then gets the quota of which etcd has needed 80 %."""
+    load_bytes, is_etcd = side.size.soak_mib << 20, side.name == "etcd"
+    quota_bytes = 4 * load_bytes if is_etcd else int(side.results.median("soak", "size_mb", "etcd") * 1e6 / 0.8)
+    passes = 20 if is_etcd else math.ceil(20 * quota_bytes / load_bytes)
     load = os.path.join(os.path.dirname(side.options.daymark), "examples", "soak")
     if not os.path.exists(load):
         sys.exit(f"{load} is missing: build it with cargo build --release --workspace --bins --examples")
     with side.cluster(3, quota_bytes) as cluster:
         # An alarm would fail a call, and that ends the load.
-        report = json.loads(run([load, ",".join(member.address() for member in cluster), str(quota_bytes), "20"]))
+        report = json.loads(run([load, ",".join(member.address() for member in cluster), str(load_bytes), str(passes)]))
         time.sleep(60)
         p99_us = report["p99_us"]
-        side.add("soak", {"size_percent": 100 * report["size_bytes_max"] / quota_bytes, "live_mb": report["live_bytes"] / 1e6,
+        side.add("soak", {"size_mb": report["size_bytes_max"] / 1e6, "live_mb": report["live_bytes"] / 1e6,
                           "disk_mb": max(member.disk_bytes() for member in cluster) / 1e6,
                           "p99_us": max(end for _, end in p99_us.values()),
                           "p99_times": max(end / start for start, end in p99_us.values()),
@@ -412,6 +393,9 @@ LOADS: dict[str, Callable[[Side], None]] = {
     "resume": resume,
     "progress": progress,
     "slow-readers": slow_readers,
+    "client-crate": client_crate,
+    "switches": switches,
+    "capacity": capacity,
     "overwrites": overwrites,
     "soak": soak,
     "api-server": api_server,
@@ -431,32 +415,6 @@ def take_turns(loads: Sequence[str], sides: Sequence[Side], size: Size) -> None:
             took[load] = time.monotonic() - began
 
 
-def number(value: float) -> str:
-    """Three digits, or all those before the point."""
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def table(results: Results, size: Size) -> str:
-    lines = ["| what | etcd | Daymark | ratio | at most |", "|---|---|---|---|---|"]
-    for row in ROWS:
-        if row.load not in results.loads:
-            continue
-        what, sides = row.what.format(**size._asdict()), results.loads[row.load].get(row.figure, {})
-        if row.side not in sides:
-            continue
-        daymark = results.median(row.load, row.figure, row.side)
-        if "etcd" not in sides:
-            lines.append(f"| {what} | | {number(daymark)} | | |")
-            continue
-        etcd = results.median(row.load, row.figure, "etcd")
-        ratio = daymark / etcd if etcd else float("inf")
-        shown = f"{ratio:.2g}" if row.ratio_max is None or ratio <= row.ratio_max else f"**{ratio:.2g}**"
-        value = number(daymark) if row.value_max is None or daymark <= row.value_max else f"**{number(daymark)}**"
-        aim = f"{row.value_max:,} for Daymark itself" if row.value_max else row.ratio_max or ""
-        lines.append(f"| {what} | {number(etcd)} | {value} | {shown} | {aim} |")
-    return "\n".join(lines)
-
-
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", choices=SIZES, default="full", help="full: over an hour; quick: 15 minutes (full)")
@@ -464,8 +422,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds into this file")
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
     parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
-    parser.add_argument("--benchmark", metavar="FILE", default=f"{TOOLS}/benchmark-3.7.1/benchmark", help="etcd's load generator")
-    parser.add_argument("--kube-apiserver", metavar="FILE", default=f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver")
+    parser.add_argument("--benchmark", metavar="FILE", default=BENCHMARK, help="etcd's load generator")
+    parser.add_argument("--kube-apiserver", metavar="FILE", default=KUBE_APISERVER)
     parser.add_argument("--dir", help="where data directories are made (a temporary one)")
     parser.add_argument("loads", nargs="*", metavar="LOAD")
     options = parser.parse_args()
@@ -487,19 +445,23 @@ def main() -> None:
         subprocess.run([INSTALL, "measuring"], check=True)
     if "api-server" in options.loads and not (os.path.exists(options.kube_apiserver) and shutil.which("openssl")):
         subprocess.run([INSTALL, "api-server"], check=True)
+    if "client-crate" in options.loads:
+        subprocess.run([INSTALL, "client-crate"], check=True)
+    if "switches" in options.loads and not shutil.which("perf"):
+        sys.exit("the load switches needs perf: apt-get install linux-perf")
     results, size = Results(), SIZES[options.size]
     if options.rounds:
         size = size._replace(rounds=options.rounds, minutes=math.inf)
     root = tempfile.mkdtemp(prefix="daymark-compare-", dir=options.dir)
     try:
-        sides = [Side(name, getattr(options, name), options, results, root) for name in ("etcd", "daymark")]
+        sides = [Side(name, getattr(options, name), options, size, results, root) for name in ("etcd", "daymark")]
         take_turns(options.loads, sides, size)
     finally:
         shutil.rmtree(root, ignore_errors=True)
     versions = {name: version_of(getattr(options, name)) for name in ("etcd", "daymark")}
     if options.json:
         results.write(options.json, versions)
-    print(f"{time.strftime('%-d %B %Y')}, etcd {versions['etcd']}, {machine()}:\n\n{table(results, size)}")
+    print(f"{time.strftime('%-d %B %Y')}, etcd {versions['etcd']}, {machine()}:\n\n{table(results, size._asdict())}")
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@
 # With the argument "etcd": only etcd 3.7.1, for the tests of the client library.
 # With the argument "measuring": only what scripts/compare.py compares with, etcd 3.7.1 and its load generator.
 # With the argument "api-server": only openssl and kube-apiserver, for the load of that name. No test runs that load.
+# With the argument "client-crate": only the load generator of that name, fully optimised. No test runs it either.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$here/scripts/common.sh"
@@ -185,9 +186,19 @@ install_rust_client() {
     is_built "$dir" "$source"/Cargo.* "$source"/src/* && return 0
     install_packages protobuf-compiler libprotobuf-dev
     say "building the checks with the Rust client etcd-client"
-    (cd "$source" && CARGO_TARGET_DIR="$dir/target" cargo build --release --locked) </dev/null >&2 ||
+    (cd "$source" && CARGO_TARGET_DIR="$dir/target" cargo build --release --locked --bin daymark-client-checks) </dev/null >&2 ||
         fail "the checks with etcd-client could not be built"
     stamp "$source"/Cargo.* "$source"/src/* >"$dir/built-from"
+}
+
+install_rust_load() {
+    local source="$here/tests/clients/rust" dir="$tools_dir/client-rust-load"
+    is_built "$dir" "$source"/Cargo.* "$source"/src/load.rs && return 0
+    install_packages protobuf-compiler libprotobuf-dev
+    say "building the load by the Rust client etcd-client"
+    (cd "$source" && CARGO_TARGET_DIR="$dir/target" CARGO_PROFILE_RELEASE_OPT_LEVEL=3 cargo build --release --locked --bin load) \
+        </dev/null >&2 || fail "the load by etcd-client could not be built"
+    stamp "$source"/Cargo.* "$source"/src/load.rs >"$dir/built-from"
 }
 
 install_python_clients() {
@@ -295,6 +306,10 @@ install_api_server() {
 if [ "${1:-}" = api-server ]; then
     install_packages openssl
     install_api_server
+    exit
+fi
+if [ "${1:-}" = client-crate ]; then
+    install_rust_load
     exit
 fi
 install_go

@@ -2,7 +2,9 @@
 its CPU time, memory and disk use, and collects figures. Shared by compare.py, aged.py and guard.py."""
 import argparse
 import collections
+import contextlib
 import ctypes
+import glob
 import json
 import os
 import platform
@@ -176,6 +178,14 @@ class Server:
         if error := ctypes.CDLL(None).clock_getcpuclockid(self.running().pid, ctypes.byref(clock)):
             raise OSError(error, os.strerror(error))
         return time.clock_gettime(clock.value)
+
+    def context_switches(self) -> int:
+        """How often its present threads have left a core, because they waited or were interrupted."""
+        total = 0
+        for status in glob.glob(f"/proc/{self.running().pid}/task/*/status"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(status) as lines:
+                total += sum(int(line.split()[1]) for line in lines if "ctxt_switches:" in line)
+        return total
 
     def metrics(self) -> str:
         with urllib.request.urlopen(self.metrics_url() + "/metrics", timeout=10) as answer:
