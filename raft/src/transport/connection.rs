@@ -137,7 +137,7 @@ impl Connection {
     /// Begins a stream of appends. Returns the stream's session number and the receiver of the stream's answers. Each
     /// message of the stream carries the session number. Answers to earlier streams are dropped from now on.
     pub(crate) fn begin_appends(&self) -> (u64, mpsc::UnboundedReceiver<Appended>) {
-        let session = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let session = self.next_number.fetch_add(1, Ordering::Relaxed) | message::SESSION_SKIPS_REPEATS;
         // Bounded, because the sender limits the appends in flight.
         let (answers, receiver) = mpsc::unbounded_channel();
         if self.is_open() {

@@ -68,7 +68,7 @@ fn checksum(tag: u8, parts: &[Bytes]) -> u32 {
     parts.iter().fold(crc32c::crc32c(&[tag]), |sum, part| crc32c::crc32c_append(sum, part))
 }
 
-fn put_header(out: &mut BytesMut, tag: u8, parts: &[Bytes]) {
+fn put_header(out: &mut impl BufMut, tag: u8, parts: &[Bytes]) {
     let length: usize = parts.iter().map(Bytes::len).sum();
     out.put_u32_le(u32::try_from(length).expect("frames are bounded far below"));
     out.put_u32_le(checksum(tag, parts));
@@ -172,7 +172,7 @@ pub(crate) struct Outbox {
 
 #[derive(Default)]
 struct SendQueue {
-    frames: BytesMut,
+    frames: Vec<u8>,
     /// Bytes that were taken from `frames` and are being written.
     being_written: usize,
     closed: bool,
@@ -220,7 +220,9 @@ impl Outbox {
         mut stream: impl AsyncWrite + Unpin,
         mut note: impl FnMut(usize),
     ) -> Result<(), FrameError> {
-        while let Some(mut frames) = self.take().await {
+        let mut buffer = Vec::new();
+        while self.take(&mut buffer).await {
+            let mut frames = &buffer[..];
             while frames.has_remaining() {
                 match stream.write_buf(&mut frames).await? {
                     0 => return Err(FrameError::Io(io::ErrorKind::WriteZero.into())),
@@ -228,6 +230,8 @@ impl Outbox {
                 }
             }
             stream.flush().await?;
+            buffer.clear();
+            buffer.shrink_to(READ_BYTES);
             self.queue.lock().being_written = 0;
             self.written.notify_waiters();
         }
@@ -236,17 +240,18 @@ impl Outbox {
         Ok(())
     }
 
-    /// Waits for frames and takes all of them; none when closed.
-    async fn take(&self) -> Option<BytesMut> {
+    /// Waits for frames and exchanges them for the buffer `empty`, so that two buffers take turns. False when closed.
+    async fn take(&self, empty: &mut Vec<u8>) -> bool {
         loop {
             {
                 let mut queue = self.queue.lock();
                 if queue.closed {
-                    return None;
+                    return false;
                 }
                 if !queue.frames.is_empty() {
                     queue.being_written = queue.frames.len();
-                    return Some(std::mem::take(&mut queue.frames));
+                    std::mem::swap(&mut queue.frames, empty);
+                    return true;
                 }
             }
             self.pushed.notified().await;

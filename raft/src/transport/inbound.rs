@@ -338,13 +338,17 @@ async fn answer_appends(
 ) {
     let input = stream::poll_fn(move |cx| requests.poll_recv(cx));
     let mut results = std::pin::pin!(inbound.raft.stream_append(input));
-    let mut number = first;
+    let (mut number, mut last_matching) = (first, None);
     while let Some(Ok(result)) = results.next().await {
         // openraft now follows this leader.
         if number == first && !matches!(result, Err(StreamAppendError::HigherVote(_))) {
             inbound.shared().leadership.note_contact(leader);
         }
-        inbound.outbox.push(tag::APPENDED, &[session.encode(), number.encode(), result.encode()]);
+        let matching = result.as_ref().ok().copied();
+        let is_repeat = matching.is_some() && std::mem::replace(&mut last_matching, matching) == matching;
+        if !is_repeat || session & message::SESSION_SKIPS_REPEATS == 0 {
+            inbound.outbox.push(tag::APPENDED, &[session.encode(), number.encode(), result.encode()]);
+        }
         number += 1;
     }
 }

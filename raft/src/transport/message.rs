@@ -303,6 +303,11 @@ impl Wire for Result<u64, ProposeError> {
     }
 }
 
+/// The bit of a session number with which a leader allows the follower to leave out answers that repeat the one before.
+/// These are the answers to commit notices, appends that only carry a new commit index. Version 0.2.0 never sets the
+/// bit, and as a follower ignores it.
+pub(crate) const SESSION_SKIPS_REPEATS: u64 = 1 << 63;
+
 /// Encodes an append request. Returns the frame's payload in several parts, so that the entries need not be copied
 /// here.
 ///

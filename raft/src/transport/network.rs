@@ -34,7 +34,7 @@ use super::stats::Transfer;
 use crate::config::leader_lease;
 use crate::election::quiet_leader::is_quiet;
 use crate::runtime::{self, Instant, VOTE_TIMEOUT};
-use crate::types::{MemberNode, RaftVote, TypeConfig};
+use crate::types::{MemberNode, RaftLogId, RaftVote, TypeConfig};
 
 type Append = AppendEntriesRequest<TypeConfig>;
 type RpcError = RPCError<TypeConfig>;
@@ -182,6 +182,8 @@ impl Network {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             sent: 0,
+            next_answer: 0,
+            last_sent: None,
             timeout,
             next_check: Box::pin(runtime::sleep(timeout)),
             due_at_check: None,
@@ -312,6 +314,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
 }
 
 /// A stream of appends and their answers, in order. The limits for unanswered appends let the follower set the pace.
+///
+/// An append that ends at the same entry as the one before is a *commit notice*. Its answer would tell nothing new, so
+/// none is awaited. It gets one only if it fails, or from a member of version 0.2.0.
 struct AppendStream<S> {
     peer: Arc<Peer>,
     /// The term in which this member leads.
@@ -321,10 +326,14 @@ struct AppendStream<S> {
     answers: mpsc::UnboundedReceiver<Appended>,
     /// None once openraft has ended the stream.
     input: Option<S>,
-    /// Size of each unanswered append.
-    in_flight: VecDeque<usize>,
+    /// Number and size of each append whose answer is awaited.
+    in_flight: VecDeque<(u64, usize)>,
     in_flight_bytes: usize,
     sent: u64,
+    /// The least number that the next answer may have.
+    next_answer: u64,
+    /// Where the last append has ended, once there was one.
+    last_sent: Option<Option<RaftLogId>>,
     timeout: Duration,
     next_check: BoxFuture<'static, ()>,
     /// The number of the oldest append that was unanswered at the last check.
@@ -347,8 +356,9 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
             if self.input.is_none() && self.in_flight.is_empty() {
                 return None;
             }
-            let may_send =
-                self.in_flight.len() < APPENDS_IN_FLIGHT_MAX && self.in_flight_bytes < APPEND_BYTES_IN_FLIGHT_MAX;
+            // On the follower, commit notices wait behind an unanswered append, so they count.
+            let waiting = self.next_due().map_or(0, |due| self.sent - due);
+            let may_send = waiting < APPENDS_IN_FLIGHT_MAX as u64 && self.in_flight_bytes < APPEND_BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
                 answer = self.answers.recv() => return Some(self.answered(answer)),
@@ -368,7 +378,7 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
     /// Closes the connection if an append was not answered since the last check. A member whose disk hangs still
     /// answers pings, and openraft cannot release the log behind an unanswered append.
     fn check(&mut self) -> Result<(), RpcError> {
-        let due = (!self.in_flight.is_empty()).then(|| self.next_due());
+        let due = self.next_due();
         if due.is_some() && due == self.due_at_check {
             self.connection.close(&format!("an append was not answered for {:?}", self.timeout));
             return Err(lost(self.connection.lost()));
@@ -378,37 +388,38 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         Ok(())
     }
 
-    /// The number of the append whose answer comes next.
-    fn next_due(&self) -> u64 {
-        self.sent - self.in_flight.len() as u64
+    /// The number of the oldest append whose answer is awaited.
+    fn next_due(&self) -> Option<u64> {
+        self.in_flight.front().map(|(number, _)| *number)
     }
 
     fn send(&mut self, request: Append) {
         self.term = request.vote.leader_id.term;
+        let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let parts = message::encode_append(self.session, self.sent, request);
-        let bytes = parts.iter().map(Bytes::len).sum();
+        if self.last_sent.replace(end) != Some(end) {
+            let bytes = parts.iter().map(Bytes::len).sum();
+            self.in_flight.push_back((self.sent, bytes));
+            self.in_flight_bytes += bytes;
+        }
         self.sent += 1;
-        self.in_flight.push_back(bytes);
-        self.in_flight_bytes += bytes;
         // If the connection has ended, so has the stream of answers.
         self.connection.outbox.push(tag::APPEND, &parts);
     }
 
     fn answered(&mut self, answer: Option<Appended>) -> Result<AppendResult, RpcError> {
         let Some((number, result)) = answer else { return Err(lost(self.connection.lost())) };
-        let expected = self.next_due();
-        match self.in_flight.pop_front() {
-            Some(bytes) if number == expected => {
-                self.in_flight_bytes -= bytes;
-                self.note(&result);
-                Ok(result)
-            }
-            _ => {
-                let error = FrameError::Malformed("an answer to an append that was not asked for next");
-                self.connection.close(&error.to_string());
-                Err(lost(error))
-            }
+        if !(self.next_answer..self.sent).contains(&number) || self.next_due().is_some_and(|due| number > due) {
+            let error = FrameError::Malformed("an answer to an append that was not asked for next");
+            self.connection.close(&error.to_string());
+            return Err(lost(error));
         }
+        self.next_answer = number + 1;
+        if let Some((_, bytes)) = self.in_flight.pop_front_if(|(due, _)| *due == number) {
+            self.in_flight_bytes -= bytes;
+        }
+        self.note(&result);
+        Ok(result)
     }
 }
 
