@@ -89,6 +89,7 @@ stage "list of tests" list_tests
 check tests run_tests
 if [ ${#arguments[@]} -eq 0 ]; then
     ! has_library || check doctests run_doctests
+    [ ${#crates[@]} -gt 0 ] || check memcheck scripts/memcheck.sh
     [ ${#crates[@]} -gt 0 ] || check guard scripts/guard.py
 fi
 python3 -B scripts/test-summary.py "$reports/$profile/junit.xml" "$work"

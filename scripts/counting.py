@@ -30,10 +30,9 @@ COMMAND_SECONDS_MAX = 120
 # A frame between members begins with the length of its payload, a checksum and a tag (docs/formats/peer.md).
 FRAME_HEADER_BYTES = 9
 FLAGS = [
-    # Without these three, the member would adapt to the machine.
+    # Without these two, the member would adapt to the machine.
     "--daymark-net-threads=1",
     f"--daymark-memory-budget-bytes={400 << 20}",
-    "--daymark-share-core=false",
     # Without these, a slow machine would send more heartbeats and log more warnings for each request.
     "--heartbeat-interval=1000",
     "--election-timeout=5000",

@@ -3,7 +3,8 @@
 use std::env;
 use std::path::PathBuf;
 
-const SOURCES: [&str; 2] = ["src/backend/rocks/no_waiting.cc", "src/backend/rocks/quotas.cc"];
+const SOURCES: [&str; 3] =
+    ["src/backend/memtable/bridge.cc", "src/backend/rocks/no_waiting.cc", "src/backend/rocks/quotas.cc"];
 
 fn main() {
     for source in SOURCES {
@@ -20,6 +21,7 @@ fn main() {
         .cpp(true)
         .std("c++20")
         .include(source.join("include"))
+        .include(&source)
         .define("NDEBUG", "1")
         .define("HAVE_ALIGNED_NEW", None)
         .define("HAVE_UINT128_EXTENSION", None)

@@ -4,13 +4,14 @@
 //!
 //! The node runs on its own thread, named "raft", in a single-threaded tokio runtime. That thread runs openraft, the
 //! connections to other members, and tasks that forward proposals, purge the log and track the leader. The thread never
-//! syncs a file or calls the database, so a slow disk does not delay heartbeats.
+//! syncs a file or waits for the database, so a slow disk does not delay heartbeats.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
@@ -26,6 +27,7 @@ use crate::config::{self, REMOVED_GRACE};
 use crate::election::reachability;
 use crate::force_new_cluster;
 use crate::handle::{Handle, Queues};
+use crate::host::Host;
 use crate::log_retention::{Laggards, Replicas};
 use crate::log_store::{LogStore, durably};
 use crate::membership_change;
@@ -95,8 +97,9 @@ pub type Opened = mpsc::Receiver<Result<Handle, StartError>>;
 ///
 /// If this returns an error, the node is not running, and the caller must stop the log.
 pub fn start(options: RaftOptions, apply: Box<dyn Apply>, on_end: OnEnd) -> Result<Handle, StartError> {
-    let (member, opened) = Member::new(options, on_end, Offload::Threads)?;
-    thread::Builder::new().name("raft".into()).spawn(move || member.run_on_thread(apply))?;
+    let host = Host::new(runtime::build()?, options.heartbeat);
+    let (member, opened) = Member::new(options, on_end, Some(host.clone()))?;
+    thread::Builder::new().name("raft".into()).spawn(move || member.run_on_thread(&host, apply))?;
     let ended = |_| StartError::Open("the thread \"raft\" ended while it started".into());
     opened.recv().map_err(ended)?
 }
@@ -109,8 +112,9 @@ pub fn simulate(
     apply: Box<dyn Apply>,
     on_end: OnEnd,
 ) -> Result<(impl Future<Output = ()>, Opened), StartError> {
-    let (mut member, opened) = Member::new(options, on_end, Offload::Inline)?;
+    let (mut member, opened) = Member::new(options, on_end, None)?;
     let work = async move {
+        runtime::IS_SIMULATED.set(true);
         member.run(apply).await;
         member.shared.finished.send_replace(true);
     };
@@ -139,12 +143,14 @@ struct Requests {
 }
 
 impl Member {
-    fn new(options: RaftOptions, on_end: OnEnd, offload: Offload) -> Result<(Self, Opened), StartError> {
+    /// A simulation has no `host`.
+    fn new(options: RaftOptions, on_end: OnEnd, host: Option<Arc<Host>>) -> Result<(Self, Opened), StartError> {
+        let offload = if host.is_some() { Offload::Threads } else { Offload::Inline };
         let RaftOptions { identity, wal, heartbeat, election, bootstrap, applied, peers, snapshots } = options;
         let config =
             config::openraft_config(heartbeat, election).map_err(|error| StartError::Config(error.to_string()))?;
         let mut shared = Shared::new(identity.member_id, election, applied);
-        shared.offload = offload;
+        (shared.offload, shared.host) = (offload, host);
         shared.log = Some(wal.clone());
         shared.snapshots = snapshots.map(|store| Snapshots { store, offload });
         shared.calls = Some(peers.calls.clone());
@@ -169,19 +175,14 @@ impl Member {
     }
 
     /// Runs the thread. `finished` is set last, after openraft and with it [`Apply`] were dropped.
-    fn run_on_thread(mut self, apply: Box<dyn Apply>) {
-        let runtime = match runtime::build() {
-            Ok(runtime) => runtime,
-            Err(error) => return drop(self.opened.send(Err(error.into()))),
-        };
+    fn run_on_thread(mut self, host: &Arc<Host>, apply: Box<dyn Apply>) {
         let shared = self.shared.clone();
-        if catch_unwind(AssertUnwindSafe(|| runtime.block_on(self.run(apply)))).is_err() {
-            shared.close();
-            self.report(End::Failed("the thread \"raft\" panicked".into()));
-        }
-        drop(self);
-        // Drops all tasks, and does not wait for blocking work on other threads.
-        runtime.shutdown_background();
+        host.serve(async move {
+            if AssertUnwindSafe(self.run(apply)).catch_unwind().await.is_err() {
+                self.shared.close();
+                self.report(End::Failed("the thread \"raft\" panicked".into()));
+            }
+        });
         shared.finished.send_replace(true);
     }
 
@@ -252,21 +253,21 @@ impl Member {
             async move || read_barrier::ask_leader(&raft, &shared, &peers).await
         };
         let mut loops = JoinSet::new();
-        loops.spawn_local(follow(raft(), shared(), peers(), self.bootstrap.clone()));
-        loops.spawn_local(proposals::propose(raft(), shared(), proposals));
-        loops.spawn_local(proposals::send_held(raft(), shared(), peers()));
-        loops.spawn_local(read_barrier::answer_reads(shared(), reads, ask_leader));
-        loops.spawn_local(membership_change::watch_members(raft(), shared()));
-        loops.spawn_local(reachability::watch_peers(shared(), peers()));
-        loops.spawn_local(purge_log(raft(), shared(), peers(), self.wal.clone()));
-        loops.spawn_local(tidy_snapshots(shared()));
-        loops.spawn_local(expire(shared()));
-        loops.spawn_local(runtime::spawn_all(tasks));
+        runtime::spawn_in(&mut loops, follow(raft(), shared(), peers(), self.bootstrap.clone()));
+        runtime::spawn_in(&mut loops, proposals::propose(raft(), shared(), proposals));
+        runtime::spawn_in(&mut loops, proposals::send_held(raft(), shared(), peers()));
+        runtime::spawn_in(&mut loops, read_barrier::answer_reads(shared(), reads, ask_leader));
+        runtime::spawn_in(&mut loops, membership_change::watch_members(raft(), shared()));
+        runtime::spawn_in(&mut loops, reachability::watch_peers(shared(), peers()));
+        runtime::spawn_in(&mut loops, purge_log(raft(), shared(), peers(), self.wal.clone()));
+        runtime::spawn_in(&mut loops, tidy_snapshots(shared()));
+        runtime::spawn_in(&mut loops, expire(shared()));
+        runtime::spawn_in(&mut loops, runtime::spawn_all(tasks));
         runtime::spawn(read_barrier::wait_until_ready(shared(), self.queues.reads.clone()));
         loops
     }
 
-    async fn open(&self, mut apply: Box<dyn Apply>) -> Result<DaymarkRaft, StartError> {
+    async fn open(&mut self, mut apply: Box<dyn Apply>) -> Result<DaymarkRaft, StartError> {
         let state = apply.applied().map_err(|error| StartError::Open(error.to_string()))?;
         bootstrap::check_vote(&self.wal)?;
         bootstrap::align_log(&self.wal, &state)?;

@@ -21,6 +21,7 @@ use daymark_storage::wal::Wal;
 use crate::batch::{CommandBatch, Proposal, ProposeError};
 use crate::config::leader_lease;
 use crate::election::reachability::{self, Reachability};
+use crate::host::Host;
 use crate::leader_transfer::{self, TransferError};
 use crate::membership::{self, MemberInfo};
 use crate::membership_change::{self, ChangeError, MEMBERS_INTERVAL, MemberChange};
@@ -256,6 +257,11 @@ impl Handle {
     /// task must not block, and is dropped when raft stops.
     pub fn spawn_io(&self, work: BoxFuture<()>) {
         self.inner.queues.tasks.spawn(work);
+    }
+
+    /// The node's runtime, which one other thread may [share](Host::share). `None` in a simulation.
+    pub fn host(&self) -> Option<Arc<Host>> {
+        self.inner.shared.host.clone()
     }
 
     /// Sends a request that is not a Raft message to the member `member_id`, and returns the answer. The server on that

@@ -22,10 +22,12 @@
 //!   that was dropped from the log, and `durable state` is the last entry whose effect is on disk.
 //! - Each batch has a [`Waiter`], which stands for its callers. The waiter learns the outcome exactly once: from the
 //!   apply thread, or as a [`ProposeError`].
-//! - The thread "raft" never syncs a file and never calls the database.
+//! - The thread "raft" never syncs a file and never waits for the database.
 
 // Roughly in the order of use: most files use only files above them.
 mod runtime;
+
+mod host;
 
 mod batch;
 mod config;
@@ -64,6 +66,7 @@ pub use bootstrap::{Bootstrap, StartError};
 pub use driver::{End, Opened, RaftOptions, simulate, start};
 pub use election::reachability::Reachability;
 pub use handle::Handle;
+pub use host::{Host, yield_turn};
 pub use leader_transfer::TransferError;
 pub use membership::{MemberInfo, MembershipInfo, encode_members, membership_of};
 pub use membership_change::{ChangeError, MemberChange};

@@ -44,7 +44,8 @@ pub(crate) async fn propose(
     mut proposals: mpsc::UnboundedReceiver<Proposal>,
 ) -> String {
     while let Some(proposal) = proposals.recv().await {
-        let has_space = || !shared.is_log_behind() && shared.pending.has_space_for(proposal.payload_bytes());
+        let bytes = proposal.payload_bytes();
+        let has_space = || !shared.is_log_behind() && shared.pending.has_space_for(bytes);
         while !proposal.is_given_up() && !has_space() {
             runtime::sleep(SPACE_CHECK_INTERVAL).await;
         }

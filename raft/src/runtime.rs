@@ -1,11 +1,13 @@
 //! The crate's access to clocks, tasks and random numbers. All other files use the functions here, so that a simulation
 //! can control these sources and repeat a run exactly.
 //!
-//! A member's Raft node runs on one thread, named "raft". [`Runtime`] makes openraft run its tasks there, `Spawner`
-//! lets other threads start tasks there, and [`Offload`] moves blocking work away from that thread.
+//! A member's Raft node runs in one single-threaded runtime. Comments call whichever thread runs it the thread "raft";
+//! see [`Host`](crate::Host). [`Runtime`] makes openraft run its tasks there, `Spawner` lets other threads start tasks
+//! there, and [`Offload`] moves blocking work away from that thread.
 
 #![allow(clippy::disallowed_methods, reason = "this is the interface of clock and randomness")]
 
+use std::cell::Cell;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -15,9 +17,9 @@ use openraft::AsyncRuntime;
 use openraft::OptionalSend;
 use openraft::impls::TokioRuntime;
 use rand::RngExt;
-use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinHandle, spawn_local};
+use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
 /// How long a candidate waits for a vote. The voter syncs its vote, and its disk may first have to finish another sync.
 /// The timeout allows five seconds for each of the two syncs.
@@ -29,8 +31,12 @@ const BACKGROUND_NICE: i32 = 10;
 /// A future that can be sent to the thread "raft".
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The async runtime that openraft uses. This runtime behaves like tokio, except that a task never leaves the thread on
-/// which it was spawned. This lets a simulation run several members on one thread, each in its own `LocalSet`.
+thread_local! {
+    /// Whether this thread runs a simulation. It has several members, each with its tasks in its own `LocalSet`.
+    pub(crate) static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The async runtime that openraft uses. This runtime behaves like tokio, except that it also serves simulations.
 #[derive(Debug)]
 pub struct Runtime;
 
@@ -52,7 +58,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        spawn_local(future)
+        if IS_SIMULATED.get() { spawn_local(future) } else { tokio::spawn(future) }
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -97,13 +103,22 @@ impl AsyncRuntime for Runtime {
 }
 
 /// Builds the tokio runtime of the thread "raft", with timers and network I/O enabled.
-pub(crate) fn build() -> io::Result<LocalRuntime> {
-    Builder::new_current_thread().enable_time().enable_io().build_local(LocalOptions::default())
+pub(crate) fn build() -> io::Result<tokio::runtime::Runtime> {
+    Builder::new_current_thread().enable_time().enable_io().build()
 }
 
 /// Starts a task. Only for code on the thread "raft"; other threads need a [`Spawner`].
-pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) {
-    spawn_local(task);
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    drop(Runtime::spawn(task));
+}
+
+/// As [`spawn`], for a task that belongs to `set`.
+pub(crate) fn spawn_in<T: Send + 'static>(set: &mut JoinSet<T>, task: impl Future<Output = T> + Send + 'static) {
+    if IS_SIMULATED.get() {
+        set.spawn_local(task)
+    } else {
+        set.spawn(task)
+    };
 }
 
 /// Lets other threads start tasks on the thread "raft".
@@ -135,7 +150,7 @@ impl Spawner {
 /// Starts each task that a [`Spawner`] sends. Returns when all spawners are dropped, with a message that says so.
 pub(crate) async fn spawn_all(mut tasks: mpsc::UnboundedReceiver<BoxFuture<()>>) -> String {
     while let Some(task) = tasks.recv().await {
-        spawn_local(task);
+        spawn(task);
     }
     "nobody can start tasks any more".into()
 }

@@ -16,6 +16,7 @@ use daymark_storage::wal::Wal;
 use crate::config;
 use crate::election::campaign::Campaign;
 use crate::election::doubt::LeaderDoubt;
+use crate::host::Host;
 use crate::leadership::Leadership;
 use crate::log_retention::LogRetention;
 use crate::pending::Pending;
@@ -61,6 +62,8 @@ pub struct Shared {
     pub(crate) election: Duration,
     /// Runs blocking work outside the thread "raft", which runs openraft.
     pub(crate) offload: Offload,
+    /// The node's runtime. A simulation has none.
+    pub(crate) host: Option<Arc<Host>>,
     /// The write-ahead log. `log`, `snapshots` and `calls` are `None` only in tests.
     pub(crate) log: Option<Wal>,
     /// Creates and receives snapshots of the state.
@@ -108,6 +111,7 @@ impl Shared {
             member_id,
             election,
             offload: Offload::default(),
+            host: None,
             log: None,
             snapshots: None,
             calls: None,

@@ -90,7 +90,8 @@ pub type Installed = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 pub trait Apply: Send + 'static {
     /// Returns how far the state on disk has applied the log. Called only at the start, before the first `submit`.
     fn applied(&mut self) -> Result<Applied, StorageError>;
-    /// Queues committed entries to be applied. They arrive in log order and without gaps.
+    /// Queues committed entries to be applied. They arrive in log order and without gaps. The call may also apply them,
+    /// if that takes well below a millisecond and cannot wait for a disk.
     fn submit(&mut self, entries: Vec<Committed>) -> Result<(), StorageError>;
     /// Queues the replacement of the state by a snapshot, which is newer than everything that was submitted before. The
     /// default implementation returns an error.

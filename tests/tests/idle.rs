@@ -1,5 +1,5 @@
 //! A member without clients rests: its threads wake rarely and it holds little memory. The tests count wake-ups, which
-//! do not depend on the speed of the machine. Under a light load, the threads of its request path share one core.
+//! do not depend on the speed of the machine. A write wakes only the threads that it needs.
 
 use std::{
     fs, thread,
@@ -49,9 +49,6 @@ fn a_lone_member_rests_after_its_start_and_after_a_write() {
     eventually("it rests after a write", || wakes_per_second(&server) <= WAKES_PER_SECOND_MAX);
 }
 
-/// The threads that a request passes.
-const REQUEST_PATH: [&str; 4] = ["net-0", "raft", "wal", "apply"];
-
 /// A file in the /proc directory of the thread with this name; empty if the kernel has no such file.
 fn thread_file(server: &Server, name: &str, file: &str) -> String {
     let mut threads = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs").flatten();
@@ -60,46 +57,42 @@ fn thread_file(server: &Server, name: &str, file: &str) -> String {
     fs::read_to_string(thread.expect("the thread runs").path().join(file)).unwrap_or_default()
 }
 
-/// The cores that the thread with this name may use, as a list such as `0-3`.
-fn cores_of(server: &Server, name: &str) -> String {
-    let status = thread_file(server, name, "status");
-    status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("a list").trim().to_owned()
-}
-
-/// Whether the kernel reports that the request path has waited for a core less than a fifth as long as it has run.
-fn has_found_idle_cores(server: &Server) -> bool {
-    let sum = |field: usize| -> u64 {
-        let nanos = |name| thread_file(server, name, "schedstat").split(' ').nth(field)?.parse::<u64>().ok();
-        REQUEST_PATH.into_iter().filter_map(nanos).sum()
-    };
-    5 * sum(1) < sum(0)
-}
-
 #[test]
-fn the_request_path_shares_a_core_under_a_light_load() {
-    let start = |flags| Server::start(&Program::daymark(), flags);
-    let (shared, free) = (start(&[]), start(&["--daymark-share-core=false"]));
-    let (all, runtime, begun) = (cores_of(&free, "apply"), runtime(), Instant::now());
-    let path = || REQUEST_PATH.map(|name| cores_of(&shared, name));
-    let is_one_core = |cores: [String; 4]| cores[0].parse::<usize>().is_ok() && cores.iter().all(|of| *of == cores[0]);
-    let mut is_pinned = false;
-    while !is_pinned && begun.elapsed() < Duration::from_secs(30) {
-        for server in [&shared, &free] {
-            runtime.block_on(async {
-                let client = Client::new(Config::new([server.endpoint()])).expect("a valid endpoint");
-                client.kv().put("key", "value").await.expect("it serves");
-            });
+fn a_write_wakes_only_its_caller_and_its_watchers() {
+    use daymark_client::{
+        KeyRange,
+        watch::{Update, WatchOptions},
+    };
+    const THREADS: usize = 16;
+    const PUTS: u64 = 1000;
+    let server = Server::start(&Program::daymark(), &[&format!("--daymark-net-threads={THREADS}")]);
+    let wakes = || -> [u64; THREADS] {
+        std::array::from_fn(|thread| {
+            let status = thread_file(&server, &format!("net-{thread}"), "status");
+            let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+            count.expect("a count").trim().parse().expect("a number")
+        })
+    };
+    runtime().block_on(async {
+        // A new connection goes to the thread with the fewest, so every thread gets a watcher.
+        let mut watchers = Vec::new();
+        for number in 0..2 * THREADS {
+            let client = Client::new(Config::new([server.endpoint()])).expect("a valid endpoint");
+            let watcher = client.watch().start(KeyRange::prefix(format!("{number}/")), WatchOptions::default()).await;
+            watchers.push((watcher.expect("it starts"), client));
         }
-        thread::sleep(Duration::from_millis(20));
-        is_pinned = is_one_core(path());
-    }
-    if !all.contains(['-', ',']) || !is_pinned && !has_found_idle_cores(&shared) {
-        let why = "the machine has no second idle core, or its kernel has no scheduler statistics";
-        return daymark_tests::skip::unable("the_request_path_shares_a_core_under_a_light_load", why);
-    }
-    assert!(is_pinned, "{:?}", path());
-    assert_eq!([cores_of(&shared, "upkeep"), cores_of(&free, "apply")], [&all[..], &all[..]]);
-    eventually("an idle member has all cores", || path().iter().all(|cores| *cores == all));
+        let (before, begun, (watcher, _)) = (wakes(), Instant::now(), &mut watchers[1]);
+        let writer = Client::new(Config::new([server.endpoint()])).expect("a valid endpoint");
+        for _ in 0..PUTS {
+            writer.kv().put("1/key", "value").await.expect("it serves");
+            while !matches!(watcher.next().await.expect("it goes on"), Some(Update::Events(_))) {}
+        }
+        // The timers of a net thread wake it some fifteen times a second.
+        let by_timers = (begun.elapsed().as_secs_f64() * 20.0) as u64;
+        let woken: Vec<u64> = wakes().into_iter().zip(before).map(|(after, before)| after - before).collect();
+        // Thread 0 has the member's other timers, too.
+        assert!(woken.iter().filter(|wakes| **wakes > by_timers + PUTS / 10).count() <= 3, "{woken:?}");
+    });
 }
 
 #[test]

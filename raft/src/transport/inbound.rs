@@ -139,7 +139,7 @@ impl Inbound {
     }
 
     /// Works on a request in a new task. False if too many are in progress; the request then gets no answer.
-    fn spawn(&self, work: impl Future<Output = ()> + 'static) -> bool {
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> bool {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else { return false };
         runtime::spawn(async move {
             work.await;

@@ -65,7 +65,7 @@ impl Apply for KvState {
                     waiting = waiter;
                 }
             }
-            self.writer.commit_with_log(id, self.wal.durable_end())?;
+            self.writer.commit_with_log(id, self.wal.durable_end(), daymark_storage::mvcc::Waiting::Allowed)?;
             self.writer.publish();
             self.progress.set(id.index);
             if let Some(waiter) = waiting {

@@ -353,6 +353,13 @@ pub fn retain(batch: &mut Vec<u8>, start: usize, mut is_wanted: impl FnMut() -> 
     batch.truncate(to);
 }
 
+/// The number of commands in a batch, as far as it is well-formed. This is much cheaper than decoding them.
+pub fn count(batch: &[u8]) -> usize {
+    let next = |rest: &&[u8]| first_command_bytes(rest);
+    let rests = std::iter::successors(batch.get(1..), |rest| rest.get(next(rest)?..));
+    rests.count().saturating_sub(1)
+}
+
 /// The length of the first of these commands.
 fn first_command_bytes(commands: &[u8]) -> Option<usize> {
     let (head, mut rest) = commands.split_first_chunk::<2>()?;

@@ -18,5 +18,6 @@ pub mod metrics;
 mod replication_errors;
 pub mod request;
 pub mod rpc;
+pub mod threads;
 pub mod values;
 pub mod version;

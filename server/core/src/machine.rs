@@ -1,11 +1,9 @@
-//! Asks the operating system for the time of day, and for the memory and the CPU cores that this process may use. The
+//! Asks the operating system for the time of day, and for the memory that this process may use. The
 //! server derives its memory limits from the usable memory, see `limits.rs`.
 
 use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
-
-use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 /// The time on the machine's clock, in seconds since 1970.
 pub fn unix_secs() -> u64 {
@@ -17,18 +15,6 @@ pub fn memory_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
     let all = machine.totalram as u64 * u64::from(machine.mem_unit);
     least_limit(Path::new("/")).map_or(all, |limit| limit.min(all))
-}
-
-/// Lets the calling thread use all cores of the process. A thread calls this before it begins long work. A new thread
-/// inherits the CPU affinity of its parent thread, and the parent may be pinned to one core (see `member/affinity.rs`).
-pub fn use_all_cores() {
-    let of_process = sched_getaffinity(Some(rustix::process::getpid()));
-    if let (Ok(all), Ok(own)) = (of_process, sched_getaffinity(None))
-        && own != all
-    {
-        // If this is refused, the work is only slower.
-        let _ = sched_setaffinity(None, &all);
-    }
 }
 
 /// The lowest memory limit of the control group of this process and those above it. `root` contains `proc` and `sys`.

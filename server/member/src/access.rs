@@ -178,7 +178,7 @@ impl Access {
             first = next;
             // The keys are freed first, because many renewals may wait here at the same time.
             drop(keys);
-            tokio::task::yield_now().await;
+            daymark_core::threads::yield_turn().await;
         }
     }
 

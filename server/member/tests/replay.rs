@@ -1,7 +1,7 @@
 //! The same log gives the same state and the same replies, no matter how its entries are grouped into write batches,
 //! and also after a crash that has lost unflushed data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -54,6 +54,16 @@ impl Machine {
         let waiter = Box::new(ReplyTo { mailbox: self.mailbox.clone(), batch: index });
         let body = EntryBody::Commands { bytes: bytes.into(), waiter: Some(waiter) };
         Committed { id: LogId { term: 1, index }, body }
+    }
+
+    /// Applies `entries` as a member does: at once, as far as that goes.
+    fn submit(&mut self, entries: impl IntoIterator<Item = Committed>) -> bool {
+        let mut entries = VecDeque::from_iter(entries);
+        let is_done = self.applier.step_at_once(&mut entries).expect("applied");
+        if !is_done {
+            self.applier.step(entries).expect("applied");
+        }
+        is_done
     }
 
     fn answers(&self) -> Vec<CommandResult> {
@@ -206,7 +216,7 @@ fn text(answers: &[CommandResult]) -> Vec<String> {
 }
 
 /// Compares one entry and write batch for each command with many commands in an entry and many entries in a write
-/// batch. Only the first variant has watchers.
+/// batch. Only the first variant has watchers. Only the second applies entries at once, and its disk is slow at times.
 fn check_grouping(commands: &[Generated], cuts: Vec<(usize, bool)>) -> Result<(), TestCaseError> {
     let mut one_by_one = Machine::open(MemBackend::new());
     one_by_one.mailbox.set_wants_events(true);
@@ -221,7 +231,8 @@ fn check_grouping(commands: &[Generated], cuts: Vec<(usize, bool)>) -> Result<()
         (rest, index) = (behind, index + 1);
         entries.push(grouped.entry(index, group));
         if ends_step || rest.is_empty() {
-            grouped.applier.step(entries.drain(..)).expect("applied");
+            grouped.backend.set_slow(count == 2);
+            grouped.submit(entries.drain(..));
         }
     }
     prop_assert!(rest.is_empty() && entries.is_empty());
@@ -460,6 +471,54 @@ fn put(number: u64) -> Generated {
     Generated::Put(pb::PutRequest { key: "k".into(), value: number.to_string().into(), ..Default::default() })
 }
 
+/// Raft's thread does this between its heartbeats.
+#[test]
+fn only_what_needs_no_disk_is_applied_at_once() {
+    use pb::request_op::Request::{RequestPut, RequestRange};
+    let mut machine = Machine::open(MemBackend::new());
+    let put_of = |key: &'static str, bytes| pb::PutRequest {
+        key: key.into(),
+        value: vec![0; bytes].into(),
+        ..Default::default()
+    };
+    let update = |key: &'static str, otherwise| {
+        let compare = vec![pb::Compare { key: key.into(), ..Default::default() }];
+        let [success, failure] = [RequestPut(put_of(key, 1)), RequestRange(otherwise)]
+            .map(|request| vec![pb::RequestOp { request: Some(request) }]);
+        Generated::Txn(pb::TxnRequest { compare, success, failure })
+    };
+    let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+    let cases = [
+        (vec![put(1)], true),
+        (vec![update("k", read.clone())], true),
+        (vec![update("k", pb::RangeRequest { revision: 2, ..read.clone() })], false),
+        (vec![update("k", pb::RangeRequest { range_end: "l".into(), ..read.clone() })], false),
+        (vec![put(2), Generated::Delete(delete)], false),
+        ((0..1000).map(put).collect(), false),
+        (vec![Generated::Put(put_of("large", 100_000))], false),
+        (vec![Generated::Put(put_of("large", 1))], false),
+        (vec![Generated::Put(put_of("large", 1))], true),
+    ];
+    for (index, (commands, is_quick)) in (1..).zip(cases) {
+        assert_eq!(machine.submit([machine.entry(index, &commands)]), is_quick, "entry {index}");
+    }
+
+    // The record of "k" is in the writer's cache, and that of "new" is not.
+    machine.backend.set_slow(true);
+    let (applied, looked_up) = (machine.published.applied_index(), machine.backend.looked_up());
+    let mut entries = VecDeque::from([
+        machine.entry(applied + 1, &[update("k", read)]),
+        machine.entry(applied + 2, &[Generated::Put(put_of("new", 1))]),
+    ]);
+    machine.answers();
+    assert!(!machine.applier.step_at_once(&mut entries).expect("nothing fails"));
+    assert_eq!((entries.len(), machine.backend.looked_up()), (1, looked_up));
+    assert_eq!((machine.published.applied_index(), machine.answers().len()), (applied, 0), "the write has to wait");
+    machine.applier.step(entries).expect("applied");
+    assert_eq!((machine.published.applied_index(), machine.answers().len()), (applied + 2, 2));
+}
+
 /// A small event keeps its whole log entry in memory.
 #[test]
 fn events_count_with_the_log_entry_that_they_keep() {
@@ -504,7 +563,9 @@ fn many_counts_end_a_write_batch_early() {
 #[test]
 fn the_thread_applies_all_queued_entries_before_it_ends() {
     let machine = Machine::open(MemBackend::new());
-    let entries: Vec<_> = (1..=400).map(|index| machine.entry(index, &[put(index)])).collect();
+    // Every tenth is too large to be applied at once. The following ones must not overtake it.
+    let commands = |index| (0..if index % 10 == 0 { 200 } else { 1 }).map(put).collect::<Vec<_>>();
+    let entries: Vec<_> = (1..=400).map(|index| machine.entry(index, &commands(index))).collect();
     let Machine { mailbox, published, applier, .. } = machine;
     let (mut queue, thread) = daymark_state::apply::start(applier, Box::new(|why| panic!("{why}"))).expect("a thread");
     entries.into_iter().for_each(|entry| queue.submit(vec![entry]).expect("taken"));

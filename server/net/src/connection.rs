@@ -22,6 +22,7 @@ use super::listen::socket::Socket;
 use super::listen::{FIRST_REQUEST_TIMEOUT, handshake};
 use super::thread::NetThread;
 use super::{grpc, http, http2};
+use crate::grpc::headers::LastHead;
 
 /// Serves one connection until it closes or the member stops. Some ports serve only gRPC, and some only other HTTP. The
 /// connection is closed at once if its port does not serve the protocol that the client speaks.
@@ -40,7 +41,7 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accept
     } else if is_http2 && (role.serves_grpc() || caller.is_secure) {
         let pings = caller.has_ping_policy().then(|| PingPolicy::new(thread.options.transport.keepalive_min_time));
         let context = thread.http2.clone();
-        http2::serve(ClientStreams { thread, caller }, context, socket, received, pings).await;
+        http2::serve(ClientStreams::new(thread, caller), context, socket, received, pings).await;
     }
 }
 
@@ -89,21 +90,28 @@ async fn first_bytes(socket: &mut Socket) -> Option<Bytes> {
 /// serves the decoded requests.
 pub(crate) struct ClientStreams<D> {
     /// The net thread that serves the connection.
-    pub thread: Rc<NetThread<D>>,
+    thread: Rc<NetThread<D>>,
     /// The client at the other end of the connection.
-    pub caller: Rc<Caller>,
+    caller: Rc<Caller>,
+    last_head: LastHead,
+}
+
+impl<D> ClientStreams<D> {
+    pub fn new(thread: Rc<NetThread<D>>, caller: Rc<Caller>) -> Self {
+        Self { thread, caller, last_head: LastHead::default() }
+    }
 }
 
 impl<D: Handler> Service for ClientStreams<D> {
     fn begin(
         &self,
-        head: &Head,
+        head: &Rc<Head>,
         body: Body<'_>,
         received_at: Instant,
     ) -> Option<impl Future<Output = Answer> + 'static> {
         let content_type = head.fields().find(|(name, _)| *name == b"content-type");
         if self.caller.is_for_grpc(content_type.map_or(&b""[..], |(_, value)| value)) {
-            return grpc::begin(&self.thread, &self.caller, head, body, received_at);
+            return grpc::begin(&self.thread, self.last_head.read(head, &self.caller), body, received_at);
         }
         http::http2::begin(&self.thread, &self.caller, head, body);
         None

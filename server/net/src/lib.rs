@@ -3,9 +3,9 @@
 //! [`Reply`](daymark_core::request::Reply) that comes back. The network layer reaches Raft, storage and services such as KV
 //! and Watch only through the handler.
 //!
-//! The network layer runs on the "net threads", one for each core. The member starts them with [`NetThreads::start`].
-//! Each thread has its own single-threaded Tokio runtime, and a connection stays on one thread until it closes. So
-//! nothing here may block. Thread 0 also accepts the connections.
+//! The network layer runs on the "net threads". The member starts them with [`NetThreads::start`].
+//! Each thread runs a single-threaded Tokio runtime, and a connection stays on one thread until it closes. So nothing
+//! here may block. Thread 0 also accepts the connections, and usually shares the runtime of Raft.
 //!
 //! Read the modules in the order in which a `Put` request passes through them: `listen` (accepts and encrypts),
 //! `connection` (detects the protocol), `http2`, `grpc`, [`handler`].
@@ -23,6 +23,7 @@ pub mod listen;
 pub mod options;
 mod partial_requests;
 pub mod peer_tls;
+mod preemption;
 mod thread;
 
 use std::rc::Rc;
@@ -31,11 +32,11 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use daymark_core::limits;
 use daymark_core::metrics::Metrics;
+use daymark_core::{limits, threads};
 use tokio::runtime::LocalOptions;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, LocalSet};
 
 pub use self::http::console::{ConsoleOptions, ConsoleSource};
 pub use grpc::call_bytes;
@@ -93,7 +94,7 @@ impl NetThreads {
         let (jobs, inboxes): (Vec<_>, Vec<_>) = channels.into_iter().unzip();
         // This queue needs no limit of its own: the distributor evicts from it when too many connections are open.
         let pending = EvictionQueue::new(usize::MAX);
-        let distributor = Distributor::new(jobs.clone(), metrics.clone(), pending.clone());
+        let distributor = Distributor::new(jobs.clone(), metrics.clone(), pending.clone(), options.host.is_some());
         let mut threads = Vec::new();
         for (number, inbox) in inboxes.into_iter().enumerate() {
             let (options, metrics, build) = (options.clone(), metrics.clone(), build.clone());
@@ -101,7 +102,6 @@ impl NetThreads {
             let (opened, is_open) = std::sync::mpsc::channel();
             let body = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread()
-                    .on_thread_start(daymark_core::machine::use_all_cores)
                     .enable_all()
                     .max_blocking_threads(limits::POOL_THREADS)
                     .build_local(LocalOptions::default());
@@ -110,10 +110,16 @@ impl NetThreads {
                     Err(error) => return drop(opened.send(error)),
                 };
                 drop(opened);
-                runtime.block_on(async move {
+                threads::set_pool(runtime.handle().clone());
+                let host = options.host.clone().filter(|_| number == 0);
+                let work = async move {
                     let thread = NetThread::new(build(number), options, metrics, number, stopping, pending);
                     run(Rc::new(thread), inbox, distributor).await;
-                });
+                };
+                match host {
+                    Some(host) => host.share(async { LocalSet::new().run_until(work).await }),
+                    None => runtime.block_on(work),
+                }
                 // Blocking tasks that are still running after the timeout are abandoned.
                 runtime.shutdown_timeout(POOL_STOP_TIMEOUT);
             };

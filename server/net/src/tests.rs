@@ -81,6 +81,8 @@ impl Server {
         NetOptions {
             answers: Arc::default(),
             threads: 2,
+            host: None,
+            adapts_policy: false,
             transport,
             txn_ops_max: 128,
             warning_unary_request: Duration::from_secs(3600),

@@ -20,6 +20,7 @@ use super::listen::rejections::RejectionLog;
 use super::listen::tls::Tls;
 use super::partial_requests::PartialRequests;
 use crate::options::TransportOptions;
+use crate::preemption::Preemption;
 
 /// The options of all net threads.
 #[derive(Clone, Debug)]
@@ -28,6 +29,10 @@ pub struct NetOptions {
     pub answers: Arc<Budget>,
     /// The number of net threads.
     pub threads: usize,
+    /// The runtime of Raft, if the first thread shares it.
+    pub host: Option<Arc<daymark_core::threads::Host>>,
+    /// Whether a busy thread may change its scheduling policy.
+    pub adapts_policy: bool,
     /// The options of client connections, such as the maximum message size and keepalive times.
     pub transport: TransportOptions,
     /// The maximum number of operations in a transaction (`--max-txn-ops`).
@@ -77,6 +82,8 @@ pub(crate) struct NetThread<D> {
     pub rejections: RejectionLog,
     /// The state that the HTTP/2 connections of this thread share.
     pub http2: Rc<http2::ThreadContext>,
+    /// `None` if the thread must keep its scheduling policy.
+    pub preemption: Option<Preemption>,
 }
 
 impl<D> NetThread<D> {
@@ -92,6 +99,7 @@ impl<D> NetThread<D> {
         let http2 = http2::ThreadContext::new(options.transport, options.answers.clone(), stopping.clone());
         Self {
             handler,
+            preemption: options.adapts_policy.then(|| Preemption::new(std::time::Instant::now())),
             options,
             counters: metrics.net(number).clone(),
             metrics,

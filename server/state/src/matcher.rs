@@ -99,7 +99,7 @@ impl<Id: Copy + Eq> Matcher<Id> {
 }
 
 /// A prefix that all keys of a range have. `None` for a range of one key.
-fn common_prefix(range: &KeyRange) -> Option<&[u8]> {
+pub(crate) fn common_prefix(range: &KeyRange) -> Option<&[u8]> {
     let start = &range.start[..];
     match &range.end {
         RangeEnd::Point => None,

@@ -35,6 +35,7 @@ pub struct MemBackend {
     rows_visited: AtomicU64,
     before_next_iteration: Mutex<Option<IterationHook>>,
     cannot_reclaim: AtomicBool,
+    is_slow: AtomicBool,
 }
 
 #[derive(Default)]
@@ -77,6 +78,11 @@ impl MemBackend {
         self.cannot_reclaim.store(true, Ordering::Relaxed);
     }
 
+    /// Sets whether reads and writes pretend that they would have to wait for a disk.
+    pub fn set_slow(&self, is_slow: bool) {
+        self.is_slow.store(is_slow, Ordering::Relaxed);
+    }
+
     /// Number of keys that have been looked up, one by one or in batches.
     pub fn looked_up(&self) -> u64 {
         self.looked_up.load(Ordering::Relaxed)
@@ -103,6 +109,14 @@ impl Backend for MemBackend {
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
         self.looked_up.fetch_add(1, Ordering::Relaxed);
         Ok(Self::lookup(&self.state.read().live[family as usize], key, out))
+    }
+
+    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
+        if self.is_slow.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let mut value = Vec::new();
+        Ok(Some(self.get(family, key, &mut value)?.then_some(value)))
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
@@ -148,6 +162,10 @@ impl Backend for MemBackend {
             };
         });
         Ok(())
+    }
+
+    fn write_at_once(&self, batch: &mut WriteBatch) -> Result<bool> {
+        if self.is_slow.load(Ordering::Relaxed) { Ok(false) } else { self.write(batch).map(|()| true) }
     }
 
     /// Also drops those tombstones and rows of `Family::Next` that [`Backend::set_history_floor`] allows it to drop,

@@ -12,6 +12,8 @@ pub mod rocks;
 
 mod dead_values;
 pub mod mem;
+#[cfg(feature = "rocksdb")]
+mod memtable;
 mod write_batch;
 
 use std::ops::ControlFlow;
@@ -157,6 +159,11 @@ pub trait Backend: Send + Sync + 'static {
     fn path(&self) -> &Path;
     /// Replaces `out` by the value of `key`. Returns false and empties `out` if there is none.
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
+    /// Looks up `key` without waiting for a disk. Returns `None` if that is not possible.
+    fn get_at_once(&self, _family: Family, _key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
+        Ok(None)
+    }
+
     /// Looks up `keys`, which must be sorted. Calls `visit` for each key, with the key's index in `keys` and with its
     /// value or `None`. This is cheaper than a call of [`Backend::get`] for each key.
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()>;
@@ -174,6 +181,12 @@ pub trait Backend: Send + Sync + 'static {
     /// that a large batch need not be in memory twice. The batch is empty even if the write fails. The changes are
     /// visible on return and durable after a flush. While the disk is full, the call may wait.
     fn write(&self, batch: &mut WriteBatch) -> Result<()>;
+    /// As [`Backend::write`], but returns false instead of waiting for a flush, a merge or disk space. Nothing was
+    /// written then, and `batch` keeps its changes.
+    fn write_at_once(&self, _batch: &mut WriteBatch) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Makes everything written so far durable. Fails with [`StorageError::Full`](crate::StorageError::Full) if the
     /// disk lacks the space; the call may be repeated later.
     fn flush(&self) -> Result<()>;

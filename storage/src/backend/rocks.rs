@@ -50,6 +50,11 @@ const REPEATABLE_BYTES_MAX: usize = 64 << 20;
 /// Memory budget to read a few rows of a copy.
 const READ_ONLY_BUDGET_BYTES: usize = 8 << 20;
 
+thread_local! {
+    /// By default RocksDB counts each comparison of keys and much else for each thread. Nobody reads these counters.
+    static COUNTERS_OFF: () = rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
+}
+
 /// A RocksDB database with one column family for each [`Family`].
 pub struct RocksBackend {
     // Fixed after construction.
@@ -59,7 +64,9 @@ pub struct RocksBackend {
     memtables: WriteBufferManager,
     read: ReadOptions,
     read_durable: ReadOptions,
+    read_at_once: ReadOptions,
     write: WriteOptions,
+    write_at_once: WriteOptions,
     // Shared with the compaction filters.
     droppable: Arc<Droppable>,
     options: RocksOptions,
@@ -128,6 +135,11 @@ impl RocksBackend {
         read_durable.set_read_tier(ReadTier::Persisted);
         let mut write = WriteOptions::default();
         write.disable_wal(true);
+        let mut write_at_once = WriteOptions::default();
+        write_at_once.disable_wal(true);
+        write_at_once.set_no_slowdown(true);
+        let mut read_at_once = ReadOptions::default();
+        read_at_once.set_read_tier(ReadTier::BlockCache);
         let read = ReadOptions::default();
         let retired = Retired { is_set: AtomicBool::new(false), dir: dir.clone() };
         Ok(Arc::new(Self {
@@ -137,7 +149,9 @@ impl RocksBackend {
             memtables,
             read,
             read_durable,
+            read_at_once,
             write,
+            write_at_once,
             droppable,
             waits_for_space: options.waits_for_space.into(),
             waiting_writes: AtomicUsize::new(0),
@@ -179,6 +193,8 @@ impl RocksBackend {
     }
 
     fn family(&self, family: Family) -> &ColumnFamily {
+        // Every read and write passes here first.
+        COUNTERS_OFF.with(|()| ());
         self.db.cf_handle(family.name()).expect("every family is made at open and never dropped")
     }
 
@@ -240,6 +256,10 @@ impl RocksBackend {
 
     /// Writes the changes of `batch`. With `drains`, the batch is freed while it is copied.
     fn write_copy(&self, batch: &mut WriteBatch, drains: bool) -> Result<()> {
+        self.db.write_opt(self.copy_of(batch, drains), &self.write).map_err(|error| explain(&self.dir, error))
+    }
+
+    fn copy_of(&self, batch: &mut WriteBatch, drains: bool) -> rocksdb::WriteBatch {
         // The 12 bytes of each change are a tag, the family's number and two lengths.
         let mut native = rocksdb::WriteBatch::with_capacity_bytes(batch.byte_len() + 12 * batch.len() + 16);
         let mut families = [None; Family::ALL.len()];
@@ -255,7 +275,7 @@ impl RocksBackend {
         } else {
             batch.changes().for_each(add)
         }
-        self.db.write_opt(native, &self.write).map_err(|error| explain(&self.dir, error))
+        native
     }
 
     /// Repeats `write` while it fails for lack of space. After a flush has found the disk full, RocksDB refuses each
@@ -321,6 +341,15 @@ impl Backend for RocksBackend {
         self.lookup(family, key, out, &self.read)
     }
 
+    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
+        // RocksDB's MultiGet would not do: it reports a key in a block that is not cached as found, with no value.
+        match self.db.get_pinned_cf_opt(self.family(family), key, &self.read_at_once) {
+            Ok(value) => Ok(Some(value.map(|value| value.to_vec()))),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(None),
+            Err(error) => Err(explain(&self.dir, error)),
+        }
+    }
+
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
         let found = self.db.batched_multi_get_cf_opt(self.family(family), keys.iter().copied(), true, &self.read);
         for (place, value) in found.into_iter().enumerate() {
@@ -348,16 +377,24 @@ impl Backend for RocksBackend {
     }
 
     fn write(&self, batch: &mut WriteBatch) -> Result<()> {
-        // RocksDB's memtable searches for each key from the place of the previous one, which is
-        // faster if the keys are sorted.
-        batch.sort(Family::Next);
-        batch.sort(Family::Current);
         let written = match batch.byte_len() <= REPEATABLE_BYTES_MAX {
             true => self.until_written(|| self.write_copy(batch, false)),
             false => self.until_written(|| self.check_running()).and_then(|()| self.write_copy(batch, true)),
         };
         batch.clear();
         written
+    }
+
+    fn write_at_once(&self, batch: &mut WriteBatch) -> Result<bool> {
+        let Err(error) = self.db.write_opt(self.copy_of(batch, false), &self.write_at_once) else {
+            batch.clear();
+            return Ok(true);
+        };
+        // RocksDB refuses these writes before it begins them.
+        match (error.kind(), explain(&self.dir, error)) {
+            (ErrorKind::Incomplete, _) | (_, StorageError::Full { .. }) => Ok(false),
+            (_, error) => Err(error),
+        }
     }
 
     fn flush(&self) -> Result<()> {

@@ -117,23 +117,6 @@ impl WriteBatch {
         self.clear();
     }
 
-    /// Moves the changes of `family` after all others and sorts them by key; changes of one key keep their order.
-    /// Sorting only makes `Backend::write` faster. The call does nothing if the batch has several blocks, because
-    /// [`WriteBatch::drain`] frees block after block and so needs the changes in their original order.
-    pub fn sort(&mut self, family: Family) {
-        if self.blocks.len() != 1 {
-            return;
-        }
-        let block = &self.blocks[0];
-        let key = |change: &Change| change.read(block).0;
-        // The first bytes usually decide, without a look at the block.
-        let own = self.changes.iter().filter(|change| change.family == family);
-        let mut sorted: Vec<_> = own.map(|change| (first_bytes(key(change)), *change)).collect();
-        sorted.sort_by(|(a_first, a), (b_first, b)| a_first.cmp(b_first).then_with(|| key(a).cmp(key(b))));
-        self.changes.retain(|change| change.family != family);
-        self.changes.extend(sorted.into_iter().map(|(_, change)| change));
-    }
-
     /// Number of changes.
     pub fn len(&self) -> usize {
         self.changes.len()
@@ -197,14 +180,6 @@ impl WriteBatch {
     }
 }
 
-/// The first eight bytes as a number that sorts like the keys.
-fn first_bytes(key: &[u8]) -> u64 {
-    let mut first = [0; 8];
-    let len = key.len().min(8);
-    first[..len].copy_from_slice(&key[..len]);
-    u64::from_be_bytes(first)
-}
-
 impl Change {
     fn read<'a>(&self, block: &'a [u8]) -> (&'a [u8], Option<&'a [u8]>) {
         let (key, rest) = block[self.start as usize..].split_at(self.key_len as usize);
@@ -258,42 +233,6 @@ mod tests {
             assert!(drained == expected && batch.is_empty() && batch.byte_len() == 0);
             assert!(batch.blocks.iter().map(Vec::capacity).sum::<usize>() <= 2 * BLOCK_BYTES);
         }
-    }
-
-    #[test]
-    fn changes_of_one_family_are_sorted() {
-        let mut batch = WriteBatch::default();
-        let keys: [&[u8]; 8] = [b"b", b"a", b"b", b"", b"a\0", b"12345678b", b"12345678a", b"\xff"];
-        for (number, key) in keys.iter().enumerate() {
-            batch.put(Family::Current, key, &[number as u8]);
-            batch.put(Family::Undo, &[9 - number as u8], b"log");
-        }
-        batch.delete(Family::Current, b"a");
-        batch.sort(Family::Current);
-        let got: Vec<Owned> = batch.changes().map(owned).collect();
-        assert!(got[..8].iter().enumerate().all(|(n, change)| change.0 == Family::Undo && change.1 == [9 - n as u8]));
-        let cur: Vec<_> = got[8..].iter().map(|(_, key, value)| (&key[..], value.as_ref().map(|v| v[0]))).collect();
-        let expected: [(&[u8], Option<u8>); 9] = [
-            (b"", Some(3)),
-            (b"12345678a", Some(6)),
-            (b"12345678b", Some(5)),
-            (b"a", Some(1)),
-            (b"a", None),
-            (b"a\0", Some(4)),
-            (b"b", Some(0)),
-            (b"b", Some(2)),
-            (b"\xff", Some(7)),
-        ];
-        assert_eq!(cur, expected, "and of one key the later one stays later");
-    }
-
-    #[test]
-    fn a_batch_of_several_blocks_stays_as_it_is() {
-        let mut batch = WriteBatch::default();
-        fill(&mut batch, 1, 100);
-        let before: Vec<Owned> = batch.changes().map(owned).collect();
-        batch.sort(Family::Current);
-        assert!(batch.changes().map(owned).eq(before));
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub use read::{KvRef, ReadTxn};
 pub use revision::Revision;
 pub use rewind::IsWanted;
 pub use usage::{ENTRY_BYTES, Usage};
-pub use write::{TxnChanges, TxnOptions, UnreadValue, WriteTxn, Writer};
+pub use write::{TxnChanges, TxnOptions, UnreadValue, Waiting, WriteTxn, Writer};
 
 use deleted_runs::DeletedRuns;
 use garbage::Garbage;

@@ -6,10 +6,12 @@
 //! A change of a key adds the key's new record to the batch. It also adds an undo record, which holds the key's
 //! previous state. The batch also holds rows of the server's tables, such as leases and users, which have no history.
 
-use std::collections::BTreeMap;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use hashbrown::HashMap;
 
 use super::key_counts::changes::KeyChanges;
 use super::large;
@@ -29,7 +31,12 @@ pub(super) struct Overlay {
     /// The changes of keys, in the order of their revisions.
     changes: Vec<Change>,
     /// For each changed key the index of its last change.
-    newest: BTreeMap<Bytes, usize>,
+    newest: HashMap<Bytes, usize>,
+    /// The keys of `newest` in order. Most batches never read a range, so this is built by the first one that does.
+    order: OnceCell<BTreeSet<Bytes>>,
+    /// Records of the backend that were read ahead, for keys that the batch has not changed since. `None` for a key
+    /// that has no record.
+    pub ahead: HashMap<Bytes, Option<Bytes>>,
     /// Changed rows of tables; none for a deleted row.
     tables: BTreeMap<(Family, Vec<u8>), Option<ValueRef>>,
     /// The keys that the batch creates or deletes. The keyspace needs them to update its counts of keys.
@@ -70,7 +77,10 @@ impl Overlay {
             let before = undo.previous.modified().and_then(|before| self.place_of(before).ok());
             match before {
                 Some(before) => *self.newest.get_mut(undo.key).expect("it was changed") = before,
-                None => drop(self.newest.remove(undo.key)),
+                None => {
+                    self.newest.remove(undo.key);
+                    self.order.get_mut().map(|order| order.remove(undo.key));
+                }
             }
         }
         self.key_changes.truncate(mark.key_changes);
@@ -107,6 +117,9 @@ impl Overlay {
             change => self.key_changes.note(revision.main, key, change),
         }
         self.newest.insert(key.clone(), self.changes.len());
+        self.order.get_mut().map(|order| order.insert(key.clone()));
+        // The batch has a newer record now, and this one may be large.
+        self.ahead.remove(key);
         let had_record = !matches!(previous, Record::None);
         self.changes.push(Change { revision, record, undo: undo_at, separate, had_record });
         self.batch.value(record)
@@ -144,8 +157,8 @@ impl Overlay {
             RangeEnd::Before(end) => Bound::Excluded(start.max(end)),
             RangeEnd::Open => Bound::Unbounded,
         };
-        let inside = self.newest.range::<[u8], _>((Bound::Included(start), end));
-        inside.map(|(key, place)| (key, self.record(*place)))
+        let order = self.order.get_or_init(|| self.newest.keys().cloned().collect());
+        order.range::<[u8], _>((Bound::Included(start), end)).map(|key| (key, self.record(self.newest[key])))
     }
 
     /// Sets a row of a table, or deletes it if `value` is `None`.
@@ -177,11 +190,17 @@ impl Overlay {
     /// often. Then clears the overlay, except for `batch` and `key_changes`, which the writer still needs for the
     /// commit.
     pub fn finish(&mut self, mut visit: impl FnMut(&[u8], &[u8])) {
-        for (key, place) in std::mem::take(&mut self.newest) {
-            if self.changes[place].had_record {
-                visit(&key, self.record(place));
+        self.order.take();
+        for (key, place) in self.newest.drain() {
+            let change = &self.changes[place];
+            if change.had_record {
+                visit(&key, self.batch.value(change.record));
             }
         }
+        // Emptying a table takes as long as it is large, and the next batch may have one change.
+        self.newest.shrink_to(CHANGES_KEPT_MAX.min(2 * self.changes.len() + 8));
+        self.ahead.clear();
+        self.ahead.shrink_to(self.newest.capacity());
         self.changes.clear();
         self.changes.shrink_to(CHANGES_KEPT_MAX);
         self.tables.clear();

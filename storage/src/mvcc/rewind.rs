@@ -180,6 +180,11 @@ impl<'a> Source<'a> {
             out.extend_from_slice(record);
             return Ok(true);
         }
+        if let Some(record) = self.overlay.and_then(|overlay| overlay.ahead.get(key)) {
+            out.clear();
+            out.extend_from_slice(record.as_deref().unwrap_or_default());
+            return Ok(record.is_some());
+        }
         self.look_up(Family::Current, key, out)
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use hashbrown::{DefaultHashBuilder, HashMap};
+use hashbrown::DefaultHashBuilder;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
@@ -54,8 +54,6 @@ pub struct Writer {
     /// stream of them does not evict keys that change often. A cached record is the newest one in
     /// the backend, or a tombstone that the backend may have dropped.
     cache: Cache<Bytes, Bytes, ByBytes, DefaultHashBuilder>,
-    /// Records that [`Writer::read_ahead`] has read; none for a key that does not exist.
-    ahead: HashMap<Bytes, Option<Bytes>>,
     overlay: Overlay,
     /// Key changes that counts have looked through since the batch began.
     counted_changes: usize,
@@ -88,6 +86,13 @@ impl Weighter<Bytes, Bytes> for ByBytes {
     fn weight(&self, key: &Bytes, record: &Bytes) -> u64 {
         (key.len() + record.len() + CACHE_OVERHEAD_BYTES) as u64
     }
+}
+
+/// Whether the calling thread may wait for a disk.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Waiting {
+    Allowed,
+    Forbidden,
 }
 
 /// Options of a transaction.
@@ -161,7 +166,6 @@ impl Writer {
             keyspace,
             shared,
             cache: Cache::with(cache_bytes_max as u64, ByBytes, Default::default(), Default::default()),
-            ahead: HashMap::new(),
             overlay: Overlay::default(),
             counted_changes: 0,
             latest: position,
@@ -214,15 +218,45 @@ impl Writer {
     /// Prefetches the records of `keys`, which the caller is about to change. One read of many keys costs less than
     /// many single reads. The records are kept until the next call or the next commit.
     pub fn read_ahead(&mut self, keys: impl Iterator<Item = Bytes>) -> Result<()> {
-        self.ahead.clear();
+        self.overlay.ahead.clear();
         let is_known = |key: &Bytes| self.overlay.newest(key).is_some() || self.cache.peek(key).is_some();
         let mut wanted: Vec<Bytes> = keys.filter(|key| !is_known(key)).collect();
+        if wanted.is_empty() {
+            return Ok(());
+        }
         wanted.sort_unstable();
         wanted.dedup();
         let sorted: Vec<&[u8]> = wanted.iter().map(|key| &key[..]).collect();
+        self.overlay.ahead.reserve(wanted.len());
         self.shared.backend.get_many(Family::Current, &sorted, &mut |place, record| {
-            self.ahead.insert(wanted[place].clone(), record.map(Bytes::copy_from_slice));
+            self.overlay.ahead.insert(wanted[place].clone(), record.map(Bytes::copy_from_slice));
         })
+    }
+
+    /// As [`Writer::read_ahead`], but never waits for a disk. Returns whether the newest states of all `keys` are in
+    /// memory and are not large. If so, transactions on these keys alone read nothing from the backend.
+    pub fn read_ahead_at_once<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) -> Result<bool> {
+        self.overlay.ahead.clear();
+        for key in keys {
+            if self.overlay.newest(key).is_none() && !self.overlay.ahead.contains_key(key) {
+                let record = match self.cache.get(key) {
+                    Some(record) => Some(record.clone()),
+                    None => match self.shared.backend.get_at_once(Family::Current, key)? {
+                        Some(record) => record.map(Bytes::from),
+                        None => return Ok(false),
+                    },
+                };
+                self.overlay.ahead.insert(key.clone(), record);
+            }
+            let stored = self.overlay.newest(key).or_else(|| self.overlay.ahead[key].as_deref());
+            if let Some(stored) = stored
+                && let Record::Live(_, value) = self.shared.decode_record(key, stored)?
+                && value.byte_len() >= layout::LARGE_VALUE_BYTES_MIN
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Begins a transaction. If the transaction changes a key, it creates the next revision.
@@ -326,18 +360,25 @@ impl Writer {
     /// `log_end` is one past the last durable index of that log. If `applied` is not durable there yet, `log_end` is
     /// stored with the batch. After a restart, that value shows whether a short log was merely behind or has lost
     /// durable entries.
-    pub fn commit_with_log(&mut self, applied: LogId, log_end: u64) -> Result<()> {
+    ///
+    /// Returns false if `waiting` forbids it to wait, and the backend cannot take the batch at once. Nothing was written
+    /// then, and the next call on this writer must be another commit.
+    pub fn commit_with_log(&mut self, applied: LogId, log_end: u64, waiting: Waiting) -> Result<bool> {
         if log_end <= applied.index {
             let row = layout::encode_log_end(applied.index, log_end);
             self.overlay.batch.put(Family::Meta, layout::LOG_END_KEY, &row);
         }
-        self.commit(applied)
+        self.write_batch(applied, waiting)
     }
 
     /// Writes the batch to the backend, together with `applied`. That is the id of the last Raft entry whose changes
     /// are in the batch. The batch becomes durable only when the backend is flushed. After a crash, the server replays
     /// the entries that follow [`Keyspace::durable_applied`]. After an error nothing can be written any more.
     pub fn commit(&mut self, applied: LogId) -> Result<()> {
+        self.write_batch(applied, Waiting::Allowed).map(drop)
+    }
+
+    fn write_batch(&mut self, applied: LogId, waiting: Waiting) -> Result<bool> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
@@ -366,11 +407,13 @@ impl Writer {
         });
         separated.iter().for_each(|key| drop(self.cache.remove(key)));
         self.counted_changes = 0;
-        self.ahead.clear();
-        let bytes = self.overlay.batch.byte_len() as u64;
-        if let Err(error) = self.shared.backend.write(&mut self.overlay.batch) {
-            self.failed = Some(error.clone());
-            return Err(error);
+        let (backend, bytes) = (&self.shared.backend, self.overlay.batch.byte_len() as u64);
+        let written = match waiting {
+            Waiting::Allowed => backend.write(&mut self.overlay.batch).map(|()| true),
+            Waiting::Forbidden => backend.write_at_once(&mut self.overlay.batch),
+        };
+        if !written.inspect_err(|error| self.failed = Some(error.clone()))? {
+            return Ok(false);
         }
         self.unpublished_bytes += bytes;
         // Pushed before the revision is published, so that a reader of that revision finds it.
@@ -380,7 +423,7 @@ impl Writer {
         if !separated.is_empty() {
             self.shared.garbage.note_new();
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Adds the rows for [`Writer::separate_values`] to the batch, and returns the keys that have new records. The overlay
@@ -430,7 +473,7 @@ impl Writer {
         if let Some(record) = self.overlay.newest(key) {
             return Ok(Some(Bytes::copy_from_slice(record)));
         }
-        if let Some(record) = self.ahead.get(key) {
+        if let Some(record) = self.overlay.ahead.get(key) {
             return Ok(record.clone());
         }
         if let Some(record) = self.cache.get(key) {
@@ -662,12 +705,10 @@ impl WriteTxn<'_> {
 
     /// Gives `key` the record `newest`, whose value is `value`. `previous` is its record, decoded from `stored`.
     fn change(&mut self, key: &Bytes, newest: Record<'_>, value: &[u8], previous: Record<'_>, stored: Option<&[u8]>) {
-        let Writer { overlay, ahead, scratch, .. } = &mut *self.writer;
+        let Writer { overlay, scratch, .. } = &mut *self.writer;
         let op = if let Record::Live(meta, _) = newest { Op::Put(meta) } else { Op::Delete };
         let record = overlay.change(key, &newest, value, op, &previous);
         self.meter.change(key, &newest, &previous);
-        // The overlay has a newer record now, and this one may be large.
-        ahead.remove(key);
         if let Record::Live(..) = newest {
             self.hash = self.hash.wrapping_add(hash::of_record(key, record, scratch));
         }

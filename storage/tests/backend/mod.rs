@@ -20,6 +20,27 @@ fn the_backend_on_rocksdb_passes_the_suite() {
     suite(RocksBackend::open(RocksOptions::new(dir.path())).unwrap());
 }
 
+/// A wrong answer here would make members differ.
+#[cfg(feature = "rocksdb")]
+#[test]
+fn a_read_at_once_is_right_or_gives_no_answer() {
+    use daymark_storage::backend::{RocksBackend, RocksOptions};
+    let dir = tempfile::tempdir().unwrap();
+    let open = || RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
+    let at_once = |backend: &dyn Backend, key: &[u8]| backend.get_at_once(Family::Lease, key).unwrap();
+    let (backend, mut batch, found) = (open(), WriteBatch::default(), Some(Some(b"value".to_vec())));
+    batch.put(Family::Lease, b"key", b"value");
+    assert!(backend.write_at_once(&mut batch).unwrap() && batch.is_empty());
+    assert_eq!([at_once(&*backend, b"key"), at_once(&*backend, b"none")], [found.clone(), Some(None)]);
+    backend.flush().unwrap();
+    assert_eq!(at_once(&*backend, b"key"), None, "its block is not cached");
+    drop(backend);
+    let backend = open();
+    assert_eq!(at_once(&*backend, b"key"), None, "its file was not read yet");
+    get(&*backend, Family::Lease, b"key");
+    assert_eq!(at_once(&*backend, b"key"), found);
+}
+
 fn suite(backend: Arc<dyn Backend>) {
     batches_are_ordered_and_span_families(&*backend);
     cursors_respect_spans_and_direction(&*backend);

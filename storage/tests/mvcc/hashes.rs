@@ -141,7 +141,7 @@ fn rows_of_a_single_member_are_not_hashed() {
     let hash = |log_end: u64, is_flushed: bool| {
         let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
         put(&mut writer, "a", "1");
-        writer.commit_with_log(LogId { term: 1, index: 3 }, log_end).unwrap();
+        writer.commit_with_log(LogId { term: 1, index: 3 }, log_end, daymark_storage::mvcc::Waiting::Allowed).unwrap();
         writer.publish();
         if is_flushed {
             keyspace.flush().unwrap();
@@ -156,7 +156,7 @@ fn rows_of_a_single_member_are_not_hashed() {
 fn a_state_ahead_of_its_log_records_the_end_of_the_log() {
     let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
     for (index, log_end, said) in [(3, 4, None), (4, 4, Some(4)), (5, 4, Some(4)), (6, 9, None), (9, 9, Some(9))] {
-        writer.commit_with_log(LogId { term: 1, index }, log_end).unwrap();
+        writer.commit_with_log(LogId { term: 1, index }, log_end, daymark_storage::mvcc::Waiting::Allowed).unwrap();
         writer.publish();
         assert_eq!(keyspace.log_end().unwrap(), said, "at entry {index}");
     }

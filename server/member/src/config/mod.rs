@@ -147,9 +147,9 @@ pub struct Config {
 
     /// How much memory the member should use, mostly for caches. 0: derive the amount from the machine's memory.
     pub memory_budget_bytes: u64,
-    /// The number of threads that serve client connections. 0: one for each core.
+    /// The number of threads that serve client connections. 0: one less than there are cores, at most four.
     pub net_threads: usize,
-    /// Whether the member pins all threads that handle a request to the same CPU core while the load is light.
+    /// Whether the first net thread also runs Raft, and whether busy net threads change their scheduling policy.
     pub shares_core: bool,
 }
 

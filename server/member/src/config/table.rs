@@ -268,8 +268,8 @@ const OURS: &[Flag] = &[
     used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "memory of the member, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
-    used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: one per core"),
-    used   ("daymark-share-core", Bool, "true", "under a light load, pin the threads that a request passes to one core"),
+    used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
+    used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.

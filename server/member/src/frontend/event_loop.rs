@@ -37,7 +37,7 @@ impl Frontend {
             loop {
                 if mailbox.wait().now_or_never().is_some() {
                     // The mailbox was woken again since the last round. Let other tasks run first.
-                    tokio::task::yield_now().await;
+                    daymark_core::threads::yield_turn().await;
                 } else {
                     mailbox.wait().await;
                 }
@@ -72,6 +72,8 @@ impl Frontend {
         let (mut checks, activity) = (LeaderlessChecks::default(), &self.shared.published.activity);
         loop {
             activity.pause(limits::STREAM_CHECK_INTERVAL).await;
+            // Events that no watcher wants do not wake this thread, and must not count as pending.
+            self.serve_watchers();
             gauges.store(&self.engine.borrow().stats());
             let has_leader = self.reader.has_leader();
             if !has_leader {

@@ -247,16 +247,26 @@ impl Frontend {
     /// Answers a unary call. A write is refused with [`Error::NoSpace`] if its estimated size does not fit into the
     /// quota. If the quota is exceeded only after the write, the write stays applied, but the call fails with the same
     /// error. After an [`Error::Internal`], the member stops.
-    pub async fn call(&self, context: &Context, request: Request) -> Result<Reply, Error> {
-        let answer = self.answer(context, request).await;
-        if let Err(error) = &answer {
-            self.stop_if_broken(error);
-        }
-        if let Err(Error::InvalidAuthToken) = answer {
+    pub fn call<'a>(
+        &'a self,
+        context: &'a Context,
+        request: Request,
+    ) -> impl Future<Output = Result<Reply, Error>> + use<'a> {
+        // Each async function on the way would keep two copies of an unboxed request in the future of the call.
+        self.call_boxed(context, Box::new(request))
+    }
+
+    async fn call_boxed(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
+        let error = match self.answer(context, request).await {
+            Ok(reply) => return Ok(reply),
+            Err(error) => error,
+        };
+        self.stop_if_broken(&error);
+        if let Error::InvalidAuthToken = error {
             // The request was dropped before this delay, because it may take a hundred times the memory of its message.
             Box::pin(self.access.delay_refusal(context)).await;
         }
-        answer
+        Err(error)
     }
 
     /// Stops the member after an internal error: the backend could not be read, so its later answers cannot be trusted
@@ -267,7 +277,7 @@ impl Frontend {
         }
     }
 
-    async fn answer(&self, context: &Context, request: Request) -> Result<Reply, Error> {
+    async fn answer(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
         let added_bytes = match self.check(context, &request) {
             Ok(Space::Fits { added_bytes }) => added_bytes,
             Ok(Space::OverQuota) => {
@@ -289,17 +299,17 @@ impl Frontend {
             self.reader.read_barrier().await?;
         }
         let identity = self.access.admit(context, &request).await?;
-        let mut reply = match request {
-            request if check::is_write_to_keys(&request) => self.kv.write(identity, request).await?,
+        let mut reply = match &*request {
+            write if check::is_write_to_keys(write) => self.kv.write(identity, request).await?,
             Request::Range(range) => {
-                let reply = Box::pin(self.kv.range(identity, &range)).await?;
+                let reply = Box::pin(self.kv.range(identity, range)).await?;
                 // A client that reads and watches the same keys may wait for its watch to reach this revision.
                 if let Some(peer) = context.peer.filter(|_| !range.serializable) {
                     self.engine.borrow_mut().on_read(peer, &range.key);
                 }
                 reply
             }
-            request => Box::pin(self.answer_infrequent(context, identity, request)).await?,
+            _ => Box::pin(self.answer_infrequent(context, identity, *request)).await?,
         };
         if added_bytes > 0 && !self.quota.fits(0) {
             // The write is kept, but its caller learns that the data now exceeds the quota.
@@ -529,6 +539,8 @@ impl Frontend {
 
 impl Execute for Frontend {
     fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>> {
-        Box::pin(async move { self.answer(context, request).await.inspect_err(|error| self.stop_if_broken(error)) })
+        Box::pin(async move {
+            self.answer(context, Box::new(request)).await.inspect_err(|error| self.stop_if_broken(error))
+        })
     }
 }

@@ -13,7 +13,6 @@
 //! Apply is the thread that executes committed entries against the backend. Timers are threads for periodic work, and
 //! net threads serve the connections of clients.
 
-mod affinity;
 mod certificates;
 mod console;
 mod listeners;
@@ -64,7 +63,6 @@ use crate::peers::connect::Addresses;
 use crate::peers::dial::PeerDialer;
 use crate::peers::tls::PeerTls;
 use crate::services::corruption;
-use affinity::Affinity;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
@@ -100,6 +98,10 @@ pub const DISK_SPACE_INTERVAL: Duration = Duration::from_millis(100);
 pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// The pause before a member repeats the publication of its name and client URLs.
 pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The most net threads that a member has by default. Each one makes its own command batches and encodes events for
+/// itself, so further threads make a write more expensive. Four serve several hundred thousand reads a second.
+const NET_THREADS_DEFAULT_MAX: usize = 4;
 
 /// A callback that stops the process. Its argument describes the reason. Any thread may call the callback, and several
 /// failures may lead to several calls.
@@ -276,16 +278,7 @@ impl Member {
             start_log.wait_for("the hashes of the other members, for the initial corruption check");
             compare_at_start(held, &raft, config.election)?;
         }
-        let mut timers = vec![key_counts, upkeep, disk_space];
-        // A member in memory shares its process with a test, and perhaps with other members.
-        if let Some(mut affinity) = (config.shares_core && medium != Medium::Memory).then(Affinity::new).flatten() {
-            let published = published.clone();
-            let step = move || {
-                affinity.step(published.activity.quiet_for());
-                Ok(())
-            };
-            timers.push(repeat("affinity", affinity::INTERVAL, Box::new(step))?);
-        }
+        let timers = vec![key_counts, upkeep, disk_space];
         drop(start_log);
         tracing::info!("ready to serve client requests");
         published.diagnosis.note_serving();
@@ -452,10 +445,10 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// The number of net threads: `asked`, or if that is 0, one for each core up to `limits::NET_THREADS_MAX`.
+/// The number of net threads: `asked`, or if that is 0, one less than there are cores, up to [`NET_THREADS_DEFAULT_MAX`].
 pub fn net_threads(asked: usize) -> usize {
     match asked {
-        0 => std::thread::available_parallelism().map_or(1, |cores| cores.get()).min(limits::NET_THREADS_MAX),
+        0 => std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).clamp(1, NET_THREADS_DEFAULT_MAX),
         given => given,
     }
 }

@@ -140,6 +140,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let options = NetOptions {
         answers,
         threads: net_threads,
+        host: raft.host().filter(|_| config.shares_core),
+        adapts_policy: config.shares_core,
         transport: config.transport,
         txn_ops_max: config.max_txn_ops,
         warning_unary_request: config.warning_unary_request,
@@ -159,7 +161,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         .then_some((config.compact_hash_check_interval, HashSource::Kept));
     let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
     let net = NetThreads::start(options, metrics, move |number| {
-        let frontend = Frontend::new(shared.clone(), number, watch.clone(), Rc::new(tokio::runtime::Handle::current()));
+        let frontend = Frontend::new(shared.clone(), number, watch.clone(), Rc::new(daymark_core::threads::pool()));
         tokio::task::spawn_local(frontend.clone().run());
         tokio::task::spawn_local(frontend.clone().check_streams(watched[number].clone()));
         if number == 0 {

@@ -84,7 +84,7 @@ impl Pool {
         // Work starts in order of arrival. This fails only if the semaphore is closed, which never happens.
         let turn = self.turns.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
         let (_waits, caller) = CancelOnDrop::begin();
-        let job = tokio::task::spawn_blocking(move || {
+        let job = daymark_core::threads::spawn_blocking(move || {
             // The permit is kept until the work ends, even if the caller stops waiting: the work still uses its
             // thread.
             let _turn = turn;

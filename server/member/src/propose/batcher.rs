@@ -252,8 +252,11 @@ impl Batcher {
     pub async fn run(&self) {
         loop {
             self.work.notified().await;
-            // Tasks that are ready now, and the data that their sockets have, belong to the same turn.
-            tokio::task::yield_now().await;
+            // The tasks that were ready have run by now. Under load, what their sockets have got meanwhile belongs to
+            // the same turn. A lone command does not wait for that system call.
+            if self.state.borrow().open.callers.len() > 1 {
+                daymark_core::threads::yield_turn().await;
+            }
             self.state.borrow_mut().turn = None;
             self.seal(true);
         }

@@ -70,8 +70,8 @@ impl Kv {
 
     /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
     /// applied the write. Panics for any other request.
-    pub async fn write(&self, identity: Option<Identity>, request: Request) -> Result<Reply, Error> {
-        if let Request::Txn(txn) = &request
+    pub async fn write(&self, identity: Option<Identity>, request: Box<Request>) -> Result<Reply, Error> {
+        if let Request::Txn(txn) = &*request
             && rehearsal::has_long_reads(txn)
         {
             Box::pin(self.check_reads(txn)).await?;
@@ -79,13 +79,14 @@ impl Kv {
         let keys = query::written_keys(&request);
         let reserved = self.deletes.reserve_for(&request, keys).await?.map(|reservation| Box::new(reservation) as _);
         // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
-        let submitted = match request {
+        let submitted = match *request {
             Request::Put(put) => self.proposer.submit(Kind::Put, keys, identity, &put, reserved),
             Request::DeleteRange(delete) => self.proposer.submit(Kind::DeleteRange, keys, identity, &delete, reserved),
             Request::Txn(txn) => self.proposer.submit(Kind::Txn, keys, identity, &txn, reserved),
             other => unreachable!("{other:?} writes no keys"),
         };
-        self.proposer.answer(submitted?).await
+        let submitted = submitted?;
+        self.proposer.answer(submitted).await
     }
 
     /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,

@@ -78,6 +78,9 @@ impl<D: Handler> Call<D> {
         started: Instant,
     ) -> Self {
         thread.counters.rpc(rpc).started.add(1);
+        if let Some(preemption) = &thread.preemption {
+            preemption.count_call(started);
+        }
         let version = context.client_api_version.as_ref().and_then(|version| version.as_deref().ok());
         thread.counters.client_request(rpc.kind(), version);
         Self {

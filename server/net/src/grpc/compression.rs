@@ -83,7 +83,7 @@ impl Inflater {
         let permit = memory.acquire_many_owned(bytes_max.min(INFLATED_BYTES_MAX) as u32).await;
         let mut permit = permit.map_err(|_| Error::Stopped)?;
         let turn = turn.acquire_owned().await.map_err(|_| Error::Stopped)?;
-        let work = tokio::task::spawn_blocking(move || -> Result<Bytes, Error> {
+        let work = daymark_core::threads::spawn_blocking(move || -> Result<Bytes, Error> {
             let _turn = turn;
             let message = inflate(&compressed, bytes_max)?;
             drop(permit.split(permit.num_permits().saturating_sub(message.len())));

@@ -1,6 +1,7 @@
 //! Parses the HTTP/2 request headers of a gRPC call. [`CallHead::read`] is the first step of every call. It returns the
 //! method, the caller's metadata and the timeout, or a [`Refusal`] with the error that grpc-go would send.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::http2::Head;
 use crate::listen::caller::Caller;
 
 /// What the request headers say about a call.
-pub(super) struct CallHead {
+#[derive(Clone)]
+pub(crate) struct CallHead {
     /// The method that is called.
     pub rpc: Rpc,
     /// The caller's address, credentials and metadata.
@@ -29,8 +31,25 @@ pub(super) struct CallHead {
     pub is_gzip: bool,
 }
 
+/// The headers of a connection's last call, and what they say.
+#[derive(Default)]
+pub(crate) struct LastHead(RefCell<Option<(Rc<Head>, CallHead)>>);
+
+impl LastHead {
+    /// As [`CallHead::read`], but parses nothing if `head` is that of the last call. `caller` must always be the same.
+    pub fn read(&self, head: &Rc<Head>, caller: &Caller) -> Result<CallHead, Refusal> {
+        let mut last = self.0.borrow_mut();
+        if let Some((_, read)) = last.as_ref().filter(|(known, _)| Rc::ptr_eq(known, head)) {
+            return Ok(read.clone());
+        }
+        let read = CallHead::read(head, caller)?;
+        *last = head.is_small().then(|| (head.clone(), read.clone()));
+        Ok(read)
+    }
+}
+
 /// The error for a request whose headers are not those of a valid call.
-pub(super) struct Refusal {
+pub(crate) struct Refusal {
     /// The HTTP status: 200, unless the request is not gRPC.
     http: StatusCode,
     status: Status,

@@ -52,7 +52,7 @@ pub(super) async fn encode(reply: Reply, answers: &Arc<Budget>) -> Result<Bytes,
     // Counts the reply and its encoded form. This may exceed the budget, because the reply is already in memory.
     let mut share = answers.share();
     share.grow_unchecked(memory);
-    let encoding = tokio::task::spawn_blocking(move || {
+    let encoding = daymark_core::threads::spawn_blocking(move || {
         let message = framing::encode_with(reply.encoded_len(), |bytes| reply.encode(bytes));
         drop(reply);
         (message, share)

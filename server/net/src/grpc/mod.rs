@@ -29,13 +29,12 @@ use futures_util::future::{Either, LocalBoxFuture};
 use futures_util::{FutureExt, StreamExt};
 
 use super::handler::Handler;
-use super::http2::{Answer, Body, Head};
-use super::listen::caller::Caller;
+use super::http2::{Answer, Body};
 use super::partial_requests::Received;
 use super::thread::NetThread;
 use call::{Call, MessageStream};
 use framing::{MessageReader, PREFIX_BYTES};
-use headers::CallHead;
+use headers::{CallHead, Refusal};
 use status::{Status, message_head, ok_trailers};
 
 /// The maximum size of a request to gRPC's reflection service. Such a request contains only the name of a file or
@@ -46,19 +45,18 @@ const REFLECTION_REQUEST_BYTES_MAX: usize = 1024;
 /// the headers.
 type UnaryMessage = Either<Ready<Result<Received, Error>>, LocalBoxFuture<'static, Result<Received, Error>>>;
 
-/// Begins the gRPC call that a new HTTP/2 stream carries. `head` holds the request headers. The call's timeout starts
+/// Begins the gRPC call that a new HTTP/2 stream carries. `head` is what its headers say. The call's timeout starts
 /// at `received_at`.
 ///
 /// For a unary call, returns the future of the response, which the connection polls. Returns `None` if the connection
 /// has nothing to poll: the request was refused, or it is a streaming call, which runs as a task of its own.
 pub(crate) fn begin<D: Handler>(
     thread: &Rc<NetThread<D>>,
-    caller: &Caller,
-    head: &Head,
+    head: Result<CallHead, Refusal>,
     body: Body<'_>,
     received_at: Instant,
 ) -> Option<impl Future<Output = Answer> + use<D>> {
-    let CallHead { rpc, context, timeout, is_gzip } = match CallHead::read(head, caller) {
+    let CallHead { rpc, context, timeout, is_gzip } = match head {
         Ok(head) => head,
         Err(refusal) => {
             body.refuse(&refusal.head());

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use super::frame::Reason;
 use super::head::Head;
-use super::pings::{PingPolicy, TOO_MANY_PINGS};
+use super::pings::{self, PingPolicy, Probes, TOO_MANY_PINGS};
 use super::receive::Receiver;
 use super::send::{Fields, WRITE_BUFFER_BYTES};
 use super::service::{Answer, Body, Service};
@@ -111,9 +111,11 @@ pub(crate) async fn serve<S: Service>(
 ) {
     let mut connection = Connection::new(service, thread, socket, received.into(), pings);
     let (handle, thread) = (connection.handle.clone(), connection.thread.clone());
+    // The set polls its future only when that was woken, and not at each turn.
+    let mut supervising = FuturesUnordered::from_iter([supervise::<S>(&handle, &thread)]);
     let end = tokio::select! {
         biased;
-        end = supervise::<S>(&handle, &thread) => end,
+        Some(end) = supervising.next() => end,
         end = poll_fn(|cx| connection.poll(cx)) => end,
     };
     connection.cancel_all();
@@ -132,6 +134,7 @@ pub(super) struct Connection<S> {
     handle: Rc<ConnectionHandle>,
     socket: Socket,
     pings: Option<PingPolicy>,
+    probes: Probes,
     /// Unary calls with their streams. The client may cancel them.
     calls: FuturesUnordered<Abortable<LocalBoxFuture<'static, (u32, Answer)>>>,
     /// Bytes that were read but not handled yet. Unless `has_unhandled` is set, they are less than a whole frame.
@@ -188,6 +191,7 @@ impl<S: Service> Connection<S> {
             handle: ConnectionHandle::new(Streams::new(streams_max)),
             socket,
             pings,
+            probes: Probes::default(),
             calls: FuturesUnordered::new(),
             received,
             has_unhandled: true,
@@ -243,7 +247,7 @@ impl<S: Service> Connection<S> {
             }
             // After a long turn, this lets the runtime check all sockets before the next turn.
             if self.turn.is_over {
-                let _ = pin!(tokio::task::yield_now()).poll(cx);
+                let _ = pin!(daymark_core::threads::yield_turn()).poll(cx);
             } else {
                 cx.waker().wake_by_ref();
             }
@@ -374,7 +378,7 @@ impl<S: Service> Connection<S> {
             }
             Event::Data { stream, data, ends } => self.on_data(stream, data, ends, now, cx),
             Event::Reset(served_by) => served_by.cancel(),
-            Event::Ping => self.on_ping(now),
+            Event::Ping(payload) => self.on_ping(&payload, now),
             Event::Pong => self.handle.pong.notify_one(),
         }
     }
@@ -426,7 +430,7 @@ impl<S: Service> Connection<S> {
     fn begin(
         &mut self,
         stream: u32,
-        head: &Head,
+        head: &Rc<Head>,
         received: Bytes,
         is_complete: bool,
         now: Instant,
@@ -467,9 +471,17 @@ impl<S: Service> Connection<S> {
         streams.send_response(stream, head, data, Fields::Borrowed(trailers), share);
     }
 
-    fn on_ping(&mut self, now: Instant) {
-        let Some(pings) = &mut self.pings else { return };
+    fn on_ping(&mut self, payload: &[u8; 8], now: Instant) {
         let mut streams = self.handle.streams.borrow_mut();
+        let out = &mut streams.out;
+        if *payload == pings::PROBE && self.probes.should_hold(now, std::mem::take(&mut out.bytes_since_probe)) {
+            out.release_pong();
+            out.holds_pong = true;
+            self.handle.pong_held.notify_one();
+        } else {
+            out.put_pong(payload);
+        }
+        let Some(pings) = &mut self.pings else { return };
         let has_answered = streams.out.take_has_answered();
         if pings.is_excessive(now, !streams.open.is_empty(), has_answered) {
             drop(streams);
@@ -528,8 +540,8 @@ impl<S: Service> Connection<S> {
 }
 
 /// Runs concurrently with the I/O loop of a connection. Begins the graceful shutdown when the member stops, aborts
-/// responses that the client does not read, and sends keepalive PINGs. Returns only if the client does not answer a
-/// keepalive PING.
+/// responses that the client does not read, sends keepalive PINGs, and answers PINGs that were held back. Returns only
+/// if the client does not answer a keepalive PING.
 pub(super) async fn supervise<S: Service>(handle: &ConnectionHandle, thread: &ThreadContext) -> End {
     let mut stopping = thread.stopping.clone();
     let drain = async {
@@ -550,7 +562,15 @@ pub(super) async fn supervise<S: Service>(handle: &ConnectionHandle, thread: &Th
             }
         }
     };
+    let release_pongs = async {
+        loop {
+            handle.pong_held.notified().await;
+            tokio::time::sleep(pings::HOLD_MAX).await;
+            handle.streams.borrow_mut().out.release_pong();
+        }
+    };
     tokio::select! {
+        end = release_pongs => end,
         () = keep_alive(handle, thread.transport) => End::Lost,
         end = drain => end,
         end = end_unread => end,

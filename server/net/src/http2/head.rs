@@ -98,6 +98,11 @@ impl Head {
         start..self.text.len() as u32
     }
 
+    /// Whether it takes so little memory that an idle connection may keep it.
+    pub fn is_small(&self) -> bool {
+        self.size <= 2048
+    }
+
     /// Whether the fields exceed [`HEADER_LIST_BYTES_MAX`].
     pub(super) fn is_too_large(&self) -> bool {
         self.size > HEADER_LIST_BYTES_MAX

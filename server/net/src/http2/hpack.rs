@@ -41,6 +41,11 @@ impl Default for Decoder {
 }
 
 impl Decoder {
+    /// A number that grows whenever the dynamic table changes. While it stays, equal blocks have equal fields.
+    pub fn table_version(&self) -> u64 {
+        self.table.version
+    }
+
     /// Calls `field` with the name and value of each field in `block`. Returns true if the whole block was decoded.
     /// Returns false if decoding stopped early because the total size of the decoded fields exceeds
     /// `DECODED_BYTES_MAX`; the connection must then be closed.
@@ -96,6 +101,7 @@ struct Table {
     entries: VecDeque<Entry>,
     bytes: usize,
     bytes_max: usize,
+    version: u64,
 }
 
 struct Entry {
@@ -140,6 +146,8 @@ impl Table {
 
     /// Evicts the oldest entries until the others take at most `bytes`.
     fn shrink(&mut self, bytes: usize) {
+        // Each change of the table comes through here.
+        self.version += 1;
         while self.bytes > bytes {
             let entry = self.entries.pop_back().expect("entries take the bytes");
             self.bytes -= entry.size();

@@ -1,5 +1,6 @@
 //! Limits how often a client may send HTTP/2 PING frames, by the rules of grpc-go's keepalive enforcement. The
 //! connection reports each PING to its [`PingPolicy`], and closes with a GOAWAY frame if the client pings too often.
+//! The connection's [`Probes`] decide which PINGs are answered late, to make them rarer.
 
 use std::time::{Duration, Instant};
 
@@ -41,6 +42,31 @@ impl PingPolicy {
             self.strikes += 1;
         }
         self.strikes > STRIKES_MAX
+    }
+}
+
+/// The payload of the PING with which grpc-go measures how much data is under way, to size its windows.
+pub(super) const PROBE: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
+/// The longest time for which the answer to a probe is held back.
+pub(super) const HOLD_MAX: Duration = Duration::from_millis(100);
+/// The answer is held back only while less data than this is sent. grpc-go enlarges its window, at first 64 KiB, once
+/// two thirds of it arrive between a probe and the answer. So a transfer that needs a larger window is measured truly.
+pub(super) const HOLD_BYTES_MAX: usize = 32 << 10;
+
+/// grpc-go sends a probe whenever it receives data and no probe is unanswered. Under a light load, each response or
+/// event would so cost another wake-up, read and write. Holding the answer back stops further probes, and delays no
+/// call. All other PINGs, such as those of keepalives, are answered at once.
+#[derive(Default)]
+pub(super) struct Probes {
+    last: Option<Instant>,
+}
+
+impl Probes {
+    /// Records a probe, and returns whether to hold its answer back. `data_bytes` were sent since the last probe.
+    pub fn should_hold(&mut self, now: Instant, data_bytes: usize) -> bool {
+        // For a rare probe, the timer would cost more than it saves.
+        let is_frequent = self.last.replace(now).is_some_and(|last| now < last + 2 * HOLD_MAX);
+        is_frequent && data_bytes < 2 * HOLD_BYTES_MAX
     }
 }
 

@@ -3,6 +3,8 @@
 //! an [`Event`] for whatever the connection must act on, such as a new request. The receiver also detects clients that
 //! flood the server with frames. It does no I/O and reads no clock.
 
+use std::rc::Rc;
+
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::frame::{
@@ -51,6 +53,14 @@ struct PartialBlock {
     frames: usize,
 }
 
+/// A decoded header block. Clients repeat the same block for each call of a method, unless it has a timeout.
+struct KnownBlock {
+    bytes: Box<[u8]>,
+    /// See [`Decoder::table_version`]. The block itself has not changed the table.
+    table_version: u64,
+    head: Rc<Head>,
+}
+
 /// Counts what a client does in one second. Limits for a whole connection would not work, because connections live for
 /// months.
 struct Rates {
@@ -78,6 +88,7 @@ pub(crate) struct Receiver {
     preface_left: usize,
     has_settings: bool,
     decoder: Decoder,
+    last_block: Option<KnownBlock>,
     partial_block: Option<PartialBlock>,
     /// Empty DATA frames in a row.
     empty_frames: usize,
@@ -91,6 +102,7 @@ impl Receiver {
             preface_left: PREFACE.len(),
             has_settings: false,
             decoder: Decoder::default(),
+            last_block: None,
             partial_block: None,
             empty_frames: 0,
             rates: Rates {
@@ -297,11 +309,7 @@ impl Receiver {
         depends_on_itself: bool,
         block: &[u8],
     ) -> Outcome<T> {
-        let mut head = Box::new(Head::with_room());
-        let is_whole = self.decoder.decode(block, |name, value| head.add(name, value));
-        if !is_whole.map_err(|error| ConnectionError::new(Reason::COMPRESSION_ERROR, error.0))? {
-            return Err(ConnectionError::calm("headers far larger than allowed"));
-        }
+        let head = self.decode(block)?;
         if let Some(stream) = streams.open.get_mut(&id) {
             if !stream.receives {
                 return Err(ConnectionError::new(Reason::STREAM_CLOSED, "HEADERS after the end of a request"));
@@ -347,6 +355,25 @@ impl Receiver {
         }
         streams.open_stream(id, ends, length);
         Ok(Some(Event::Head { stream: id, head, ends }))
+    }
+
+    /// Decodes a header block, unless it is the same as the one before.
+    fn decode(&mut self, block: &[u8]) -> Result<Rc<Head>, ConnectionError> {
+        let table_version = self.decoder.table_version();
+        if let Some(last) = &self.last_block
+            && (last.table_version, &*last.bytes) == (table_version, block)
+        {
+            return Ok(last.head.clone());
+        }
+        let mut head = Head::with_room();
+        let is_whole = self.decoder.decode(block, |name, value| head.add(name, value));
+        if !is_whole.map_err(|error| ConnectionError::new(Reason::COMPRESSION_ERROR, error.0))? {
+            return Err(ConnectionError::calm("headers far larger than allowed"));
+        }
+        let head = Rc::new(head);
+        let may_repeat = head.is_small() && self.decoder.table_version() == table_version;
+        self.last_block = may_repeat.then(|| KnownBlock { bytes: block.into(), table_version, head: head.clone() });
+        Ok(head)
     }
 
     fn on_reset<T: Owner>(&mut self, streams: &mut Streams<T>, head: &FrameHeader, payload: &[u8]) -> Outcome<T> {
@@ -440,8 +467,7 @@ impl Receiver {
             return Err(ConnectionError::size("PING of another length"));
         }
         if !head.has(frame::ACK) {
-            frame::put(&mut streams.out.bytes, frame::PING, frame::ACK, 0, payload);
-            return Ok(Some(Event::Ping));
+            return Ok(Some(Event::Ping(payload.try_into().expect("its length was checked"))));
         }
         streams.on_pong(payload);
         Ok(Some(Event::Pong))

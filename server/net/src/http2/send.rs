@@ -15,6 +15,7 @@ use daymark_core::limits;
 
 use super::frame::{self, ConnectionError, Reason, WINDOW_MAX, WINDOW_TOO_LARGE};
 use super::hpack;
+use super::pings::{HOLD_BYTES_MAX, PROBE};
 use super::streams::{Owner, Streams};
 
 /// No more data is added to the write buffer of a connection once it has this size.
@@ -53,11 +54,15 @@ pub(crate) struct FrameWriter {
     is_first_block: bool,
     /// Headers or data were written since the last call of [`FrameWriter::take_has_answered`].
     has_answered: bool,
+    /// Bytes of data that were written since the client's last probe, see [`Probes`](super::pings::Probes).
+    pub(super) bytes_since_probe: usize,
+    /// The answer to that probe is held back.
+    pub(super) holds_pong: bool,
 }
 
 impl Default for FrameWriter {
     fn default() -> Self {
-        Self { bytes: Vec::new(), is_first_block: true, has_answered: false }
+        Self { bytes: Vec::new(), is_first_block: true, has_answered: false, bytes_since_probe: 0, holds_pong: false }
     }
 }
 
@@ -82,8 +87,25 @@ impl FrameWriter {
         frame::put(&mut self.bytes, frame::PING, 0, 0, b"daymark?");
     }
 
+    /// Answers a PING, after an earlier one whose answer was held back.
+    pub fn put_pong(&mut self, payload: &[u8; 8]) {
+        self.release_pong();
+        frame::put(&mut self.bytes, frame::PING, frame::ACK, 0, payload);
+    }
+
+    /// Writes the answer to a probe, if one is held back.
+    pub fn release_pong(&mut self) {
+        if std::mem::take(&mut self.holds_pong) {
+            self.put_pong(&PROBE);
+        }
+    }
+
     fn put_data(&mut self, stream: u32, data: &[u8]) {
         self.has_answered = true;
+        self.bytes_since_probe = self.bytes_since_probe.saturating_add(data.len());
+        if self.bytes_since_probe >= HOLD_BYTES_MAX {
+            self.release_pong();
+        }
         frame::put(&mut self.bytes, frame::DATA, 0, stream, data);
     }
 

@@ -15,13 +15,14 @@ use super::stream::{ConnectionHandle, Pipe, RecvStream, SendStream, ServedBy};
 /// Serves the streams of one connection.
 pub(crate) trait Service {
     /// Begins to serve a request. `head` holds the request's headers, and `received_at` is the time of their arrival.
+    /// Requests that follow each other with the same headers usually share one `head`.
     ///
     /// Returns the future of the response. The connection polls the future, and drops it if the client cancels the
     /// request. Returns `None` if the service has refused the request ([`Body::refuse`]) or answers it from a task
     /// ([`Body::open`]).
     fn begin(
         &self,
-        head: &Head,
+        head: &Rc<Head>,
         body: Body<'_>,
         received_at: Instant,
     ) -> Option<impl Future<Output = Answer> + 'static>;

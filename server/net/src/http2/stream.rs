@@ -35,7 +35,7 @@ pub(crate) enum ServedBy {
     Nobody,
     /// The request has not been passed to the service yet. The connection first handles all bytes that it has read from
     /// the socket, because those bytes may contain the rest of the body.
-    NotBegun { head: Box<Head>, body: Bytes },
+    NotBegun { head: Rc<Head>, body: Bytes },
     /// A unary call. The connection polls the call's future, and can abort that future with `call`. `body` is set if
     /// the service reads the body as a stream, for example because the body did not arrive together with the headers.
     Call { call: AbortHandle, body: Option<Rc<Pipe>> },
@@ -54,7 +54,7 @@ impl Owner for ServedBy {
 impl ServedBy {
     /// If `self` is `NotBegun`, returns the headers and the body received so far, and sets `self` to `Nobody`.
     /// Otherwise changes nothing.
-    pub(super) fn take_not_begun(&mut self) -> Option<(Box<Head>, Bytes)> {
+    pub(super) fn take_not_begun(&mut self) -> Option<(Rc<Head>, Bytes)> {
         match std::mem::take(self) {
             Self::NotBegun { head, body } => Some((head, body)),
             other => {
@@ -92,6 +92,8 @@ pub(crate) struct ConnectionHandle {
     /// Notified when a unary response cannot be sent at once. The connection then checks periodically whether the
     /// client reads its responses.
     pub answer_waits: Notify,
+    /// Notified when the answer to a PING is held back.
+    pub pong_held: Notify,
 }
 
 impl ConnectionHandle {
@@ -102,6 +104,7 @@ impl ConnectionHandle {
             received_bytes: Cell::new(0),
             pong: Notify::new(),
             answer_waits: Notify::new(),
+            pong_held: Notify::new(),
         })
     }
 }

@@ -6,6 +6,7 @@
 //! *released*, and a later WINDOW_UPDATE lets the client send that much again.
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
@@ -43,15 +44,15 @@ impl Owner for () {}
 #[derive(Debug)]
 pub(crate) enum Event<T> {
     /// The client has opened a stream. If `ends` is set, the request has no body.
-    Head { stream: u32, head: Box<Head>, ends: bool },
+    Head { stream: u32, head: Rc<Head>, ends: bool },
     /// A part of a request body. If `ends` is set, this is the last part, and it may be empty. The data counts against
     /// the receive windows until it is released or its stream is closed.
     Data { stream: u32, data: Bytes, ends: bool },
     /// A stream was closed: the client has reset the stream, has violated the protocol on it, or has ended a request
     /// whose response was already complete. The value is the stream's owner, whose work must be cancelled.
     Reset(T),
-    /// The client has sent a PING. The server has already answered it.
-    Ping,
+    /// The client has sent a PING with this payload. The connection has to answer it.
+    Ping([u8; 8]),
     /// The client has answered a PING of the server.
     Pong,
 }

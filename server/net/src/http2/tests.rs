@@ -74,7 +74,10 @@ impl Server {
                 }
                 Event::Data { stream, data, ends } => Seen::Data(stream, data, ends),
                 Event::Reset(_) => Seen::Reset,
-                Event::Ping => Seen::Ping,
+                Event::Ping(payload) => {
+                    self.streams.out.put_pong(&payload);
+                    Seen::Ping
+                }
                 Event::Pong => Seen::Pong,
             });
         }
@@ -536,4 +539,28 @@ fn long_header_blocks_are_split() {
     let out = server.out();
     assert_eq!(kinds(&out), [frame::HEADERS, frame::CONTINUATION, frame::CONTINUATION]);
     assert_eq!(out.iter().map(|(head, _)| head.flags).collect::<Vec<_>>(), [1, 0, 4]);
+}
+
+#[test]
+fn a_repeated_block_means_what_the_table_says_now() {
+    let mut server = Server::new();
+    // POST, http, and a path that is entered into the table, or else the table's newest entry.
+    let (new, newest) = (|path: &[u8; 2]| [&b"\x83\x86\x44\x02"[..], path].concat(), b"\x83\x86\xbe".to_vec());
+    let second = b"\x83\x86\xbf".to_vec();
+    let blocks = [new(b"/a"), newest.clone(), newest.clone(), new(b"/b"), newest, new(b"/c"), new(b"/c"), second];
+    for ((stream, block), path) in (1..).step_by(2).zip(blocks).zip(["/a", "/a", "/a", "/b", "/b", "/c", "/c", "/c"]) {
+        let said = frame(frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream, &block);
+        assert_eq!(server.says(&said), Ok(vec![Seen::Head(stream, path.into(), true)]));
+    }
+}
+
+#[test]
+fn a_held_answer_to_a_probe_leaves_with_a_large_response() {
+    let mut server = Server::new();
+    server.says(&frame(frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, 1, b"\x83\x86\x84")).expect("a request");
+    server.streams.out.holds_pong = true;
+    server.respond(1, vec![0; 60_000].into(), None);
+    let kinds = kinds(&server.out());
+    let pong = kinds.iter().position(|kind| *kind == frame::PING).expect("the answer");
+    assert!(kinds[pong..].contains(&frame::DATA), "{kinds:?}");
 }

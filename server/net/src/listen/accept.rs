@@ -25,6 +25,9 @@ use super::listener::{AcceptedSocket, BoundListener, Role, Security};
 /// the probes, as in Go.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The most connections of the thread that also runs Raft, if there are other threads. Each step of every write waits
+/// for a turn of its busy connections.
+const SHARED_CONNECTIONS_MAX: u64 = 32;
 /// How long an evicted connection may take to be closed before the next one is evicted.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
 
@@ -93,13 +96,20 @@ pub(crate) struct Distributor {
     pending: Arc<EvictionQueue>,
     /// The memory of the machine, on which the limit of connections depends.
     machine_bytes: u64,
+    /// Whether thread 0 also runs Raft.
+    shares_first: bool,
 }
 
 impl Distributor {
     /// `jobs` holds the queue of each net thread. `metrics` counts the open connections of each net thread. `pending`
     /// holds the connections that may be evicted.
-    pub fn new(jobs: Vec<mpsc::Sender<NetThreadMessage>>, metrics: Arc<Metrics>, pending: Arc<EvictionQueue>) -> Self {
-        Self { jobs, metrics, pending, machine_bytes: machine::memory_bytes() }
+    pub fn new(
+        jobs: Vec<mpsc::Sender<NetThreadMessage>>,
+        metrics: Arc<Metrics>,
+        pending: Arc<EvictionQueue>,
+        shares_first: bool,
+    ) -> Self {
+        Self { jobs, metrics, pending, machine_bytes: machine::memory_bytes(), shares_first }
     }
 
     /// Gives a connection to the thread with the fewest, and waits while its queue is full.
@@ -156,7 +166,10 @@ impl Distributor {
 
     /// Counts one more connection for the thread with the fewest, and returns that thread.
     fn count_connection(&self) -> usize {
-        let fewest = self.counts().enumerate().min_by_key(|(_, count)| *count).map_or(0, |(thread, _)| thread);
+        let is_full =
+            |(thread, count): &(usize, u64)| self.shares_first && *thread == 0 && *count >= SHARED_CONNECTIONS_MAX;
+        let open = self.counts().enumerate().filter(|thread| !is_full(thread));
+        let fewest = open.min_by_key(|(_, count)| *count).map_or(0, |(thread, _)| thread);
         self.metrics.net(fewest).connections.fetch_add(1, Ordering::Relaxed);
         fewest
     }

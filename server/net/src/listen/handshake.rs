@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use daymark_core::threads::yield_turn;
 use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
 use tokio::sync::Semaphore;
-use tokio::task::{spawn_local, yield_now};
+use tokio::task::spawn_local;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
@@ -114,7 +115,7 @@ impl HandshakeQueue {
                 let step = self.steps.clone().acquire_owned().await;
                 let polled = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
                 spawn_local(async {
-                    yield_now().await;
+                    yield_turn().await;
                     drop(step);
                 });
                 if let Poll::Ready(ended) = polled {
@@ -190,7 +191,7 @@ mod tests {
                 .collect();
             // Lets all of them begin, because a runtime runs only some of its tasks in one turn.
             for _ in &silent {
-                yield_now().await;
+                yield_turn().await;
             }
             queue.run(std::future::ready(Ok(()))).await.expect("its turn comes");
             assert!(begun.elapsed() >= timeout);
@@ -224,7 +225,7 @@ mod tests {
             let other = spawn_local(async move {
                 loop {
                     let before = other_steps.get();
-                    yield_now().await;
+                    yield_turn().await;
                     other_most.set(other_most.get().max(other_steps.get() - before));
                 }
             });

@@ -7,12 +7,14 @@
 //! proposes a command and never waits for a client.
 
 mod counts;
+mod quick;
 mod reply_memory;
 #[deny(clippy::disallowed_methods, reason = "all members must get the same state")]
 pub mod state;
 mod thread;
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +27,7 @@ use daymark_core::machine::unix_secs;
 use daymark_core::request::Reply;
 use daymark_raft::{Applied, AppliedProgress, Committed, EntryBody, Waiter};
 use daymark_storage::backend::CopyMode;
-use daymark_storage::mvcc::{Event, Keyspace, Writer};
+use daymark_storage::mvcc::{Event, Keyspace, Waiting, Writer};
 use daymark_storage::snapshot::Received;
 use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, Result, StorageError};
@@ -47,8 +49,8 @@ const COUNTED_CHANGES_MAX: usize = 1 << 16;
 /// What a store without keys counts against the quota. Tools divide by the size, and etcd's is never 0.
 const EMPTY_STORE_BYTES: u64 = 4096;
 
-/// Applies entries in log order, each once. The module `thread` runs the applier on the thread "apply". Simulation
-/// tests call [`Applier::step`] directly.
+/// Applies entries in log order, each once. The module `thread` decides on which thread the applier runs. Simulation
+/// tests call [`Applier::step`] and [`Applier::step_at_once`] directly.
 ///
 /// ```text
 /// committed entries --> ReplicatedState::apply, for each command
@@ -158,7 +160,7 @@ impl Applier {
     /// state. Watchers get no events here for the revisions between the two states. They read those revisions from the
     /// MVCC history, or learn that the revisions are compacted.
     pub fn install(&mut self, received: Received) -> Result<()> {
-        self.commit_batch()?;
+        self.commit_batch(Waiting::Allowed)?;
         let begun = Instant::now();
         let keyspace = self.writer.keyspace().clone();
         let before = keyspace.current_revision();
@@ -194,16 +196,61 @@ impl Applier {
     /// and begins another only when a batch grows too large. An error stops the member. In that case no part of the
     /// unfinished write batch has been published.
     pub fn step(&mut self, entries: impl IntoIterator<Item = Committed>) -> Result<()> {
+        // `step_at_once` may have left a write batch that the backend did not take.
+        self.commit_batch(Waiting::Allowed)?;
         for entry in entries {
+            if let EntryBody::Commands { bytes, .. } = &entry.body {
+                self.decode(entry.id, bytes)?;
+                self.writer.read_ahead(self.decoded.iter().filter_map(|(_, command)| written_key(command)).cloned())?;
+            }
             self.apply_entry(entry)?;
             let writer = &self.writer;
             if writer.batch_bytes() >= WRITE_BATCH_BYTES_MAX || writer.counted_changes() >= COUNTED_CHANGES_MAX {
-                self.commit_batch()?;
+                self.commit_batch(Waiting::Allowed)?;
             }
         }
-        self.commit_batch()
+        self.commit_batch(Waiting::Allowed).map(drop)
     }
 
+    /// As [`Applier::step`], for a thread that must neither wait for a disk nor work for long. Takes entries from the
+    /// front of `entries` while that is possible. Returns whether everything is done. Otherwise the next call must be
+    /// one of `step`, with the entries that are left, even if there are none.
+    pub fn step_at_once(&mut self, entries: &mut VecDeque<Committed>) -> Result<bool> {
+        let bytes_of = |entry: &Committed| match &entry.body {
+            EntryBody::Commands { bytes, .. } => bytes.len(),
+            EntryBody::Blank | EntryBody::Membership(_) => usize::MAX,
+        };
+        if entries.iter().map(bytes_of).fold(0, usize::saturating_add) > quick::BYTES_MAX {
+            return Ok(false);
+        }
+        let mut keys_left = quick::KEYS_MAX;
+        while let Some(Committed { id, body: EntryBody::Commands { bytes, .. } }) = entries.front()
+            && command::count(bytes) <= keys_left
+        {
+            self.decode(*id, bytes)?;
+            let (mut keys, checks_leases) = (quick::Keys::new(), self.state.auth().is_enabled());
+            let is_quick = self.decoded.iter().all(|(_, command)| quick::is_quick(command, checks_leases, &mut keys));
+            let used = keys.len().max(self.decoded.len());
+            if !is_quick || used > keys_left || !self.writer.read_ahead_at_once(keys.into_iter())? {
+                break;
+            }
+            keys_left -= used;
+            self.apply_entry(entries.pop_front().expect("it was looked at"))?;
+        }
+        Ok(self.commit_batch(Waiting::Forbidden)? && entries.is_empty())
+    }
+
+    /// Puts the commands of the entry `id` into `decoded`.
+    fn decode(&mut self, id: LogId, bytes: &Bytes) -> Result<()> {
+        self.decoded.clear();
+        for command in command::commands(bytes.clone()) {
+            let broken = |error: Error| StorageError::Invariant { what: format!("entry {id}: {error}") };
+            self.decoded.push(command.map_err(broken)?);
+        }
+        Ok(())
+    }
+
+    /// Applies an entry, whose commands must be in `decoded`.
     fn apply_entry(&mut self, entry: Committed) -> Result<()> {
         // A gap would lose acknowledged writes, and a repetition would apply them twice. An empty state accepts any
         // first entry, because only raft knows where its log begins.
@@ -226,13 +273,8 @@ impl Applier {
     fn apply_commands(&mut self, id: LogId, bytes: Bytes, waiter: Option<Box<dyn Waiter>>) -> Result<()> {
         self.command_bytes += bytes.len() as u64;
         self.state.begin_entry(id);
-        let broken = |error: Error| StorageError::Invariant { what: format!("entry {id}: {error}") };
         let mut commands = std::mem::take(&mut self.decoded);
-        for command in command::commands(bytes) {
-            commands.push(command.map_err(broken)?);
-        }
         let mut results = Vec::with_capacity(if waiter.is_some() { commands.len() } else { 0 });
-        self.writer.read_ahead(commands.iter().filter_map(|(_, command)| written_key(command)).cloned())?;
         let mut last = Instant::now();
         for (identity, command) in commands.drain(..) {
             let operation = counts::operation(&command);
@@ -279,12 +321,15 @@ impl Applier {
         self.state.set_wants_events(self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events()));
     }
 
-    /// Commits the open write batch, publishes it, and sends its events and replies. The order matters.
-    fn commit_batch(&mut self) -> Result<()> {
-        let (true, Some(last)) = (self.is_open, self.last) else { return Ok(()) };
+    /// Commits the open write batch, publishes it, and sends its events and replies. The order matters. Returns
+    /// false if the batch stays open, because the commit would have to wait.
+    fn commit_batch(&mut self, waiting: Waiting) -> Result<bool> {
+        let (true, Some(last)) = (self.is_open, self.last) else { return Ok(true) };
         let committing = Instant::now();
         let log_end = self.log.as_ref().map_or(u64::MAX, Wal::durable_end);
-        self.writer.commit_with_log(last, log_end)?;
+        if !self.writer.commit_with_log(last, log_end, waiting)? {
+            return Ok(false);
+        }
         self.log_end = (log_end <= last.index).then_some(log_end);
         let effects = self.state.take_effects();
         self.publish_auth(effects.auth, effects.tokens);
@@ -319,7 +364,7 @@ impl Applier {
         self.send_replies();
         self.published.activity.note();
         self.is_open = false;
-        Ok(())
+        Ok(true)
     }
 
     /// Publishes changes of tokens and permissions. This comes before the data that was written under them. Tokens come

@@ -1,22 +1,39 @@
-//! The thread "apply", which executes committed Raft entries. A member calls [`start`] once, and gives the returned
-//! [`ApplyQueue`] to Raft. Raft puts committed entries and received snapshots into the queue, and the thread passes
-//! them in order to the [`Applier`], which changes the member's database.
+//! Decides which thread executes committed Raft entries. A member calls [`start`] once, and gives the returned
+//! [`ApplyQueue`] to Raft. Raft puts committed entries and received snapshots into the queue, which passes them in order
+//! to the [`Applier`], which changes the member's database.
+//!
+//! Waking a thread costs more than applying a few small writes. So Raft's own thread applies those, while the thread
+//! "apply" has nothing to do. Raft's thread also sends heartbeats, so it leaves everything to the thread "apply" that may
+//! take long or wait for a disk. See `docs/decisions/0023-apply-small-writes-on-the-raft-thread.md`.
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::iter;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 
 use daymark_raft::{Applied, Apply, Committed, Installed};
 use daymark_storage::snapshot::Received;
 use daymark_storage::{Result, StorageError};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use super::Applier;
 
 enum Task {
-    Apply(Vec<Committed>),
+    Apply(VecDeque<Committed>),
     Install(Received, Installed),
+    /// The applier has failed on Raft's thread, for this reason.
+    Fail(String),
+}
+
+struct Shared {
+    /// Nobody waits for this lock: it belongs to the thread "apply" while `unfinished > 0`, and to Raft otherwise.
+    applier: Mutex<Applier>,
+    /// Tasks that are queued or in progress. After a failure it never returns to 0.
+    unfinished: AtomicUsize,
 }
 
 /// The sending end of the apply thread's queue. Raft uses this value as its state machine. The queue needs no bound,
@@ -24,7 +41,16 @@ enum Task {
 /// behind. When this value is dropped, the thread applies what is queued and ends.
 pub struct ApplyQueue {
     queue: UnboundedSender<Task>,
+    shared: Arc<Shared>,
     applied: Applied,
+}
+
+impl ApplyQueue {
+    fn send(&self, task: Task) -> Result<()> {
+        self.shared.unfinished.fetch_add(1, Ordering::Relaxed);
+        // This fails only after the thread has ended with an error.
+        self.queue.send(task).map_err(|_| StorageError::Stopped)
+    }
 }
 
 impl Apply for ApplyQueue {
@@ -33,12 +59,19 @@ impl Apply for ApplyQueue {
     }
 
     fn submit(&mut self, entries: Vec<Committed>) -> Result<()> {
-        // This fails only after the thread has ended with an error.
-        self.queue.send(Task::Apply(entries)).map_err(|_| StorageError::Stopped)
+        let mut entries = VecDeque::from(entries);
+        if self.shared.unfinished.load(Ordering::Acquire) == 0 {
+            match guarded(|| self.shared.applier.lock().step_at_once(&mut entries)) {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(why) => return self.send(Task::Fail(why)),
+            }
+        }
+        self.send(Task::Apply(entries))
     }
 
     fn install(&mut self, snapshot: Received, done: Installed) -> Result<()> {
-        self.queue.send(Task::Install(snapshot, done)).map_err(|_| StorageError::Stopped)
+        self.send(Task::Install(snapshot, done))
     }
 }
 
@@ -50,36 +83,44 @@ pub fn start(
 ) -> std::io::Result<(ApplyQueue, JoinHandle<()>)> {
     let applied = applier.applied();
     let (queue, tasks) = mpsc::unbounded_channel();
-    let join = thread::Builder::new().name("apply".into()).spawn(move || {
-        match catch_unwind(AssertUnwindSafe(|| run(applier, tasks))) {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => on_fatal(error.to_string()),
-            Err(panic) => on_fatal(format!("apply panicked: {}", panic_text(&*panic))),
-        }
-    })?;
-    Ok((ApplyQueue { queue, applied }, join))
+    let shared = Arc::new(Shared { applier: Mutex::new(applier), unfinished: AtomicUsize::new(0) });
+    let own = shared.clone();
+    let join = thread::Builder::new().name("apply".into()).spawn(move || run(&own, tasks).unwrap_or_else(on_fatal))?;
+    Ok((ApplyQueue { queue, shared, applied }, join))
 }
 
 /// Runs tasks until raft drops its end of the queue.
-fn run(mut applier: Applier, mut queue: UnboundedReceiver<Task>) -> Result<()> {
+fn run(shared: &Shared, mut queue: UnboundedReceiver<Task>) -> std::result::Result<(), String> {
     while let Some(first) = queue.blocking_recv() {
         // The loop takes only what is queued now. Entries that arrive later go to the next write batch, so that they do
         // not delay the replies of this one.
-        let mut entries = Vec::new();
-        for task in iter::once(first).chain(iter::from_fn(|| queue.try_recv().ok())).collect::<Vec<_>>() {
+        let tasks: Vec<_> = iter::once(first).chain(iter::from_fn(|| queue.try_recv().ok())).collect();
+        let (count, mut entries, mut applier) = (tasks.len(), Vec::new(), shared.applier.lock());
+        for task in tasks {
             match task {
                 Task::Apply(more) => entries.extend(more),
-                Task::Install(snapshot, done) => {
+                Task::Install(snapshot, done) => guarded(|| {
                     applier.step(entries.drain(..))?;
                     let installed = applier.install(snapshot);
                     done(installed.clone());
-                    installed?;
-                }
+                    installed
+                })?,
+                Task::Fail(why) => return Err(why),
             }
         }
-        applier.step(entries)?;
+        guarded(|| applier.step(entries))?;
+        drop(applier);
+        shared.unfinished.fetch_sub(count, Ordering::Release);
     }
     Ok(())
+}
+
+/// Runs `work`, and returns the message of its error or panic.
+fn guarded<T>(work: impl FnOnce() -> Result<T>) -> std::result::Result<T, String> {
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(panic) => Err(format!("apply panicked: {}", panic_text(&*panic))),
+    }
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {

@@ -155,7 +155,6 @@ impl Passwords {
         let (reply, answer) = oneshot::channel();
         let thread = thread::Builder::new().name("password".into()).spawn(move || {
             lower_priority();
-            daymark_core::machine::use_all_cores();
             // The caller may have left.
             let _ = reply.send(slow());
             drop(permit);

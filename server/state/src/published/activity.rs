@@ -77,7 +77,7 @@ impl Activity {
     }
 
     /// The time since the member last had work.
-    pub fn quiet_for(&self) -> Duration {
+    fn quiet_for(&self) -> Duration {
         self.begun.elapsed().saturating_sub(Duration::from_millis(self.last_ms.load(Ordering::SeqCst)))
     }
 

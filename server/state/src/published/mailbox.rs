@@ -6,15 +6,22 @@
 //! apply thread adds all replies and events and then wakes the net thread once.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering, fence};
 
 use crossbeam_queue::SegQueue;
 use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_raft::{ProposeError, Waiter};
-use daymark_storage::mvcc::Event;
+use daymark_storage::mvcc::{Event, KeyRange};
 use tokio::sync::Notify;
+
+use super::watched::WatchedKeys;
+
+/// A net thread is woken for events that none of its watchers wants, once they have this many revisions or fill a
+/// quarter of its queue. Until then they wait for its next tick. It must be able to take them all at once, before it
+/// answers a progress request.
+const UNWANTED_REVISIONS_MAX: i64 = crate::watch::REVISIONS_AT_ONCE_MAX / 2;
 
 /// An applied batch: the events of one write batch. That write batch has created the revisions
 /// `first_revision..=last_revision`. The events are in order. Each event includes the previous key-value pair if there
@@ -86,6 +93,10 @@ pub struct Mailbox {
     left_out: AtomicI64,
     /// Whether the thread has watchers.
     wants_events: AtomicBool,
+    /// The ranges of these watchers.
+    watched: WatchedKeys,
+    /// The last revision for whose events the thread was woken.
+    woken_at: AtomicI64,
     /// Whether reads of the thread wait for an applied index.
     wants_applied: AtomicBool,
     /// The first command batch that still has waiting callers.
@@ -103,6 +114,8 @@ impl Mailbox {
             applied_bytes_max,
             left_out: AtomicI64::new(0),
             wants_events: AtomicBool::new(false),
+            watched: WatchedKeys::default(),
+            woken_at: AtomicI64::new(0),
             wants_applied: AtomicBool::new(false),
             first_awaited: AtomicU64::new(0),
             wake: Notify::new(),
@@ -126,9 +139,31 @@ impl Mailbox {
         if self.applied_bytes.load(Ordering::Relaxed) >= self.applied_bytes_max {
             return self.leave_out(batch.last_revision);
         }
-        self.applied_bytes.fetch_add(batch.bytes, Ordering::Relaxed);
+        let queued_bytes = self.applied_bytes.fetch_add(batch.bytes, Ordering::Relaxed) + batch.bytes;
         self.applied.push(batch.clone());
-        true
+        // Either this sees a new range, or `watch` sees the batch.
+        fence(Ordering::SeqCst);
+        let wakes = queued_bytes >= self.applied_bytes_max / 4
+            || batch.last_revision - self.woken_at.load(Ordering::Relaxed) >= UNWANTED_REVISIONS_MAX
+            || batch.events.iter().any(|event| self.watched.may_contain(&event.kv.key));
+        if wakes {
+            self.woken_at.store(batch.last_revision, Ordering::Relaxed);
+        }
+        wakes
+    }
+
+    /// Called by the net thread for each new watcher: from now on, changes in `range` wake the thread.
+    pub fn watch(&self, range: &KeyRange) {
+        self.watched.insert(range);
+        fence(Ordering::SeqCst);
+        if self.has_applied() {
+            self.wake();
+        }
+    }
+
+    /// Called by the net thread when a watcher ends: takes back [`Self::watch`].
+    pub fn unwatch(&self, range: &KeyRange) {
+        self.watched.remove(range);
     }
 
     /// Called by the apply thread, once readers can see the new revisions: records that the events up to

@@ -14,6 +14,7 @@ pub mod journals;
 pub mod leases;
 pub mod mailbox;
 pub mod members;
+pub mod watched;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};

@@ -425,6 +425,7 @@ impl Engine {
         state.watchers_bytes += bytes;
         self.watchers_bytes += bytes;
         let reader = self.readers.of_watcher(state.peer, flags, &interest);
+        self.mailbox.watch(&interest.range());
         let group = self.groups.join(interest);
         // `Parked` is a placeholder: it is a state that the watcher can leave without being removed from a list.
         let key = self.watchers.insert(Watcher {
@@ -556,6 +557,7 @@ impl Engine {
         if let Some(reader) = self.readers.of_watcher(stream.peer, watcher.flags, interest) {
             self.readers.watchers.remove(&(reader, key));
         }
+        self.mailbox.unwatch(&interest.range());
         self.groups.leave(watcher.group);
         if self.watchers.is_empty() {
             self.mailbox.set_wants_events(false);

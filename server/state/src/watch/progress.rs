@@ -80,6 +80,7 @@ impl Engine {
     /// only once, so these responses may overfill it. A check before each response would skip the same watchers each
     /// time.
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
+        self.take_applied();
         let Some(state) = self.streams.get(stream.0) else { return };
         let wants = |(_, key): &(&i64, &SlotKey)| self.watchers[**key].flags.has(Flags::PROGRESS);
         let watchers: Vec<(i64, SlotKey)> = state.watchers.iter().filter(wants).map(|(id, key)| (*id, *key)).collect();

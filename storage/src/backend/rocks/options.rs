@@ -12,7 +12,7 @@ use rocksdb::{
 };
 
 use super::filters::{Droppable, Filters};
-use crate::backend::Family;
+use crate::backend::{Family, memtable};
 
 /// Size of the first level below the flushed files, on a large volume. Each further level is ten times as large.
 const LEVEL_BYTES_MAX: u64 = 384 << 20;
@@ -46,10 +46,6 @@ const BACKGROUND_SYNC_BYTES: u64 = 256 << 10;
 /// assigned randomly. With RocksDB's default of 64 parts with 8 files each, some parts are too
 /// small from some 300 files on, and their files are opened again for each read.
 const OPEN_FILES_SHARD_BITS: i32 = 2;
-
-/// Makes the memtable search for the place of each new key from that of the previous one, because the keys of a write
-/// batch are sorted. The prefix of length 0 makes this apply to all keys. The option can only be set by its text.
-const MEMTABLE_INSERT_HINT: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.0";
 
 /// The name of the listener in `no_waiting.cc`.
 const NO_WAITING: &CStr = c"daymark.NoWaiting";
@@ -153,7 +149,7 @@ pub(super) fn database_options(
     env.set_high_priority_background_threads(1);
     env.set_low_priority_background_threads(1);
     o.set_max_background_jobs(2);
-    // Only one thread writes, so locks for several would only cost time.
+    // Our memtable allows only one writer.
     o.set_allow_concurrent_memtable_write(false);
     o.set_enable_write_thread_adaptive_yield(false);
     o.set_unordered_write(false);
@@ -204,7 +200,7 @@ pub(super) fn family_options(
     cache: &Cache,
     droppable: &Arc<Droppable>,
 ) -> std::result::Result<Options, rocksdb::Error> {
-    let mut o = Options::default().get_options_from_string(MEMTABLE_INSERT_HINT)?;
+    let mut o = Options::default().get_options_from_string(memtable::option())?;
     // The write buffer manager decides for all families together, so that no family is flushed alone.
     o.set_write_buffer_size(sizes.memtable_bytes);
     // One memtable is filled, one is flushed and one may wait. This bounds the replay after a crash.

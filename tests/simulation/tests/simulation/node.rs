@@ -731,7 +731,12 @@ async fn apply(
                 queue.has_work.notified().await;
                 continue;
             }
-            Some(Work::Entries(entries)) => applier.step(entries),
+            Some(Work::Entries(entries)) => {
+                let mut entries = entries.into();
+                applier
+                    .step_at_once(&mut entries)
+                    .and_then(|is_done| if is_done { Ok(()) } else { applier.step(entries) })
+            }
             Some(Work::Install(received, done)) => {
                 let installed = applier.install(received);
                 done(installed.clone());

@@ -136,6 +136,10 @@ impl Backend for Rows {
         self.model.get(family, key, out)
     }
 
+    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
+        self.model.get_at_once(family, key)
+    }
+
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
         self.model.get_many(family, keys, visit)
     }
@@ -154,6 +158,11 @@ impl Backend for Rows {
 
     fn write(&self, batch: &mut WriteBatch) -> Result<()> {
         self.model.write(batch)
+    }
+
+    /// Some batches have to wait, as during a write stall.
+    fn write_at_once(&self, batch: &mut WriteBatch) -> Result<bool> {
+        if batch.byte_len().is_multiple_of(5) { Ok(false) } else { self.model.write_at_once(batch) }
     }
 
     fn flush(&self) -> Result<()> {

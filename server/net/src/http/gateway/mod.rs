@@ -178,7 +178,7 @@ async fn printed<D: Handler>(
     };
     let (text, share) = match is_large {
         // This fails only when the runtime ends.
-        true => tokio::task::spawn_blocking(print).await.map_err(|_| Error::Stopped)?,
+        true => daymark_core::threads::spawn_blocking(print).await.map_err(|_| Error::Stopped)?,
         false => print(),
     };
     Ok(ResponseBody::Answer { text, share })
@@ -245,7 +245,7 @@ impl<D: Handler> Lines<D> {
         }
         // A large message would delay the other calls of this thread.
         let response = self.response.clone();
-        let line = tokio::task::spawn_blocking(move || result_line(&response, &parts));
+        let line = daymark_core::threads::spawn_blocking(move || result_line(&response, &parts));
         // This fails only when the runtime ends.
         line.await.map_err(|_| Error::Stopped.into())
     }

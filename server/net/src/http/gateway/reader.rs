@@ -137,7 +137,7 @@ impl Reader {
         }
         // A large document would delay the other calls of this thread.
         let message = self.message.clone();
-        let parsing = tokio::task::spawn_blocking(move || parse(&document, &message, bytes_max));
+        let parsing = daymark_core::threads::spawn_blocking(move || parse(&document, &message, bytes_max));
         parsing.await.map_err(|_| Error::Stopped)?.map(Bytes::from)
     }
 }

@@ -68,7 +68,7 @@ async fn drive(thread: Rc<NetThread<FakeHandler>>, socket: UnixStream, waited: R
     type Streams = ClientStreams<FakeHandler>;
     let caller = Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None };
     let (context, caller) = (thread.http2.clone(), Rc::new(caller));
-    let streams = ClientStreams { thread, caller };
+    let streams = ClientStreams::new(thread, caller);
     let mut connection = Connection::new(streams, context.clone(), Box::new(socket), PREFACE.to_vec(), None);
     let handle = connection.handle.clone();
     let turns = poll_fn(|cx| {
@@ -130,6 +130,25 @@ async fn next(client: &mut (impl AsyncReadExt + Unpin), kind: u8) -> (FrameHeade
             return (head, payload);
         }
     }
+}
+
+#[test]
+fn only_frequent_probes_of_grpc_go_are_answered_late() {
+    use crate::http2::pings::PROBE;
+    run(async |net| {
+        let [probe, keepalive] = [PROBE, [0; 8]].map(|payload| frame(frame::PING, 0, 0, &payload));
+        let (mut client, _) = net.serve(&[&probe[..], &probe, &put(1, "key")].concat());
+        assert_eq!(next(&mut client, frame::PING).await.1, PROBE, "the first one");
+        // `next` would drop an answer that came before the call's.
+        next(&mut client, frame::DATA).await;
+        assert_eq!(next(&mut client, frame::PING).await.1, PROBE, "by the timer");
+
+        let (mut client, _) = net.serve(&[&probe[..], &probe, &keepalive, &put(1, "key")].concat());
+        for payload in [PROBE, PROBE, [0; 8]] {
+            assert_eq!(next(&mut client, frame::PING).await.1, payload);
+        }
+        next(&mut client, frame::DATA).await;
+    });
 }
 
 #[test]
