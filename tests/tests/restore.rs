@@ -7,6 +7,7 @@ mod disasters;
 mod encryption;
 mod migration;
 mod mirror;
+mod pairing;
 mod running;
 mod store_servers;
 mod stores;

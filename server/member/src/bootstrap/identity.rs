@@ -25,6 +25,7 @@ use daymark_storage::wal::{Identity, Recovered, Wal};
 
 use super::cluster_mismatch::{self, ClusterInfo, LocalMember, sorted};
 use super::ids::{derive_identity, derive_member_id, restored_identity};
+use super::pairing::Pairing;
 use super::start_error::{REPLACE, StartError};
 use crate::config::Config;
 use crate::config::discovery::Discovery;
@@ -156,6 +157,7 @@ fn with_founders(config: &Config, discovery: &Discovery, find_founders: FindFoun
 /// peers: with `ask` if the member joins an existing cluster, and with `ask_founders` if the cluster is new. The
 /// function fails if the flags contradict a running cluster, if this member has run before and has lost its data, or if
 /// there is a second log with another identity (see [`refuse_second_log`]). The function writes nothing.
+/// It also fails if the log does not belong to the state (see [`Pairing`]).
 pub fn bootstrap(
     config: &Config,
     disk: &dyn Disk,
@@ -167,6 +169,7 @@ pub fn bootstrap(
     let founders = founders(config);
     if let Some(identity) = Wal::identity_on_disk(disk, wal_dir)? {
         refuse_second_log(config, disk, identity)?;
+        Pairing::new(disk, &config.data_dir, wal_dir).check(identity)?;
         return Ok(restarted(config, &founders, identity));
     }
     refuse_lost_log(config, disk, wal_dir)?;
@@ -218,7 +221,7 @@ fn inner_log(config: &Config, disk: &dyn Disk) -> Option<(PathBuf, Identity)> {
 /// directory. The member would otherwise apply the old log in `--wal-dir` to the restored state.
 ///
 /// A second log with the same identity causes only a warning: it may be a copy that remains from moving the log. A
-/// second restore of the same backup also has the same identity, and is not detected.
+/// second restore of the same backup also has the same identity, and is left to [`Pairing::check`].
 pub fn refuse_second_log(config: &Config, disk: &dyn Disk, identity: Identity) -> Result<(), StartError> {
     let (Some(wal_dir), Some((inner, of_inner))) = (&config.wal_dir, inner_log(config, disk)) else { return Ok(()) };
     // A link or a second mount may give one directory both paths.

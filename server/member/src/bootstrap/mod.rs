@@ -5,6 +5,7 @@
 //! The submodule `identity` makes these decisions, and `ids` derives the ids. `discovery` finds the initial members if
 //! the flags do not name them. `dns_client` looks up DNS records, and `host_names` resolves the host
 //! names in peer URLs. `cluster_mismatch` and `start_error` tell the operator why a member cannot start and what to do.
+//! `pairing` makes sure that the log belongs to the state.
 
 pub mod cluster_mismatch;
 #[allow(clippy::disallowed_methods, reason = "it waits for other members")]
@@ -13,4 +14,5 @@ pub mod discovery;
 pub mod host_names;
 pub mod identity;
 pub mod ids;
+pub mod pairing;
 pub mod start_error;

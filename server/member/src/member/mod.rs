@@ -217,6 +217,7 @@ impl Member {
             snapshots: Some(storage::state_snapshots(config, &disk, cluster_id, &storage.keyspace)),
         };
         let raft = daymark_raft::start(options, Box::new(queue), raft_ended(&on_fatal, &on_removed))?;
+        storage::renew_pairing(config, &*disk, identity);
         if is_initialized {
             identity::warn_of_ignored_flags(config, identity, &raft.members());
         }

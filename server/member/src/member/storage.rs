@@ -20,6 +20,7 @@ use daymark_storage::wal::{self, Identity, Recovered, Wal, WalOptions};
 use super::{WAL_QUEUE_BYTES_MAX, WAL_SEGMENT_BYTES};
 use crate::background::disk_space::{Directory, DiskSpaceWatch};
 use crate::bootstrap::identity;
+use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::services::snapshot::Snapshots;
@@ -100,6 +101,7 @@ impl Storage {
         memory: &MemorySplit,
     ) -> Result<Self, StartError> {
         let begun = Instant::now();
+        Pairing::new(&*disk, &config.data_dir, &wal_dir(config)).adopt_log(identity)?;
         let options = WalOptions {
             segment_bytes: medium.segment_bytes(config),
             tail_bytes_max: memory.wal_tail_bytes,
@@ -123,6 +125,16 @@ impl Storage {
         let entries_to_apply = index(recovered.last).saturating_sub(index(keyspace.applied()));
         tracing::info!(revision, entries_to_apply, log_ms, state_ms, "opened log and state");
         Ok(Self { keyspace, writer, wal, worker, recovered, installed: place.installed })
+    }
+}
+
+/// Gives state and log a new pair id, so that earlier copies of either no longer fit. Call this only after Raft has
+/// accepted both, or a wrong start would separate the log from its real state. A failure does not stop the member,
+/// which has to start on a full volume, too.
+pub(super) fn renew_pairing(config: &Config, disk: &dyn Disk, identity: Identity) {
+    if let Err(error) = Pairing::new(disk, &config.data_dir, &wal_dir(config)).renew(identity, rand::random()) {
+        let (error, remedy) = (error.cause, error.remedy);
+        tracing::warn!(error, remedy, "state and log keep their pair id: an older copy of either may go unnoticed");
     }
 }
 

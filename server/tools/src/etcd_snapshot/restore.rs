@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use daymark_member::bootstrap::host_names::HostNames;
+use daymark_member::bootstrap::pairing::Pairing;
 use daymark_member::bootstrap::{identity, ids};
 use daymark_member::config::Config;
 use daymark_member::config::flags::{self, ParseError, Parsed};
@@ -161,6 +162,8 @@ impl NewDirectory {
             let (revision, digest) = import(file, later, &unfinished, applied, members, numbering)?;
             let identity = ids::restored_identity(*founder, digest);
             make_log(disk.clone(), wal_dir, identity, applied)?;
+            #[allow(clippy::disallowed_methods, reason = "each restore has a pair id of its own")]
+            Pairing::new(&*disk, &config.data_dir, wal_dir).renew(identity, rand::random())?;
             disk.rename(&unfinished, &snapshot::recover(&*disk, &member)?.dir)?;
             disk.sync_dir(&member)?;
             anyhow::Ok((revision, identity))

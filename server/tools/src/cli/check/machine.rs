@@ -14,6 +14,7 @@ use daymark_core::limits;
 use daymark_core::machine::unix_secs;
 use daymark_member::bootstrap::host_names::HostNames;
 use daymark_member::bootstrap::identity;
+use daymark_member::bootstrap::pairing::Pairing;
 use daymark_member::bootstrap::start_error::StartError;
 use daymark_member::config::tls::{CertificateSource, TlsOptions};
 use daymark_member::config::{Config, LogOutput, SocketOptions};
@@ -125,6 +126,7 @@ impl<'a> Inspection<'a> {
         let identity = Wal::identity_on_disk(&self.disk, &wal_dir(self.config))?;
         if let Some(identity) = identity {
             identity::refuse_second_log(self.config, &self.disk, identity)?;
+            Pairing::new(&self.disk, dir, &wal_dir(self.config)).check(identity)?;
         }
         self.is_initialized = identity.is_some();
         let lock = File::open(dir.join(LOCK_FILE));
