@@ -540,9 +540,12 @@ fn members(infos: &[MemberInfo]) -> Vec<pb::Member> {
 
 /// Returns the member list to use until the replicated state has been read. `known` comes from the flags or from the
 /// running cluster, and `in_log` from the Raft log. If a member is in both lists, its data comes from `in_log`.
+/// Only its name comes from `known`, because the log has no names.
 pub fn members_at_start(mut known: Vec<pb::Member>, in_log: &[MemberInfo]) -> Vec<pb::Member> {
-    known.retain(|member| !in_log.iter().any(|info| info.id == member.id));
-    known.extend(members(in_log));
+    for member in members(in_log) {
+        let name = known.iter().position(|known| known.id == member.id).map(|index| known.remove(index).name);
+        known.push(pb::Member { name: name.unwrap_or_default(), ..member });
+    }
     known
 }
 
@@ -637,6 +640,16 @@ mod tests {
         assert_eq!(joined.members.len(), 3);
         let late = start(&line, Some(running(added("m3", "http://127.0.0.1:32380"))));
         assert!(late.is_ok(), "a founder that has not started yet has a name");
+    }
+
+    /// Raft may have written the first membership already, or not yet.
+    #[test]
+    fn founders_keep_their_names_once_the_log_has_them() {
+        let founders = founders(&config(&member(1)));
+        let in_log = [MemberInfo { name: String::new(), peer_urls: vec!["http://h:1".into()], ..founders[2].clone() }];
+        let mut expected = members(&founders);
+        expected[2].peer_ur_ls.clone_from(&in_log[0].peer_urls);
+        assert_eq!(members_at_start(members(&founders), &in_log), expected);
     }
 
     /// The flags of the first of three founders, which does not know the others.
