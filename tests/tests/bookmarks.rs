@@ -2,6 +2,8 @@
 //! compactions and faults.
 
 mod faults;
+mod past;
+mod streams;
 
 use std::{
     io::{Read, Write},
@@ -17,7 +19,7 @@ use daymark_api::{
 use daymark_client::{
     Client, ClientError, Config, KeyRange,
     auth::Access,
-    bookmark::{BookmarkOptions, BookmarkWatcher, Lag, State, must_list_again},
+    bookmark::{BookmarkOptions, BookmarkWatcher, Lag, Origin, State, must_list_again},
     kv::PutOptions,
     txn::{Op, Txn},
     watch::{Update, WatchOptions},
@@ -62,6 +64,12 @@ async fn missed(watcher: &mut BookmarkWatcher) -> Vec<Event> {
 
 fn revisions(events: &[Event]) -> Vec<i64> {
     events.iter().map(|event| event.kv.as_ref().expect("a pair").mod_revision).collect()
+}
+
+fn origin(owner: &str, id: i64) -> Origin {
+    let mut origin = Origin::default();
+    (origin.owner, origin.id) = (owner.to_owned(), id);
+    origin
 }
 
 async fn wait_until(what: &str, check: impl AsyncFn() -> bool) {
@@ -259,6 +267,11 @@ async fn only_the_owner_and_root_use_a_bookmark() {
         others.create("all", KeyRange::All, Default::default()).await.map(drop),
         others.create("own", jobs(), Default::default()).await.map(drop),
         others.get("own").await.map(drop),
+        others.create_from("all", KeyRange::All, Default::default(), 2).await.map(drop),
+        others.create_with("other", jobs(), Default::default(), origin("ann", 0)).await.map(drop),
+        others.create_with("other", jobs(), Default::default(), origin("", 7)).await.map(drop),
+        others.peek(&own).next().await.map(drop),
+        ann.bookmarks().rewind(&own, 1).await.map(drop),
         others.advance(&own, revision).await.map(drop),
         next(&mut others.watch(&own)).await.map(drop),
         others.delete("own").await,
@@ -271,6 +284,10 @@ async fn only_the_owner_and_root_use_a_bookmark() {
         assert_eq!(client.bookmarks().list().await.expect("listed").len(), visible);
     }
     assert_eq!(revisions(&missed(&mut ann.bookmarks().watch(&own)).await), [revision]);
+    let given = root.bookmarks().create_with("given", jobs(), Default::default(), origin("bob", 0)).await;
+    others.advance(&given.expect("created"), revision - 1).await.expect("the owner moves it back");
+    let copied = root.bookmarks().create_with("copied", jobs(), Default::default(), origin("", 7)).await;
+    assert_eq!(copied.map(|copied| (copied.id, copied.owner)).expect("created"), (7, String::new()));
     root.auth().user_revoke_role("ann", "reader").await.expect("revoked");
     assert!(next(&mut ann.bookmarks().watch(&own)).await.is_err());
     root.bookmarks().delete("own").await.expect("deleted");
@@ -317,6 +334,7 @@ async fn the_command_line_resumes_and_shows_the_lag() {
     );
     let (_, metrics) = http_get(server.client_port(), "/metrics").expect("metrics");
     assert!(metrics.contains("daymark_bookmark_lag_revisions{name=\"scheduler\"} 2\n"), "{metrics}");
+    assert_eq!(run("watch scheduler --peek"), "PUT\njobs/1\nwaiting\nDELETE\njobs/1\n\n");
     assert_eq!(run("watch scheduler --until-caught-up"), "PUT\njobs/1\nwaiting\nDELETE\njobs/1\n\n");
     assert_eq!(run("watch scheduler --until-caught-up"), "");
     let skipped = put(&client, "jobs/2", "").await;
@@ -325,8 +343,11 @@ async fn the_command_line_resumes_and_shows_the_lag() {
     let advanced: serde_json::Value = serde_json::from_str(&advanced).expect("JSON");
     assert_eq!(advanced["bookmarks"][0]["revision"], skipped);
     run("delete scheduler");
+    command(&server, &format!("create late jobs/ --prefix --start-revision {skipped}")).expect("created");
+    assert_eq!(run("watch late --peek"), "PUT\njobs/2\n\n");
     for (line, error) in [
         ("watch scheduler", "bookmark not found"),
+        ("create one a --start-revision 2", "has been compacted"),
         ("create one b a", "range of a bookmark"),
         ("create one\ttwo a", "name of a bookmark"),
         ("create one a --max-lag-bytes=-1", "not negative"),
@@ -359,6 +380,11 @@ async fn every_method_has_a_json_form() {
     post(&server, "watch", r#"{"start": {"name": "one"}}"#, r#""value":"Yg==""#);
     post(&server, "watch", r#"{"acknowledge": 2}"#, "the first request of a watch");
     post(&server, "advance", r#"{"name": "one", "revision": 2}"#, r#""state":"ACTIVE""#);
+    post(&server, "create", r#"{"name": "two", "key": "YQ==", "start_revision": 2}"#, r#""state":"ACTIVE""#);
+    post(&server, "watch", r#"{"start": {"name": "two", "peek": true, "fragment": true}}"#, "\r\n0\r\n\r\n");
+    post(&server, "watch", r#"{"start": {"name": "two", "peek": true}}"#, r#""value":"Yg==""#);
+    post(&server, "create", r#"{"name": "three", "key": "YQ=="}"#, r#""revision":"2""#);
+    post(&server, "rewind", r#"{"name": "three", "revision": 1}"#, r#""revisions":"1""#);
     post(&server, "list", "{}", r#""name":"one""#);
     post(&server, "delete", r#"{"name": "one"}"#, "200 OK");
     post(&server, "delete", r#"{"name": "one"}"#, "404 Not Found");

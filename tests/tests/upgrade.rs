@@ -335,6 +335,44 @@ fn bookmarks_work_in_the_middle_of_an_upgrade() {
     }
 }
 
+/// Members of 0.2.0 would ignore a start revision and an id, and would stop at the command that moves a bookmark back.
+#[test]
+fn a_bookmark_begins_in_the_past_only_after_the_upgrade() {
+    let Some(released) = released_or_skip("a_bookmark_begins_in_the_past_only_after_the_upgrade") else { return };
+    let mut cluster = Cluster::start(&released, 3, &[]);
+    cluster.set_program(&Program::daymark());
+    cluster.terminate(0);
+    cluster.restart(0);
+    let endpoints = [0, 1, 2].map(|place| cluster.endpoint(place));
+    let connect = || endpoints.clone().map(|endpoint| Client::new(Config::new([endpoint])).expect("an endpoint"));
+    let written = runtime().block_on(async {
+        let clients = connect();
+        let written = clients[0].kv().put("a", "").await.expect("put").header.expect("a header").revision;
+        for (client, name, reason) in [(&clients[0], "new", "0.3.0 or later"), (&clients[1], "old", "Daymark 0.2.0")] {
+            let refused = client.bookmarks().create_from(name, "a", BookmarkOptions::default(), written).await;
+            assert!(refused.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{refused:?}");
+            let bookmark = client.bookmarks().create(name, "a", BookmarkOptions::default()).await.expect("created");
+            let refused = client.bookmarks().advance(&bookmark, written - 1).await;
+            assert!(refused.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{refused:?}");
+            for client in &clients {
+                assert_eq!(client.bookmarks().get(name).await.expect("found"), bookmark);
+            }
+        }
+        written
+    });
+    for place in [1, 2] {
+        cluster.terminate(place);
+        cluster.restart(place);
+    }
+    runtime().block_on(async {
+        let clients = connect();
+        clients[1].bookmarks().create_from("old", "a", BookmarkOptions::default(), written).await.expect("moved back");
+        for client in &clients {
+            assert_eq!(client.bookmarks().get("old").await.expect("found").lag.map(|lag| lag.revisions), Some(1));
+        }
+    });
+}
+
 /// As where a lost member is replaced in the middle of an upgrade.
 #[test]
 fn each_version_catches_up_by_a_snapshot_of_the_other() {

@@ -110,6 +110,18 @@ pub struct CreateRequest {
     /// 0 means no bound on revisions and seconds, and 256 MiB for bytes.
     #[prost(message, optional, tag = "6")]
     pub max_lag: ::core::option::Option<Lag>,
+    /// Unless it is 0, the first revision that the consumer needs. The bookmark is advanced to the revision before it,
+    /// also if it exists. The call fails if the events from there on cannot be kept. Daymark 0.2.0 ignores this and the
+    /// following fields, so check the returned bookmark.
+    #[prost(int64, tag = "7")]
+    pub start_revision: i64,
+    /// The owner, if that is not the caller. Only root may set it. A bookmark that has an owner keeps it.
+    #[prost(string, tag = "8")]
+    pub owner: ::prost::alloc::string::String,
+    /// The id that the bookmark has in the cluster from which it is copied. An empty `owner` then stays empty. Only root
+    /// may set it. A bookmark that exists keeps its id.
+    #[prost(int64, tag = "9")]
+    pub id: i64,
 }
 /// The bookmark that was created or found.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -119,7 +131,8 @@ pub struct CreateResponse {
     #[prost(message, optional, tag = "2")]
     pub bookmark: ::core::option::Option<Bookmark>,
 }
-/// A revision below that of the bookmark changes nothing.
+/// A revision below that of an ACTIVE bookmark changes nothing. A NEW bookmark moves back to it, and takes the events in
+/// between from history. The call fails if they are compacted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdvanceRequest {
     #[prost(string, tag = "1")]
@@ -133,6 +146,32 @@ pub struct AdvanceRequest {
 /// The bookmark after the advance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdvanceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub bookmark: ::core::option::Option<Bookmark>,
+}
+/// Without `last_revision`, the events come from history, and the bookmark stops at the compact revision.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RewindRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unless it is 0, the bookmark must have this id.
+    #[prost(int64, tag = "2")]
+    pub id: i64,
+    /// The new revision of the bookmark. A bookmark that is there or before it stays.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// Unless it is 0, `events` ends with this revision. It must not be below that of the bookmark.
+    #[prost(int64, tag = "4")]
+    pub last_revision: i64,
+    /// All events of the range after `revision`, in order.
+    #[prost(message, repeated, tag = "5")]
+    pub events: ::prost::alloc::vec::Vec<super::super::mvccpb::Event>,
+}
+/// The bookmark after it has moved back.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewindResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
     #[prost(message, optional, tag = "2")]
@@ -193,6 +232,17 @@ pub struct WatchStart {
     /// revision of the bookmark. 0 means the first one that is not acknowledged.
     #[prost(int64, tag = "3")]
     pub start_revision: i64,
+    /// Splits large responses as etcd's watch does. All parts but the last have `fragment` set. The revision in their
+    /// header may be acknowledged only after the last part.
+    #[prost(bool, tag = "4")]
+    pub fragment: bool,
+    /// Unless it is 0, a consumer that has caught up gets a response without events at this interval. Less than 100 counts
+    /// as 100.
+    #[prost(int64, tag = "5")]
+    pub progress_interval_ms: i64,
+    /// Only looks: the stream takes no acknowledgement, and ends once it has caught up.
+    #[prost(bool, tag = "6")]
+    pub peek: bool,
 }
 /// Generated client implementations.
 pub mod bookmarks_client {
@@ -276,8 +326,8 @@ pub mod bookmarks_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a bookmark at the current revision. If it exists, this returns it, with the lease and the maximum lag of
-        /// the request. A lost bookmark is replaced. So a consumer calls this at each start.
+        /// Creates a bookmark at the current revision, or before `start_revision`. If it exists, this returns it, with the
+        /// lease and the maximum lag of the request. A lost bookmark is replaced. So a consumer calls this at each start.
         pub async fn create(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateRequest>,
@@ -395,6 +445,29 @@ pub mod bookmarks_client {
             req.extensions_mut()
                 .insert(GrpcMethod::new("daymark.v1.Bookmarks", "Watch"));
             self.inner.streaming(req, path, codec).await
+        }
+        /// Moves a bookmark in the state NEW back, and leaves it in that state. A migration copies bookmarks with this. Only
+        /// root may call it.
+        pub async fn rewind(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RewindRequest>,
+        ) -> std::result::Result<tonic::Response<super::RewindResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Bookmarks/Rewind",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("daymark.v1.Bookmarks", "Rewind"));
+            self.inner.unary(req, path, codec).await
         }
     }
 }

@@ -37,6 +37,8 @@ const POSITIONS: &str = ".feed/";
 const BATCH_EVENTS_MAX: usize = 32;
 /// Time without a response after which the feed opens another stream, because its member may be frozen.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A quiet range has a response at this interval, so that its stream stays open.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// What the position key holds: the id of the bookmark, and the [`EventId`] of the last handled event.
 type Position = (i64, EventId);
@@ -191,8 +193,9 @@ impl Feed {
         let range = KeyRange::Prefix(namespace.full_key(&prefix));
         let ((key, range_end), position_key) = (range.into_wire(), Key::new(format!("{POSITIONS}{name}")));
         let name = bookmark_name(&namespace, &name);
-        // A backup has the position but no bookmarks, and ids count from 1 again after a restore. So a new bookmark
-        // could get the id of the missing one, and a running copy of the consumer would take it for its own.
+        // A backup has the position but no bookmarks, and in Daymark 0.2.0 ids count from 1 again after a restore. So a
+        // new bookmark could get the id of the missing one, and a running copy of the consumer would take it for its
+        // own.
         if namespace.get(&position_key).await?.is_some() && !has_bookmark(&namespace, &name).await? {
             return Err(Error::Compacted);
         }
@@ -207,7 +210,7 @@ impl Feed {
             Ok(_) | Err(Error::Conflict(_)) => {}
             Err(error) => return Err(error),
         }
-        let watcher = Bookmarks::new(namespace.caller.pool.clone()).watch(&bookmark);
+        let watcher = watch(&namespace, &bookmark);
         let mut feed = Self {
             namespace,
             prefix,
@@ -267,7 +270,7 @@ impl Feed {
     ///
     /// # Errors
     /// [`Error::Compacted`] if events are missing: the consumer lagged too far, the feed was deleted, or the cluster
-    /// was restored from a backup or migrated. The error persists until [`Namespace::delete_feed`] is called. Other
+    /// was restored from a backup. The error persists until [`Namespace::delete_feed`] is called. Other
     /// errors mean that the server refuses the feed.
     pub async fn next(&mut self) -> Result<Batch, Error> {
         loop {
@@ -343,7 +346,7 @@ impl Feed {
     /// Receives one response. Returns `false` if that needs another stream.
     async fn receive(&mut self) -> Result<bool, Error> {
         let Ok(update) = tokio::time::timeout(self.silence_max, self.watcher.next_of_stream()).await else {
-            // One timeout is normal for a quiet range. But a new stream has a response at once.
+            // One timeout is normal for a quiet range in Daymark 0.2.0. But a new stream has a response at once.
             if self.silence_max > SILENCE_MAX {
                 tracing::warn!(feed = self.bookmark.name, waited = ?self.silence_max, "no response; trying again");
             }
@@ -381,9 +384,13 @@ impl Feed {
     }
 
     fn reopen(&mut self) {
-        self.watcher = Bookmarks::new(self.namespace.caller.pool.clone()).watch(&self.bookmark);
+        self.watcher = watch(&self.namespace, &self.bookmark);
         self.received.clear();
     }
+}
+
+fn watch(namespace: &Namespace, bookmark: &Bookmark) -> BookmarkWatcher {
+    Bookmarks::new(namespace.caller.pool.clone()).watch(bookmark).with_progress(PROGRESS_INTERVAL)
 }
 
 /// Whether a bookmark with this name exists, even a lost one.

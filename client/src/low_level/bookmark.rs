@@ -6,24 +6,20 @@
 //! the bookmark is *lost*: the cluster drops its events.
 
 use daymark_api::{
-    daymark::v1::{
-        AdvanceRequest, CreateRequest, DeleteRequest, ListRequest, WatchRequest, WatchStart,
-        bookmarks_client::BookmarksClient, watch_request::Request,
-    },
-    etcdserverpb::WatchResponse,
+    daymark::v1::{AdvanceRequest, CreateRequest, DeleteRequest, RewindRequest},
+    mvccpb::Event,
 };
-use futures_util::{StreamExt, stream};
-use tokio::sync::watch;
-use tonic::{Code, Streaming, metadata::MetadataValue, transport::Channel};
+use tonic::Code;
 
 pub use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
 
+pub use super::bookmark_watch::{BookmarkWatcher, Peek};
 use super::{
-    channel::{ANSWER_BYTES_MAX, Pool},
+    bookmark_watch::{client, find},
+    channel::Pool,
     error::{ClientError, Result},
     key_range::KeyRange,
     retry,
-    watch::{Update, end_of_stream},
 };
 
 /// Creates, advances, watches and deletes bookmarks. `Client::bookmarks` returns it.
@@ -68,6 +64,28 @@ pub struct BookmarkOptions {
     pub max_lag: Lag,
 }
 
+/// Where a bookmark begins, and whose it is. The default is the current revision and the caller.
+///
+/// ```no_run
+/// # use daymark_client::{KeyRange, Result, bookmark::{Bookmarks, Origin}};
+/// # async fn example(bookmarks: Bookmarks) -> Result<()> {
+/// let mut origin = Origin::default();
+/// origin.owner = "ann".to_owned();
+/// bookmarks.create_with("audit", KeyRange::All, Default::default(), origin).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Origin {
+    /// Unless it is 0, the first revision that the consumer needs. See [`Bookmarks::create_from`].
+    pub start_revision: i64,
+    /// The user who owns the bookmark. Only root may name one.
+    pub owner: String,
+    /// The id of the bookmark in the cluster from which it is copied. An empty `owner` then stays empty. Only root may
+    /// name one.
+    pub id: i64,
+}
+
 impl Bookmarks {
     pub(crate) fn new(pool: Pool) -> Self {
         Self { pool }
@@ -77,18 +95,74 @@ impl Bookmarks {
     /// bookmark is replaced. If the returned state is [`State::New`], the bookmark has never been advanced: a consumer
     /// that needs the existing keys reads the range first, and then calls [`advance`](Self::advance).
     pub async fn create(&self, name: &str, range: impl Into<KeyRange>, options: BookmarkOptions) -> Result<Bookmark> {
+        self.create_with(name, range, options, Origin::default()).await
+    }
+
+    /// As [`create`](Self::create), for a consumer that has handled everything before `start_revision`, by a list or by
+    /// an ordinary watch. The returned bookmark is active, and holds all events from `start_revision` on.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, KeyRange, Result};
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let jobs = client.kv().get(KeyRange::prefix("jobs/")).await?;
+    /// let next = jobs.header.unwrap_or_default().revision + 1;
+    /// client.bookmarks().create_from("scheduler", KeyRange::prefix("jobs/"), Default::default(), next).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// One for which [`must_list_again`] holds if these events are compacted, exceed the maximum lag, or were
+    /// acknowledged already. After a timeout, a repetition continues where this call has stopped.
+    pub async fn create_from(
+        &self,
+        name: &str,
+        range: impl Into<KeyRange>,
+        options: BookmarkOptions,
+        start_revision: i64,
+    ) -> Result<Bookmark> {
+        self.create_with(name, range, options, Origin { start_revision, ..Origin::default() }).await
+    }
+
+    /// As [`create`](Self::create), with a start revision, an owner or an id. Fails if the returned bookmark lacks one
+    /// of them. See [`Origin`] for an example.
+    pub async fn create_with(
+        &self,
+        name: &str,
+        range: impl Into<KeyRange>,
+        options: BookmarkOptions,
+        origin: Origin,
+    ) -> Result<Bookmark> {
         let ((key, range_end), BookmarkOptions { prev_kv, lease, max_lag }) = (range.into().into_wire(), options);
-        let message = CreateRequest { name: name.to_owned(), key, range_end, prev_kv, lease, max_lag: Some(max_lag) };
-        // A repetition has no further effect.
-        let answer = retry::read(&self.pool, |channel| {
+        let (Origin { start_revision, owner, id }, name, max_lag) = (origin, name.to_owned(), Some(max_lag));
+        let message = CreateRequest { name, key, range_end, prev_kv, lease, max_lag, start_revision, owner, id };
+        // A repetition has no further effect. The future is boxed, because it is large.
+        let answer = Box::pin(retry::read(&self.pool, |channel| {
             let request = self.pool.request(message.clone());
             async move { client(channel).create(request).await }
-        });
-        answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
+        }));
+        let bookmark = answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))?;
+        if (id != 0 && bookmark.id != id) || !(message.owner.is_empty() || bookmark.owner == message.owner) {
+            let message = "the bookmark has another owner or id, because it existed or the member runs Daymark 0.2.0: \
+                           delete it, and upgrade the members if need be";
+            return Err(ClientError::Refused { code: Code::FailedPrecondition, message: message.to_owned() });
+        }
+        let revision = (start_revision - 1).max(1);
+        if start_revision == 0 || (bookmark.state() == State::Active && bookmark.revision == revision) {
+            return Ok(bookmark);
+        }
+        // Daymark 0.2.0 has ignored the start revision. It can still advance the bookmark, but not move it back.
+        let bookmark = Box::pin(self.advance(&bookmark, revision)).await?;
+        if bookmark.revision > revision {
+            return Err(out_of_range("the bookmark has advanced beyond the start revision"));
+        }
+        Ok(bookmark)
     }
 
     /// Acknowledges the events up to and including `revision`, and returns the updated bookmark. The cluster has stored
     /// the new position when this returns.
+    ///
+    /// A bookmark in the state [`State::New`] also moves back to `revision`, so the list may be older than the
+    /// bookmark. If the events in between cannot be had, the call fails, and [`must_list_again`] holds for its error.
     ///
     /// ```no_run
     /// # use daymark_client::{Client, KeyRange, Result, bookmark::Bookmark};
@@ -105,6 +179,46 @@ impl Bookmarks {
             let request = self.pool.request(message.clone());
             async move { client(channel).advance(request).await }
         });
+        let bookmark = answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))?;
+        if revision > 0 && bookmark.state() == State::New {
+            return Err(out_of_range(
+                "the bookmark is newer than this revision, and Daymark 0.2.0 cannot move it back: list its range \
+                 again, or upgrade the members",
+            ));
+        }
+        Ok(bookmark)
+    }
+
+    /// Moves a bookmark in the state [`State::New`] back to `revision`, or as far as history reaches. It stays in that
+    /// state. Only root may do this; it serves to copy a bookmark from another cluster with the same revisions.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, api::mvccpb::Event, bookmark::{Bookmark, Bookmarks}};
+    /// # async fn example(bookmarks: Bookmarks, copy: Bookmark, compacted: Vec<Event>) -> Result<()> {
+    /// let copy = bookmarks.rewind(&copy, 7).await?;
+    /// if copy.revision > 7 {
+    ///     bookmarks.rewind_with(&copy, 7, compacted).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn rewind(&self, bookmark: &Bookmark, revision: i64) -> Result<Bookmark> {
+        self.send_rewind(bookmark, RewindRequest { revision, ..Default::default() }).await
+    }
+
+    /// As [`rewind`](Self::rewind), but without history. `events` are all events of the range after `revision`, up to
+    /// the revision of `bookmark`. They must fit into one request. See [`rewind`](Self::rewind) for an example.
+    pub async fn rewind_with(&self, bookmark: &Bookmark, revision: i64, events: Vec<Event>) -> Result<Bookmark> {
+        let last_revision = bookmark.revision;
+        self.send_rewind(bookmark, RewindRequest { revision, last_revision, events, ..Default::default() }).await
+    }
+
+    async fn send_rewind(&self, bookmark: &Bookmark, message: RewindRequest) -> Result<Bookmark> {
+        let message = RewindRequest { name: bookmark.name.clone(), id: bookmark.id, ..message };
+        // A repetition has no further effect. The future is boxed, because it is large.
+        let answer = Box::pin(retry::read(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).rewind(request).await }
+        }));
         answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
     }
 
@@ -117,7 +231,7 @@ impl Bookmarks {
     /// # Ok(()) }
     /// ```
     pub async fn get(&self, name: &str) -> Result<Bookmark> {
-        let found = self.find(name).await?.into_iter().find(|bookmark| bookmark.name == name);
+        let found = find(&self.pool, name).await?.into_iter().find(|bookmark| bookmark.name == name);
         found.ok_or_else(|| ClientError::Config("a bookmark needs a name".to_owned()))
     }
 
@@ -132,15 +246,7 @@ impl Bookmarks {
     /// # Ok(()) }
     /// ```
     pub async fn list(&self) -> Result<Vec<Bookmark>> {
-        self.find("").await
-    }
-
-    async fn find(&self, name: &str) -> Result<Vec<Bookmark>> {
-        let answer = retry::read(&self.pool, |channel| {
-            let request = self.pool.request(ListRequest { name: name.to_owned() });
-            async move { client(channel).list(request).await }
-        });
-        Ok(answer.await?.bookmarks)
+        find(&self.pool, "").await
     }
 
     /// Deletes a bookmark.
@@ -175,9 +281,17 @@ impl Bookmarks {
     /// # Ok(()) }
     /// ```
     pub fn watch_from(&self, bookmark: &Bookmark, start_revision: i64) -> BookmarkWatcher {
-        let start = WatchStart { name: bookmark.name.clone(), id: bookmark.id, start_revision };
-        BookmarkWatcher { pool: self.pool.clone(), start, acknowledged: watch::Sender::new(0), open: None, attempts: 0 }
+        BookmarkWatcher::new(self.pool.clone(), bookmark, start_revision)
     }
+
+    /// Reads the events that are not acknowledged, and leaves them to their consumer. See [`Peek`] for an example.
+    pub fn peek(&self, bookmark: &Bookmark) -> Peek {
+        Peek::new(self.watch(bookmark))
+    }
+}
+
+fn out_of_range(message: &str) -> ClientError {
+    ClientError::Refused { code: Code::OutOfRange, message: message.to_owned() }
 }
 
 /// Whether `error` says that events which the consumer needs are gone: the bookmark is lost, was deleted, or has
@@ -194,135 +308,4 @@ impl Bookmarks {
 /// ```
 pub fn must_list_again(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { code: Code::NotFound | Code::OutOfRange, .. })
-}
-
-/// A watch of the events of one bookmark. If its stream breaks, it resumes at any member, without missing or repeating
-/// an event.
-///
-/// ```no_run
-/// # use daymark_client::{Result, bookmark::BookmarkWatcher, watch::Update};
-/// # async fn example(mut watcher: BookmarkWatcher) -> Result<()> {
-/// while let Update::Events(events) = watcher.next().await? {
-///     println!("{events:?}");
-///     watcher.acknowledge();
-/// }
-/// println!("caught up at revision {}", watcher.revision());
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-pub struct BookmarkWatcher {
-    pool: Pool,
-    /// Its start revision is the first one that was not returned, or 0 before the first stream.
-    start: WatchStart,
-    /// The revision that the caller has acknowledged; 0 for none. Each stream sends its changes.
-    acknowledged: watch::Sender<i64>,
-    open: Option<Streaming<WatchResponse>>,
-    /// Attempts to open a stream since the last update.
-    attempts: u32,
-}
-
-impl BookmarkWatcher {
-    /// Waits for the next events, also while no member is reachable. [`Update::Progress`] says that the watcher has
-    /// caught up. The future may be dropped: the next call continues without loss.
-    ///
-    /// # Errors
-    /// The error with which the server refuses the watch. [`must_list_again`] tells whether events are missing.
-    pub async fn next(&mut self) -> Result<Update> {
-        loop {
-            if let Some(update) = self.next_of_stream().await? {
-                return Ok(update);
-            }
-            self.attempts = self.attempts.saturating_add(1);
-            tokio::time::sleep(self.pool.backoff(self.attempts)).await;
-        }
-    }
-
-    /// As [`next`](Self::next), but returns `None` instead of opening another stream after a failure.
-    pub(crate) async fn next_of_stream(&mut self) -> Result<Option<Update>> {
-        loop {
-            match self.receive().await {
-                Ok(Some(update)) => return Ok(Some(update)),
-                Ok(None) => {}
-                Err(error) => {
-                    let was_open = self.open.take().is_some();
-                    // The token of a running stream may have expired. A new stream logs in again.
-                    if !(error.is_transient() || was_open && super::login::is_token_refused(&error)) {
-                        return Err(error);
-                    }
-                    return Ok(None);
-                }
-            }
-        }
-    }
-
-    async fn receive(&mut self) -> Result<Option<Update>> {
-        let response = match &mut self.open {
-            Some(open) => next_response(open).await?,
-            None => {
-                let (pool, start, acknowledged) = (&self.pool, &self.start, &self.acknowledged);
-                let open = || retry::reach(pool, |route| open(route.channel, pool, start, acknowledged.subscribe()));
-                let (open, created) = retry::in_time(pool, retry::with_token(pool, open)).await?;
-                self.open = Some(open);
-                created
-            }
-        };
-        let revision = response.header.ok_or(ClientError::Protocol("no header"))?.revision;
-        self.start.start_revision = revision + 1;
-        if response.created {
-            return Ok(None);
-        }
-        self.attempts = 0;
-        Ok(Some(if response.events.is_empty() { Update::Progress(revision) } else { Update::Events(response.events) }))
-    }
-
-    /// The revision up to which all events have been returned; 0 if that is not known yet.
-    pub fn revision(&self) -> i64 {
-        (self.start.start_revision - 1).max(0)
-    }
-
-    /// Acknowledges all events that [`next`](Self::next) has returned. It does not wait for the cluster, so a consumer
-    /// that stops right afterwards may get these events again. Use [`Bookmarks::advance`] to wait.
-    pub fn acknowledge(&self) {
-        self.acknowledged.send_replace(self.revision());
-    }
-}
-
-/// Opens a stream, and returns it with its first response.
-async fn open(
-    channel: Channel,
-    pool: &Pool,
-    start: &WatchStart,
-    mut acknowledged: watch::Receiver<i64>,
-) -> Result<(Streaming<WatchResponse>, WatchResponse)> {
-    // The previous stream may have lost the last acknowledgement.
-    acknowledged.mark_changed();
-    let acknowledgements = stream::unfold(acknowledged, |mut acknowledged| async move {
-        loop {
-            acknowledged.changed().await.ok()?;
-            let revision = *acknowledged.borrow_and_update();
-            if revision > 0 {
-                return Some((Request::Acknowledge(revision), acknowledged));
-            }
-        }
-    });
-    let requests = stream::iter([Request::Start(start.clone())]).chain(acknowledgements);
-    let mut request = pool.request(requests.map(watch_request));
-    // A member that has lost its leader then closes the stream, and the watcher reconnects to another member.
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    let mut responses = client(channel).watch(request).await.map_err(end_of_stream)?.into_inner();
-    let created = next_response(&mut responses).await?;
-    Ok((responses, created))
-}
-
-fn watch_request(request: Request) -> WatchRequest {
-    WatchRequest { request: Some(request) }
-}
-
-async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse> {
-    let response = responses.message().await.map_err(end_of_stream)?;
-    response.ok_or_else(|| ClientError::Unavailable("the stream has ended".to_owned()))
-}
-
-fn client(channel: Channel) -> BookmarksClient<Channel> {
-    BookmarksClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

@@ -4,6 +4,7 @@
 
 pub mod auth;
 pub mod bookmark;
+mod bookmark_watch;
 pub mod channel;
 pub mod cluster;
 pub mod config;

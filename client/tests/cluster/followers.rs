@@ -11,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use daymark_client::{Change, Client, Config, Error, Feed, KeyRange, auth::Access};
+use daymark_client::{
+    Change, Client, Config, Error, Feed, KeyRange, auth::Access, bookmark::must_list_again, watch::Update,
+};
 
 use crate::members::{Cluster, LONG, Program, pairs, run, set, until};
 
@@ -181,6 +183,41 @@ async fn a_waiting_feed_skips_nothing_of_a_replaced_history() {
         };
         let (batch, ()) = tokio::join!(feed.next(), replace);
         assert_eq!(batch.unwrap().events[0].key, "jobs/b");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_bookmark_watcher_acknowledges_only_its_own_history() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = Cluster::start(&program, 1).await;
+        let bookmarks = cluster.client().bookmarks();
+        let bookmark = bookmarks.create("copy", KeyRange::prefix("jobs/"), Default::default()).await.unwrap();
+        let mut watcher = bookmarks.watch(&bookmark);
+        set(&cluster.client(), "jobs/a", "kept").await;
+        while !matches!(watcher.next().await.unwrap(), Update::Progress(_)) {}
+        // A restart with the same history repeats nothing.
+        save(&mut cluster).await;
+        set(&cluster.client(), "jobs/b", "lost").await;
+        let events = loop {
+            if let Update::Events(events) = watcher.next().await.unwrap() {
+                break events;
+            }
+        };
+        assert_eq!(events.iter().map(|event| &event.kv.as_ref().unwrap().key[..]).collect::<Vec<_>>(), [b"jobs/b"]);
+        watcher.acknowledge();
+        roll_back(&mut cluster).await;
+        for key in ["jobs/b", "jobs/c"] {
+            set(&cluster.client(), key, "new").await;
+        }
+        let error = loop {
+            match watcher.next().await {
+                Ok(update) => assert!(matches!(update, Update::Progress(_)), "{update:?}"),
+                Err(error) => break error,
+            }
+        };
+        assert!(must_list_again(&error), "{error}");
+        assert_eq!(cluster.client().bookmarks().get("copy").await.unwrap().lag.unwrap().revisions, 3);
     })
     .await;
 }

@@ -67,6 +67,8 @@ pub enum Kind {
     /// Carries the leader's clock time, by which the lag of bookmarks is measured. Also deletes the events that were
     /// stored for bookmarks and that no bookmark needs any more.
     BookmarkTick = 43,
+    /// Moves a bookmark back, and carries the events that it then needs.
+    BookmarkRewind = 44,
 }
 
 /// The command by which the leader revokes expired leases and deletes their keys.
@@ -223,6 +225,7 @@ pub enum BookmarkCommand {
     Advance(v1::AdvanceRequest),
     Delete(v1::DeleteRequest),
     Tick(BookmarkTick),
+    Rewind(v1::RewindRequest),
 }
 
 impl BookmarkCommand {
@@ -233,6 +236,7 @@ impl BookmarkCommand {
             Self::Create(create) => &create.name,
             Self::Advance(advance) => &advance.name,
             Self::Delete(delete) => &delete.name,
+            Self::Rewind(rewind) => &rewind.name,
             Self::Tick(_) => "",
         }
     }
@@ -401,6 +405,7 @@ fn decode_one(batch: &mut Bytes) -> Result<(Option<Identity>, Command), Error> {
         41 => Command::Bookmark(BookmarkCommand::Advance(parse(message)?)),
         42 => Command::Bookmark(BookmarkCommand::Delete(parse(message)?)),
         43 => Command::Bookmark(BookmarkCommand::Tick(parse(message)?)),
+        44 => Command::Bookmark(BookmarkCommand::Rewind(parse(message)?)),
         other => return Err(broken(format!("command of unknown kind {other}"))),
     };
     Ok((identity, command))

@@ -256,6 +256,12 @@ errors! {
     TooManyBookmarks, ResourceExhausted, "daymark: there are 10000 bookmarks: delete some";
     BookmarksOverlap, ResourceExhausted, "daymark: a key of this range is in 8 other ranges of bookmarks: use one of these ranges";
     BookmarksNotEverywhere, FailedPrecondition, "daymark: the first bookmark needs all members to run, in a version that has bookmarks";
+    BookmarkOriginInvalid, InvalidArgument, "daymark: the start revision and the id of a bookmark are not negative, and its owner has at most 4096 bytes";
+    BookmarkEventsInvalid, InvalidArgument, "daymark: a bookmark moves back to a positive revision, with the events of its range from there to its own revision, in order";
+    BookmarkPeekAcknowledged, InvalidArgument, "daymark: a peek at a bookmark takes no acknowledgement: watch it instead";
+    BookmarkTooFarBack, OutOfRange, "daymark: the events after this revision exceed the maximum lag of the bookmark, or 16 MiB in one revision: raise the maximum, or list its range";
+    BookmarksHoldTooMuch, ResourceExhausted, "daymark: the quota has no room for the past events of this bookmark: advance or delete others, or list its range";
+    BookmarkOriginNotEverywhere, FailedPrecondition, "daymark: a start in the past, an owner or an id of a bookmark first needs all members to run, in version 0.3.0 or later";
     /// A snapshot would fill the disk.
     NoSpaceForSnapshot, ResourceExhausted, "daymark: the disk has not enough room to make a snapshot: free some, or back up with less history after a compaction";
     /// A defragmentation would fill the disk.

@@ -160,6 +160,7 @@ rpcs! {
         BookmarkAdvance "daymark.v1.Bookmarks" "Advance" (v1::AdvanceRequest) -> v1::AdvanceResponse;
         BookmarkList "daymark.v1.Bookmarks" "List" (v1::ListRequest) -> v1::ListResponse;
         BookmarkDelete "daymark.v1.Bookmarks" "Delete" (v1::DeleteRequest) -> v1::DeleteResponse;
+        BookmarkRewind "daymark.v1.Bookmarks" "Rewind" (v1::RewindRequest) -> v1::RewindResponse;
     }
     others {
         RangeStream ServerStream "etcdserverpb.KV" "RangeStream";

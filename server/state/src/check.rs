@@ -61,7 +61,7 @@ pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error
 /// Whether the request may add data.
 fn adds_data(request: &Request) -> bool {
     match request {
-        Request::Put(_) | Request::LeaseGrant(_) | Request::BookmarkCreate(_) => true,
+        Request::Put(_) | Request::LeaseGrant(_) | Request::BookmarkCreate(_) | Request::BookmarkRewind(_) => true,
         Request::Txn(txn) => contains_put(txn),
         _ => false,
     }
@@ -151,6 +151,9 @@ fn bookmark_create(request: &v1::CreateRequest) -> Result<(), Error> {
     if key.len().max(range_end.len()) > KEY_BYTES_MAX || KeyRange::from_wire(key, range_end).is_empty() {
         return Err(Error::BookmarkRangeInvalid);
     }
+    if request.start_revision.min(request.id) < 0 || request.owner.len() > KEY_BYTES_MAX {
+        return Err(Error::BookmarkOriginInvalid);
+    }
     let is_negative = max_lag.is_some_and(|lag| lag.revisions.min(lag.bytes).min(lag.seconds) < 0);
     if is_negative { Err(Error::BookmarkLagInvalid) } else { Ok(()) }
 }
@@ -205,6 +208,9 @@ pub fn needs_read_barrier(request: &Request) -> bool {
         Request::Txn(txn) => is_read_only(txn) && !is_serializable(txn),
         Request::Authenticate(_) | Request::AuthStatus(_) | Request::BookmarkList(_) => true,
         Request::UserGet(_) | Request::UserList(_) | Request::RoleGet(_) | Request::RoleList(_) => true,
+        // Only the front end checks that the caller of these is root.
+        Request::BookmarkRewind(_) => true,
+        Request::BookmarkCreate(create) => create.id != 0 || !create.owner.is_empty(),
         Request::LeaseTimeToLive(request) => request.keys,
         _ => false,
     }

@@ -322,13 +322,17 @@ pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
 /// concatenated messages, so callers build a response with many events by appending such encodings to an encoded
 /// header.
 pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
+    pb::WatchResponse { events: vec![self::event(event, prev)], ..Default::default() }.encode_to_vec()
+}
+
+/// Converts an event of the storage crate into etcd's protobuf message, with `prev` as its previous pair.
+pub fn event(event: &Event, prev: Option<&KeyValue>) -> mvccpb::Event {
     let kind = match event.kind {
         EventKind::Put => mvccpb::event::EventType::Put,
         EventKind::Delete => mvccpb::event::EventType::Delete,
     };
     let (kv, prev_kv) = (Some(pair(event.kv.clone())), prev.cloned().map(pair));
-    let events = vec![mvccpb::Event { r#type: kind as i32, kv, prev_kv }];
-    pb::WatchResponse { events, ..Default::default() }.encode_to_vec()
+    mvccpb::Event { r#type: kind as i32, kv, prev_kv }
 }
 
 /// Converts a key-value pair of the storage crate into etcd's protobuf message.

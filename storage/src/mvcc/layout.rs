@@ -25,6 +25,8 @@ pub const FORMAT_BOOKMARKS: u32 = 2;
 pub const FORMAT_LARGE_VALUES: u32 = 3;
 /// The format version from which the server bounds what all bookmarks hold together.
 pub const FORMAT_BOOKMARK_BOUND: u32 = 3;
+/// The format version from which a bookmark can begin in the past, and its proposer chooses its id and its owner.
+pub const FORMAT_BOOKMARK_ORIGIN: u32 = 3;
 /// The newest format version that this program opens.
 pub const FORMAT_VERSION_MAX: u32 = 3;
 /// A value of this size or more is large. A large value costs each read of it one more lookup. A smaller one is copied

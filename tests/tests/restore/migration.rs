@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use daymark_api::mvccpb::Event;
 use daymark_client::auth::Access;
+use daymark_client::bookmark::{Bookmark, BookmarkOptions, Lag, Origin, must_list_again};
 use daymark_client::kv::{DeleteOptions, PutOptions};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::{Client, ClientError, Config, KeyRange};
@@ -263,6 +265,102 @@ fn revisions_that_change_a_key_twice_are_replayed() {
         run(migrate.args(["--to", &new_server.endpoint()])).await.expect("switched");
         let last = revision(&old).await;
         assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+    });
+}
+
+/// Each bookmark, and the events that wait for its consumer.
+async fn bookmarks(client: &Client) -> Vec<(Bookmark, Vec<Event>)> {
+    let mut all = Vec::new();
+    for mut bookmark in client.bookmarks().list().await.expect("listed") {
+        let (mut waiting, mut events) = (client.bookmarks().peek(&bookmark), Vec::new());
+        while bookmark.lost_reason.is_empty()
+            && let Some(more) = waiting.next().await.expect("events")
+        {
+            events.extend(more);
+        }
+        bookmark.lag.as_mut().expect("a lag").seconds = 0;
+        all.push((bookmark, events));
+    }
+    all
+}
+
+#[test]
+fn bookmarks_move_with_their_events() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (file, old_server) = (dir.path().join("old.db"), Server::start(&Program::daymark(), &[]));
+    let new_server = Server::prepare(&Program::daymark(), &dir.path().join("new"), &[]);
+    runtime().block_on(async {
+        let old = client(&old_server);
+        let create = async |name: &str, options, owner: &str| {
+            let mut origin = Origin::default();
+            origin.owner = owner.to_owned();
+            old.bookmarks().create_with(name, KeyRange::prefix("jobs/"), options, origin).await.expect("created")
+        };
+        let write = async || {
+            for number in 0..20 {
+                old.kv().put(format!("jobs/{}", number % 7), vec![number; 30_000]).await.expect("put");
+            }
+            old.kv().delete(KeyRange::prefix("jobs/")).await.expect("deleted");
+            revision(&old).await
+        };
+        let lease = old.lease().grant(600, 0).await.expect("granted").id;
+        let bounded = |revisions| Lag { revisions, ..Lag::default() };
+        create("away", BookmarkOptions { prev_kv: true, lease, max_lag: bounded(100) }, "ann").await;
+        create("lost", BookmarkOptions { max_lag: bounded(1), ..Default::default() }, "").await;
+        let slow = create("slow", Default::default(), "").await;
+        let mut feed = old.feed("feed", "jobs/").await.expect("opened");
+        let compacted = write().await;
+        old.bookmarks().advance(&slow, compacted - 15).await.expect("advanced");
+        let handled = feed.next().await.expect("a batch");
+        handled.done().await.expect("written");
+        let unhandled = feed.next().await.expect("a batch").events;
+        old.kv().compact(compacted, true).await.expect("compacted");
+
+        let mut migration = Running::start(migration(&old_server, &new_server).args(["--snapshot", path(&file)]));
+        migration.says("Waiting for the new cluster", 1).await;
+        restore(&Program::daymark(), &file, &new_server).await;
+        let new_server = start(new_server).await;
+        migration.says("ready", 1).await;
+        create("late", Default::default(), "").await;
+        let busy = create("busy", Default::default(), "").await;
+        write().await;
+        migration.type_line("switch");
+        // This consumer keeps up until the old cluster stops.
+        while !migration.has_ended()
+            && let Ok(answer) = old.kv().put("busy", "").await
+        {
+            let _ = old.bookmarks().advance(&busy, answer.header.expect("a header").revision).await;
+        }
+        assert!(migration.end().await.success());
+        let (new, mut expected) = (client(&new_server), bookmarks(&old).await);
+        expected.retain(|(bookmark, _)| bookmark.name != "lost");
+        assert_eq!(expected.iter().map(|(_, events)| events.len()).filter(|count| *count > 0).count(), 4);
+        assert!(bookmarks(&new).await == expected, "{:?}", new.bookmarks().list().await);
+        let mut feed = new.feed("feed", "jobs/").await.expect("opened");
+        let first = &feed.next().await.expect("a batch").events[0];
+        assert_eq!((&first.key, first.revision), (&unhandled[0].key, unhandled[0].revision));
+    });
+}
+
+#[test]
+fn no_restore_repeats_the_id_of_a_bookmark() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (file, first) = (dir.path().join("backup.db"), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        let create = async |server| client(server).bookmarks().create("one", "a", Default::default()).await;
+        let mut earlier = vec![create(&first).await.expect("created")];
+        run(&mut daymark(&["snapshot", "save", path(&file), "--endpoints", &first.endpoint()])).await.expect("saved");
+        for name in ["once", "twice"] {
+            let server = Server::prepare(&Program::daymark(), &dir.path().join(name), &[]);
+            restore(&Program::daymark(), &file, &server).await;
+            let server = start(server).await;
+            let bookmarks = client(&server).bookmarks();
+            let created = bookmarks.create("one", "a", Default::default()).await.expect("created");
+            for old in &earlier {
+                assert!(bookmarks.advance(old, 1).await.is_err_and(|error| must_list_again(&error)), "{name}");
+            }
+            earlier.push(created);
+        }
     });
 }
 

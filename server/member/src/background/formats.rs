@@ -9,8 +9,9 @@ use daymark_core::command::{FormatStep, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_raft::Handle;
+use daymark_state::published::members::MemberList;
 use daymark_state::published::{DiskSpace, Published};
-use daymark_storage::mvcc::layout::{FORMAT_BOOKMARK_BOUND, FORMAT_BOOKMARKS, FORMAT_LARGE_VALUES};
+use daymark_storage::mvcc::layout::{FORMAT_BOOKMARK_BOUND, FORMAT_BOOKMARKS, FORMAT_LARGE_VALUES, FORMAT_VERSION_MAX};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -26,13 +27,19 @@ const STEP_BYTES: usize = 4 << 20;
 /// The pause between two steps. It leaves most of apply's time to clients.
 const STEP_PAUSE: Duration = Duration::from_millis(25);
 
-/// Whether all other members confirm now that they know the format `version`. Call it after a read barrier, so that the
-/// member list is current.
-pub async fn is_known_to_all(published: &Published, raft: &Handle, election: Duration, version: u32) -> bool {
+/// The newest format that all members confirm now; 0 if one does not answer, or if the members change meanwhile. Call
+/// it after a read barrier, so that the member list is current.
+pub async fn known_to_all(published: &Published, raft: &Handle, election: Duration) -> u32 {
     let (deadline, members) = (Instant::now() + 2 * election, published.members.load_full());
     let others = members.members.iter().filter(|member| member.id != published.member_id);
     let answers = join_all(others.map(|member| ask_member(raft, member.id, &PeerRequest::Format, deadline))).await;
-    answers.into_iter().all(|answer| matches!(answer, Ok(PeerReply::Format(known)) if known >= u64::from(version)))
+    let known = |answer| match answer {
+        Ok(PeerReply::Format(known)) => u32::try_from(known).unwrap_or(u32::MAX),
+        _ => 0,
+    };
+    let ids = |list: &MemberList| list.members.iter().map(|member| member.id).collect::<Vec<_>>();
+    let is_same_cluster = ids(&published.members.load()) == ids(&members);
+    answers.into_iter().map(known).fold(if is_same_cluster { FORMAT_VERSION_MAX } else { 0 }, u32::min)
 }
 
 /// The task, with what it needs of its net thread.
@@ -70,9 +77,7 @@ impl Formats<'_> {
         }
         if version > format {
             self.reader.read_barrier().await?;
-            let members = self.published.members.load_full();
-            let is_known = is_known_to_all(self.published, self.raft, self.election, version).await;
-            if !is_known || self.published.members.load().members != members.members {
+            if known_to_all(self.published, self.raft, self.election).await < version {
                 return Ok(ASK_AGAIN_PAUSE);
             }
             self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys: Vec::new() }).await?;

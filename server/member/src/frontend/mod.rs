@@ -347,6 +347,7 @@ impl Frontend {
             Request::BookmarkCreate(request) => self.bookmarks.create(identity, request).await,
             Request::BookmarkAdvance(request) => self.bookmarks.advance(identity, &request).await,
             Request::BookmarkDelete(request) => self.bookmarks.delete(identity, &request).await,
+            Request::BookmarkRewind(request) => self.bookmarks.rewind(request).await.map(Reply::BookmarkRewind),
             Request::BookmarkList(request) => self.bookmarks.list(caller, &request).await.map(Reply::BookmarkList),
             // As in etcd, these services are clients of the others, and hide the codes of their errors.
             Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),

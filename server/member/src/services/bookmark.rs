@@ -6,11 +6,12 @@
 //! The front end (`Frontend`) is the layer that authorizes every client request. It then calls [`Bookmarks`]. The
 //! streaming method `Watch` is in [`bookmark_watch`](super::bookmark_watch).
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use daymark_api::daymark::v1 as pb;
-use daymark_core::command::{Identity, Kind};
+use daymark_api::daymark::v1::{self as pb, bookmark::State};
+use daymark_core::command::{FormatStep, Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
 use daymark_core::request::Reply;
@@ -18,7 +19,7 @@ use daymark_raft::Handle;
 use daymark_state::apply::state::bookmarks::{live, rows};
 use daymark_state::auth::authorize;
 use daymark_state::published::Published;
-use daymark_storage::mvcc::layout::FORMAT_BOOKMARKS;
+use daymark_storage::mvcc::layout::{FORMAT_BOOKMARK_ORIGIN, FORMAT_BOOKMARKS};
 
 use crate::background::bookmark_ticks::listing;
 use crate::background::formats;
@@ -29,6 +30,9 @@ use crate::read::Reader;
 
 /// The maximum lag in bytes if the request gives none: an hour of events at 100 changes of 700 bytes per second.
 const LAG_BYTES_DEFAULT: i64 = 256 << 20;
+/// Ids are random, because a restore would reset a counter. They lie above those that earlier versions have counted,
+/// and are exact as numbers of JavaScript.
+const IDS: Range<i64> = 1 << 52..1 << 53;
 
 /// Creates, advances, deletes and lists bookmarks. Each net thread (a thread that serves client connections) has its
 /// own instance.
@@ -57,19 +61,117 @@ impl Bookmarks {
         if max_lag.bytes == 0 {
             max_lag.bytes = LAG_BYTES_DEFAULT;
         }
-        if !self.was_any_created().await? {
-            self.check_members().await?;
+        // A command never has a start revision. The commands that follow it move the bookmark.
+        let start_revision = std::mem::take(&mut request.start_revision);
+        let needs_origin = start_revision != 0 || request.id != 0 || !request.owner.is_empty();
+        let mut has_origin = self.reader.keyspace().format() >= FORMAT_BOOKMARK_ORIGIN;
+        // A consumer that only resumes must not wait for a member that is down.
+        if !has_origin && (needs_origin || !self.is_live(&request.name).await?) {
+            let known = self.raise_format().await?;
+            if known < FORMAT_BOOKMARKS && !self.was_any_created().await? {
+                return Err(Error::BookmarksNotEverywhere);
+            }
+            has_origin = known >= FORMAT_BOOKMARK_ORIGIN;
         }
-        self.proposer.propose(Kind::BookmarkCreate, identity, &request).await
+        if needs_origin && !has_origin {
+            return Err(Error::BookmarkOriginNotEverywhere);
+        }
+        let has_random_id = has_origin && request.id == 0;
+        if has_random_id {
+            request.id = rand::random_range(IDS);
+            if let Some(identity) = identity.as_ref().filter(|_| request.owner.is_empty()) {
+                request.owner = String::from_utf8_lossy(&identity.user).into_owned();
+            }
+        }
+        match self.proposer.propose(Kind::BookmarkCreate, identity.clone(), &request).await? {
+            Reply::BookmarkCreate(pb::CreateResponse { bookmark: Some(bookmark), .. }) if start_revision != 0 => {
+                let is_created = has_random_id && bookmark.id == request.id;
+                self.start_at(identity, bookmark, start_revision, is_created).await.map(Reply::BookmarkCreate)
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    /// Advances `bookmark` to the revision before `start_revision`. If that is refused, and the same call has created
+    /// the bookmark (`is_created`), this deletes it, so that it holds no events for nobody.
+    async fn start_at(
+        &self,
+        identity: Option<Identity>,
+        bookmark: pb::Bookmark,
+        start_revision: i64,
+        is_created: bool,
+    ) -> Result<pb::CreateResponse, Error> {
+        // Revision 1 is the empty store.
+        let advance =
+            pb::AdvanceRequest { name: bookmark.name, id: bookmark.id, revision: (start_revision - 1).max(1) };
+        match self.advance(identity.clone(), &advance).await {
+            Ok(Reply::BookmarkAdvance(pb::AdvanceResponse { header, bookmark: Some(bookmark) })) => {
+                let is_ahead = bookmark.revision > advance.revision;
+                if is_ahead {
+                    Err(Error::BookmarkAhead)
+                } else {
+                    Ok(pb::CreateResponse { header, bookmark: Some(bookmark) })
+                }
+            }
+            Ok(_) => unreachable!("its reply"),
+            Err(error) => {
+                let is_final = matches!(
+                    error,
+                    Error::Compacted | Error::FutureRevision | Error::BookmarkTooFarBack | Error::BookmarksHoldTooMuch
+                );
+                let record = rows::record(self.reader.keyspace(), &advance.name)?;
+                let is_unused =
+                    live(record.as_ref(), advance.id).is_ok_and(|record| record.bookmark.state() == State::New);
+                if is_created && is_final && is_unused {
+                    // If this fails, too, the first error is the one that the caller needs.
+                    let _ = self.delete(identity, &pb::DeleteRequest { name: advance.name }).await;
+                }
+                Err(error)
+            }
+        }
     }
 
     /// Advances a bookmark to the revision in the request. With this call, the client confirms that it has handled all
     /// events up to that revision.
+    ///
+    /// A consumer that has listed before it has created its bookmark names an earlier revision than that of the new
+    /// bookmark. The bookmark then moves back, because the consumer would miss the events in between.
     pub async fn advance(&self, identity: Option<Identity>, request: &pb::AdvanceRequest) -> Result<Reply, Error> {
         if !self.was_any_created().await? {
             return Err(Error::BookmarkNotFound);
         }
-        self.proposer.propose(Kind::BookmarkAdvance, identity, request).await
+        match self.proposer.propose(Kind::BookmarkAdvance, identity.clone(), request).await? {
+            Reply::BookmarkAdvance(pb::AdvanceResponse { bookmark: Some(bookmark), .. })
+                if bookmark.state() == State::New && request.revision > 0 =>
+            {
+                self.require_origin().await?;
+                let pb::Bookmark { name, id, .. } = self.rewind_from_history(bookmark, request.revision).await?;
+                let advance = pb::AdvanceRequest { name, id, revision: request.revision };
+                self.proposer.propose(Kind::BookmarkAdvance, identity, &advance).await
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    /// Moves a bookmark back, with the events of the request or with those of history. The front end has waited for the
+    /// read index, and has checked that the caller is root.
+    pub async fn rewind(&self, request: pb::RewindRequest) -> Result<pb::RewindResponse, Error> {
+        let record = rows::record(self.reader.keyspace(), &request.name)?;
+        let bookmark = live(record.as_ref(), request.id)?.bookmark.clone();
+        if request.revision <= 0 || (request.last_revision == 0 && !request.events.is_empty()) {
+            return Err(Error::BookmarkEventsInvalid);
+        }
+        self.require_origin().await?;
+        let (name, id) = (request.name.clone(), bookmark.id);
+        let bookmark = if request.last_revision == 0 {
+            let revision = request.revision.max(self.reader.keyspace().compact_revision());
+            self.rewind_from_history(bookmark, revision).await?;
+            // This step changes nothing. Its reply has the lag, also if the bookmark has not moved.
+            self.propose_step(&pb::RewindRequest { name, id, revision, ..Default::default() }).await?
+        } else {
+            self.propose_step(&pb::RewindRequest { id, ..request }).await?
+        };
+        Ok(pb::RewindResponse { header: self.reader.current_header(), bookmark: Some(bookmark) })
     }
 
     /// Deletes a bookmark.
@@ -96,11 +198,27 @@ impl Bookmarks {
         Ok(self.reader.keyspace().meta(rows::LAST_ID)?.is_some())
     }
 
-    /// Checks that all members support bookmarks. Call it after a read barrier, so that the member list is current.
-    async fn check_members(&self) -> Result<(), Error> {
+    /// Raises the format to [`FORMAT_BOOKMARK_ORIGIN`] if all members know it. The leader would do that only after the
+    /// first bookmark. Returns the newest format that may be used.
+    async fn raise_format(&self) -> Result<u32, Error> {
         let Self { published, raft, settings, .. } = self;
-        let is_known = formats::is_known_to_all(published, raft, settings.election, FORMAT_BOOKMARKS).await;
-        if is_known { Ok(()) } else { Err(Error::BookmarksNotEverywhere) }
+        self.reader.read_barrier().await?;
+        let (format, version) = (published.keyspace.format(), FORMAT_BOOKMARK_ORIGIN);
+        if format >= version {
+            return Ok(format);
+        }
+        let known = formats::known_to_all(published, raft, settings.election).await;
+        if known >= version {
+            self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys: Vec::new() }).await?;
+            tracing::info!(version, "raised the format of the data, which all members know");
+        }
+        Ok(known)
+    }
+
+    /// Fails unless the format is, or can be made, one in which bookmarks move back.
+    async fn require_origin(&self) -> Result<(), Error> {
+        let has_origin = self.raise_format().await? >= FORMAT_BOOKMARK_ORIGIN;
+        if has_origin { Ok(()) } else { Err(Error::BookmarkOriginNotEverywhere) }
     }
 
     /// Returns the bookmark that the request names. If the request has no name, returns all bookmarks that the caller

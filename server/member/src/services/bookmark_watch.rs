@@ -22,6 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use daymark_api::daymark::v1::{self as pb, watch_request::Request as Message};
 use daymark_api::etcdserverpb::WatchResponse;
 use daymark_core::error::Error;
@@ -34,6 +35,7 @@ use daymark_state::watch::catch_up::BlockingPool;
 use daymark_state::watch::{Engine, encode};
 use daymark_storage::mvcc::{KeyRange, Keyspace};
 use futures_util::StreamExt;
+use prost::encoding::decode_varint;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use super::queue::Execute;
@@ -47,6 +49,8 @@ const PAGE_BYTES: usize = 256 << 10;
 const READS_MAX: usize = 2;
 /// The acknowledgements that a stream receives in this time become one command.
 const ADVANCE_PAUSE: Duration = Duration::from_millis(50);
+/// The shortest interval of progress responses that a client can ask for.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Serves the bookmark watches of one net thread (a thread that serves client connections).
 pub struct BookmarkWatches {
@@ -102,12 +106,13 @@ impl BookmarkWatches {
             revision if revision > current + 1 => return Err(Error::FutureRevision),
             revision => revision.max(1),
         };
+        let is_peek = start.peek;
         let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, next_revision };
         let (acknowledge, acknowledged) = watch::channel(0);
         tokio::select! {
             biased;
             end = self.send_events(&bookmark, position, sink) => end,
-            error = receive(requests, &acknowledge) => Err(error),
+            error = receive(requests, &acknowledge, is_peek) => Err(error),
             error = advance(executor, context, &bookmark, acknowledged) => Err(error),
         }
     }
@@ -125,7 +130,7 @@ impl BookmarkWatches {
             if sink.is_closed() {
                 return Ok(());
             }
-            let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv);
+            let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv, position.start.fragment);
             let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES, Oversize::Omit)?;
             self.send(page, &mut position, sink, &backlog);
             if position.next_revision <= watcher.after {
@@ -136,6 +141,9 @@ impl BookmarkWatches {
             if !std::mem::replace(&mut has_caught_up, true) {
                 sink.push(encode::message(&self.progress(watcher.after)));
             }
+            if position.start.peek {
+                return Ok(());
+            }
             position.next_revision = loop {
                 tokio::select! {
                     biased;
@@ -144,6 +152,7 @@ impl BookmarkWatches {
                         Some(next_revision) => break next_revision,
                         None => return Ok(()),
                     },
+                    () = position.progress_due() => watcher.send_progress(),
                 }
             };
         }
@@ -176,11 +185,16 @@ impl BookmarkWatches {
 
     fn send(&self, page: Page, position: &mut Position, sink: &Sink, backlog: &Arc<Backlog>) {
         position.next_revision = page.last_revision + 1;
-        if !page.events.is_empty() {
-            let mut response = encode::message(&self.progress(page.last_revision));
-            response.push(backlog.count(page.events));
-            sink.push(response);
+        if page.events.is_empty() {
+            return;
         }
+        let (mut response, events) = (encode::message(&self.progress(page.last_revision)), backlog.count(page.events));
+        let fragment_bytes = self.engine.borrow().options.fragment_bytes;
+        if position.start.fragment && response[0].len() + events.len() >= fragment_bytes {
+            return each_event(events).fragments(response.remove(0), fragment_bytes, |parts| sink.push(parts));
+        }
+        response.push(events);
+        sink.push(response);
     }
 
     /// A response that says that all events up to `revision` have been sent.
@@ -190,6 +204,14 @@ impl BookmarkWatches {
 }
 
 impl Position {
+    /// Waits for one interval of progress responses; for ever if the client has asked for none.
+    async fn progress_due(&self) {
+        match u64::try_from(self.start.progress_interval_ms).unwrap_or(1) {
+            0 => pending().await,
+            millis => tokio::time::sleep(Duration::from_millis(millis).max(PROGRESS_INTERVAL_MIN)).await,
+        }
+    }
+
     /// Reads the next page, up to the published revision `to`. It reads the bookmark and its events at one moment, so a
     /// page never lacks events that were deleted meanwhile.
     fn read(&self, keyspace: &Keyspace, to: i64, bytes_max: usize, oversize: Oversize) -> Result<Page, Error> {
@@ -206,12 +228,30 @@ impl Position {
     }
 }
 
+/// Splits the events of a page. Each one is a tag of one byte, a length, and that many bytes.
+fn each_event(mut events: Bytes) -> encode::Payload {
+    let mut payload = encode::Payload::default();
+    while !events.is_empty() {
+        let mut rest = &events[1..];
+        let length = decode_varint(&mut rest).expect("apply has encoded it") as usize;
+        let end = events.len() - rest.len() + length;
+        payload.push(events.split_to(end));
+    }
+    payload
+}
+
 /// Passes on the highest acknowledged revision. Returns only if a request is wrong.
-async fn receive(mut requests: RequestStream<pb::WatchRequest>, acknowledge: &watch::Sender<i64>) -> Error {
+async fn receive(
+    mut requests: RequestStream<pb::WatchRequest>,
+    acknowledge: &watch::Sender<i64>,
+    is_peek: bool,
+) -> Error {
     while let Some(request) = requests.next().await {
         match request.map(|request| request.request) {
+            Ok(Some(Message::Acknowledge(_))) if is_peek => return Error::BookmarkPeekAcknowledged,
             Ok(Some(Message::Acknowledge(revision))) => {
-                acknowledge.send_modify(|highest| *highest = revision.max(*highest))
+                // A consumer of an idle cluster acknowledges the same revision after each progress response.
+                acknowledge.send_if_modified(|highest| std::mem::replace(highest, revision.max(*highest)) < revision);
             }
             Ok(_) => return Error::BookmarkWatchOrder,
             Err(error) => return error,

@@ -9,6 +9,7 @@
 
 pub mod auth;
 pub mod bookmark;
+mod bookmark_rewind;
 pub mod bookmark_watch;
 pub mod cluster;
 pub mod corruption;

@@ -58,6 +58,9 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         // Apply or the service checks the keys of the lease.
         Request::LeaseGrant(_) | Request::LeaseRevoke(_) => rules.any_user(),
         Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => rules.any_user(),
+        // Another owner, a chosen id and chosen events would let a user deceive the consumer of another one.
+        Request::BookmarkCreate(create) if create.id != 0 || !create.owner.is_empty() => rules.root(),
+        Request::BookmarkRewind(_) => rules.root(),
         // Apply or the service checks the existing bookmark.
         Request::BookmarkCreate(create) => rules.read(&create.key, &create.range_end),
         Request::BookmarkAdvance(_) | Request::BookmarkDelete(_) | Request::BookmarkList(_) => rules.any_user(),
@@ -123,7 +126,7 @@ pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) 
         Command::Auth(_) => rules.root(),
         Command::Bookmark(BookmarkCommand::Create(create)) => rules.read(&create.key, &create.range_end),
         Command::Bookmark(BookmarkCommand::Advance(_) | BookmarkCommand::Delete(_)) => rules.any_user(),
-        Command::Bookmark(BookmarkCommand::Tick(_)) => Ok(()),
+        Command::Bookmark(BookmarkCommand::Tick(_) | BookmarkCommand::Rewind(_)) => Ok(()),
     }
 }
 

@@ -34,9 +34,11 @@ pub struct BookmarkWatcher {
 impl BookmarkWatcher {
     /// Starts a watcher that sends to `sink` the events of `range` after the current revision. The events include their
     /// previous values if `prev_kv` is set. `sink` must have been passed to [`share_backlog`] before.
-    pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool) -> Self {
+    /// With `fragment`, large responses are split.
+    pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool, fragment: bool) -> Self {
         let mut flags = Flags::default();
         flags.set(Flags::PREV_KV, prev_kv);
+        flags.set(Flags::FRAGMENT, fragment);
         let mut this = engine.borrow_mut();
         let stream = this.open(sink.clone());
         this.subscribe();
@@ -44,6 +46,16 @@ impl BookmarkWatcher {
         let watcher = this.add_watcher(stream.0, 0, Interest::new(range, flags), after + 1, Flags::BOOKMARK);
         this.update_state(watcher);
         Self { engine: engine.clone(), stream, watcher, changed: this.streams[stream.0].changed.clone(), after }
+    }
+
+    /// Sends a progress response, unless the watcher is behind or its client has responses left to read.
+    pub fn send_progress(&self) {
+        let mut engine = self.engine.borrow_mut();
+        engine.take_applied();
+        let is_current = engine.watchers.get(self.watcher).is_some_and(|watcher| watcher.has_seen(engine.cursor));
+        if is_current && engine.streams[self.stream.0].sink.credit() > 0 {
+            engine.respond(self.stream.0, engine.headers.progress(engine.cursor, 0));
+        }
     }
 
     /// Waits until the watcher has fallen behind, and returns the first revision that it has not received. Returns

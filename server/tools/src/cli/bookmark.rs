@@ -14,7 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use daymark_api::mvccpb::{Event, KeyValue};
-use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, State};
+use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, Origin, State};
 use daymark_client::watch::Update;
 use daymark_client::{ClientError, KeyRange};
 use daymark_core::values::duration_text;
@@ -22,7 +22,10 @@ use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
 use super::output::{self, Form};
-use crate::client_flags::{ClientFlags, duration};
+use crate::client_flags::{ClientFlags, duration, new_client};
+
+/// How long the cluster may take for its first answer, unless `--command-timeout` is given.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub struct BookmarkArgs {
@@ -45,6 +48,12 @@ enum Command {
         /// Exit after the missed events.
         #[arg(long)]
         until_caught_up: bool,
+        /// Print the missed events without acknowledging them, and exit.
+        #[arg(long)]
+        peek: bool,
+        /// Also print, at this interval, the revision up to which all events are printed.
+        #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["peek", "until_caught_up"])]
+        progress: Option<Duration>,
     },
     /// Acknowledge the events up to a revision.
     Advance { name: String, revision: i64 },
@@ -69,6 +78,12 @@ struct CreateArgs {
     /// All keys from KEY on.
     #[arg(long)]
     from_key: bool,
+    /// Begin with the events of this revision, which must not be compacted. The earlier ones count as acknowledged.
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
+    start_revision: Option<i64>,
+    /// Create it for this user. Only root may do that.
+    #[arg(long, value_name = "USER")]
+    owner: Option<String>,
     /// Events also have the previous key and value.
     #[arg(long)]
     prev_kv: bool,
@@ -91,7 +106,15 @@ impl BookmarkArgs {
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let done = runtime.block_on(async {
-            let bookmarks = self.reach.client()?.bookmarks();
+            let (mut config, token) = self.reach.settings()?;
+            // Moving a bookmark far back takes as long as reading that history.
+            if matches!(
+                self.command,
+                Command::Advance { .. } | Command::Create(CreateArgs { start_revision: Some(_), .. })
+            ) {
+                config.request_timeout = None;
+            }
+            let bookmarks = new_client(config, token)?.bookmarks();
             self.reach.within_timeout(self.execute(&bookmarks)).await?
         });
         // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.
@@ -109,9 +132,17 @@ impl BookmarkArgs {
     }
 
     async fn execute(&self, bookmarks: &Bookmarks) -> anyhow::Result<()> {
+        if self.reach.command_timeout().is_none() {
+            check_quorum(bookmarks).await?;
+        }
         let shown = match &self.command {
-            Command::Create(create) => vec![bookmarks.create(&create.name, create.range(), create.options()).await?],
-            Command::Watch { name, until_caught_up } => return self.watch(bookmarks, name, *until_caught_up).await,
+            Command::Create(create) => {
+                vec![bookmarks.create_with(&create.name, create.range(), create.options(), create.origin()).await?]
+            }
+            Command::Watch { name, peek: true, .. } => return self.peek(bookmarks, name).await,
+            Command::Watch { name, until_caught_up, progress, .. } => {
+                return self.watch(bookmarks, name, *until_caught_up, *progress).await;
+            }
             Command::Advance { name, revision } => {
                 vec![bookmarks.advance(&bookmarks.get(name).await?, *revision).await?]
             }
@@ -125,28 +156,70 @@ impl BookmarkArgs {
         Ok(io::stdout().write_all(text.as_bytes())?)
     }
 
-    async fn watch(&self, bookmarks: &Bookmarks, name: &str, until_caught_up: bool) -> anyhow::Result<()> {
+    async fn watch(
+        &self,
+        bookmarks: &Bookmarks,
+        name: &str,
+        until_caught_up: bool,
+        progress: Option<Duration>,
+    ) -> anyhow::Result<()> {
         let bookmark = bookmarks.get(name).await?;
         let mut watcher = bookmarks.watch(&bookmark);
+        if let Some(interval) = progress {
+            watcher = watcher.with_progress(interval);
+        }
         loop {
-            let events = match watcher.next().await? {
-                Update::Events(events) => events,
+            match watcher.next().await? {
+                Update::Events(events) => {
+                    print(self.events_text(&events)?).await?;
+                    bookmarks.advance(&bookmark, watcher.revision()).await?;
+                }
                 Update::Progress(_) if until_caught_up => return Ok(()),
-                Update::Progress(_) => continue,
-            };
-            let mut text = Vec::new();
-            for event in &events {
-                match self.write_out {
-                    Form::Simple => write_event(event, &mut text),
-                    Form::Json => writeln!(text, "{}", event_json(event))?,
+                Update::Progress(_) if progress.is_none() => {}
+                Update::Progress(revision) => {
+                    let line = match self.write_out {
+                        Form::Simple => format!("progress notify: {revision}\n"),
+                        Form::Json => format!("{}\n", json!({ "type": "PROGRESS", "revision": revision })),
+                    };
+                    print(line.into()).await?;
                 }
             }
-            // The connection runs on this thread, and has to answer pings while the reader of a pipe is slow.
-            tokio::task::spawn_blocking(move || io::stdout().write_all(&text).and_then(|()| io::stdout().flush()))
-                .await??;
-            bookmarks.advance(&bookmark, watcher.revision()).await?;
         }
     }
+
+    async fn peek(&self, bookmarks: &Bookmarks, name: &str) -> anyhow::Result<()> {
+        let mut waiting = bookmarks.peek(&bookmarks.get(name).await?);
+        while let Some(events) = waiting.next().await? {
+            print(self.events_text(&events)?).await?;
+        }
+        Ok(())
+    }
+
+    fn events_text(&self, events: &[Event]) -> io::Result<Vec<u8>> {
+        let mut text = Vec::new();
+        for event in events {
+            match self.write_out {
+                Form::Simple => write_event(event, &mut text),
+                Form::Json => writeln!(text, "{}", event_json(event))?,
+            }
+        }
+        Ok(text)
+    }
+}
+
+/// Fails soon if the cluster cannot answer a linearizable read. A refusal is an answer: the command's own calls report
+/// it.
+async fn check_quorum(bookmarks: &Bookmarks) -> anyhow::Result<()> {
+    match tokio::time::timeout(ANSWER_TIMEOUT, bookmarks.get("quorum")).await {
+        Ok(Ok(_) | Err(ClientError::Refused { .. })) => Ok(()),
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => anyhow::bail!("no answer within {ANSWER_TIMEOUT:?}; `daymark status` shows why"),
+    }
+}
+
+async fn print(text: Vec<u8>) -> anyhow::Result<()> {
+    // The connection runs on this thread, and has to answer pings while the reader of a pipe is slow.
+    Ok(tokio::task::spawn_blocking(move || io::stdout().write_all(&text).and_then(|()| io::stdout().flush())).await??)
 }
 
 impl CreateArgs {
@@ -158,6 +231,13 @@ impl CreateArgs {
             None if self.from_key => KeyRange::From(bytes(&self.start)),
             None => KeyRange::Key(bytes(&self.start)),
         }
+    }
+
+    fn origin(&self) -> Origin {
+        let mut origin = Origin::default();
+        (origin.start_revision, origin.owner) =
+            (self.start_revision.unwrap_or(0), self.owner.clone().unwrap_or_default());
+        origin
     }
 
     fn options(&self) -> BookmarkOptions {

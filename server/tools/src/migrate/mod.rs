@@ -1,5 +1,5 @@
 //! `daymark migrate` moves the data of a running cluster into a new cluster, from etcd to Daymark or back. The command
-//! preserves every revision number, and uses only etcd's API on both sides.
+//! preserves every revision number, and uses only etcd's API on both sides, except to copy bookmarks.
 //!
 //! The command saves a snapshot of the old cluster, and the operator restores the new cluster from that snapshot. The
 //! command watches the old cluster and replays each later revision as one transaction in the new cluster. So each
@@ -10,6 +10,7 @@
 //! cluster. This alarm is the only means in etcd that also stops deletes and the expiry of leases.
 
 mod backlog;
+mod bookmarks;
 mod compare;
 mod leases;
 mod pace;
@@ -51,6 +52,8 @@ const LAG_MAX: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How much longer the end of the switch may take for each lease, whose TTL it compares.
 const PAUSE_OF_LEASE: Duration = Duration::from_millis(1);
+/// How much longer it may take for each bookmark.
+const PAUSE_OF_BOOKMARK: Duration = Duration::from_millis(10);
 /// How long the command tries to disarm its alarm in the old cluster, for example during an election.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts to reach the new cluster. It is short because leases there may expire two seconds after
@@ -84,6 +87,8 @@ struct Clusters {
     new_endpoints: Vec<String>,
     /// The alarm that this command has raised to stop the old cluster, until it is disarmed.
     fence: Cell<Option<AlarmMember>>,
+    /// The number of bookmarks that the switch has to copy.
+    bookmark_count: Cell<usize>,
 }
 
 impl MigrateArgs {
@@ -111,6 +116,7 @@ impl MigrateArgs {
             new: source::connect(new.clone(), new_token)?,
             new_endpoints: new.endpoints.clone(),
             fence: Cell::default(),
+            bookmark_count: Cell::default(),
         };
         // Transactions keep their order only on one connection.
         let member =
@@ -165,6 +171,11 @@ impl MigrateArgs {
             };
             let limit = PAUSE_MAX + PAUSE_OF_LEASE.saturating_mul(replay.lease_count().try_into().unwrap_or(u32::MAX));
             timeout(limit, replay.finish()).await.context("the new cluster does not answer")??;
+            let count = clusters.bookmark_count.get().try_into().unwrap_or(u32::MAX);
+            let copied = bookmarks::finish(&clusters.old, &clusters.new);
+            timeout(2 * PAUSE_MAX + PAUSE_OF_BOOKMARK.saturating_mul(count), copied)
+                .await
+                .context("the bookmarks were not copied in time: run this command again without --snapshot")??;
             Ok(paused_at)
         };
         let paused_at = match switch.await {
@@ -322,6 +333,7 @@ impl Clusters {
     /// Makes one attempt at the switch. Returns the time at which the writes of the old cluster were stopped.
     async fn switch(&self, applied: &mut watch::Receiver<i64>, users: &mut Users) -> anyhow::Result<Instant> {
         users.copy(self).await?;
+        self.bookmark_count.set(bookmarks::prepare(&self.old, &self.new).await?);
         while !self.catches_up(applied, LAG_MAX).await? {}
         let fence =
             AlarmMember { member_id: source::header(&self.old).await?.member_id, alarm: AlarmType::Corrupt.into() };

@@ -332,6 +332,6 @@ impl Replay {
 }
 
 /// Whether the server or its gRPC layer has refused a request for its size.
-fn is_too_large(error: &ClientError) -> bool {
+pub fn is_too_large(error: &ClientError) -> bool {
     source::says(error, "request is too large") || source::says(error, "received message larger than max")
 }

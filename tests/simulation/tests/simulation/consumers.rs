@@ -63,7 +63,7 @@ impl Consumer {
                 }
                 _ => self.revision + 1,
             };
-            let start = pb::WatchStart { name: self.name.clone(), id: 0, start_revision };
+            let start = pb::WatchStart { name: self.name.clone(), id: 0, start_revision, ..Default::default() };
             let until = Instant::now() + Duration::from_millis(self.random.random_range(STAY_MILLIS));
             let serving = self.cluster.any_node(&mut self.random).serving();
             if let Some(mut told) = serving.and_then(|serving| serving.resume(start)) {

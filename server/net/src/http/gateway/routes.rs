@@ -76,6 +76,7 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("bookmark/advance", Rpc::BookmarkAdvance),
     ("bookmark/list", Rpc::BookmarkList),
     ("bookmark/delete", Rpc::BookmarkDelete),
+    ("bookmark/rewind", Rpc::BookmarkRewind),
     ("bookmark/watch", Rpc::BookmarkWatch),
 ];
 

@@ -264,6 +264,7 @@ impl ReplicatedState {
             Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseRevoke(_) | Command::LeaseExpire(_) => false,
             // A consumer repeats `Create` at each start, and must get past it to acknowledge events and free space.
             Command::Bookmark(BookmarkCommand::Create(create)) => !self.bookmarks.is_live(&create.name),
+            Command::Bookmark(BookmarkCommand::Rewind(_)) => true,
             Command::Bookmark(_) => false,
             Command::LeaseCheckpoint(_) | Command::Alarm(_) | Command::Auth(_) => return Ok(()),
             Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Format(_) => return Ok(()),
@@ -284,6 +285,8 @@ impl ReplicatedState {
         authorize::command(table, who, command)?;
         let permit = |bookmark| authorize::bookmark(table, who, bookmark);
         match command {
+            // The member proposes this by itself, for the id of a bookmark that its caller may use.
+            Command::Bookmark(BookmarkCommand::Rewind(_)) => {}
             Command::Bookmark(command) => self.bookmarks.get(command.name()).map_or(Ok(()), permit)?,
             Command::LeaseRevoke(revoke) => self.bookmarks.of_lease(revoke.id).try_for_each(permit)?,
             _ => {}
@@ -403,6 +406,10 @@ impl ReplicatedState {
             BookmarkCommand::Advance(advance) => {
                 let bookmark = Some(self.bookmarks.advance(writer, &advance)?);
                 Reply::BookmarkAdvance(v1::AdvanceResponse { header, bookmark })
+            }
+            BookmarkCommand::Rewind(rewind) => {
+                let bookmark = Some(self.bookmarks.rewind(writer, rewind)?);
+                Reply::BookmarkRewind(v1::RewindResponse { header, bookmark })
             }
             BookmarkCommand::Delete(delete) => match self.bookmarks.delete(writer, &delete.name) {
                 true => Reply::BookmarkDelete(v1::DeleteResponse { header }),

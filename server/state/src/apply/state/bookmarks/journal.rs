@@ -42,6 +42,22 @@ pub(super) struct Journal {
     pub held_bytes: i64,
 }
 
+/// An event that a journal lacks, because it is older than the journal's bookmarks.
+pub(super) struct PastEvent {
+    pub revision: i64,
+    /// As [`EventRow::event`].
+    pub encoded: Vec<u8>,
+}
+
+impl Totals {
+    /// The totals before `events`, if `self` are those after them.
+    pub(super) fn before(self, events: &[PastEvent]) -> Self {
+        let revisions = events.chunk_by(|one, next| one.revision == next.revision).count() as i64;
+        let bytes: i64 = events.iter().map(|event| event.encoded.len() as i64).sum();
+        Self { revisions: self.revisions - revisions, bytes: self.bytes - bytes }
+    }
+}
+
 impl Journal {
     /// Wraps a stored or new record. The caller adds the bookmarks to `readers`.
     pub fn new(record: JournalRecord) -> Self {
@@ -68,6 +84,43 @@ impl Journal {
         }
         record.totals.bytes += encoded.len() as i64;
         self.revision_bytes += encoded.len() as i64;
+    }
+
+    /// The journal has all events after this revision. Of this one, [`Journal::trim`] may have left some.
+    pub fn whole_after(&self) -> i64 {
+        self.record.first_revision - i64::from(self.record.first_sub == 0)
+    }
+
+    /// Extends the journal back to `revision`. `events` are all events from there to [`Journal::whole_after`], and
+    /// `totals` are those before them. The caller must call [`Journal::store`].
+    pub fn prepend(
+        &mut self,
+        writer: &mut Writer,
+        revision: i64,
+        mut totals: Totals,
+        events: &[PastEvent],
+    ) -> Result<()> {
+        if revision >= self.whole_after() {
+            return Ok(());
+        }
+        // The new rows are numbered from 0, so they would not replace the rest of a revision that is partly deleted.
+        let (id, mut rest) = (self.record.id, Vec::new());
+        self.visit(writer, (self.record.first_revision, self.record.first_sub), self.whole_after(), &mut |row| {
+            rest.push(rows::event_key(id, row.revision, row.sub));
+            ControlFlow::Continue(())
+        })?;
+        rest.iter().for_each(|key| writer.table_delete(Family::Meta, key));
+        for of_revision in events.chunk_by(|one, next| one.revision == next.revision) {
+            for (sub, PastEvent { revision, encoded }) in (0..).zip(of_revision) {
+                let row = EventRow { revision: *revision, sub, before: totals, event: encoded };
+                writer.table_put(Family::Meta, &rows::event_key(id, *revision, sub), &row.value());
+                totals.revisions += i64::from(sub == 0);
+                totals.bytes += encoded.len() as i64;
+                self.record.last_revision = self.record.last_revision.max(*revision);
+            }
+        }
+        (self.record.first_revision, self.record.first_sub) = (revision + 1, 0);
+        Ok(())
     }
 
     /// Returns how many revisions and bytes the journal had received up to and including `revision`. `revision` must be

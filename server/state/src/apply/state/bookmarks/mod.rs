@@ -10,9 +10,10 @@
 //! The state machine passes bookmark commands and all changes of keys to [`Bookmarks`]. This module reads no clock.
 //! Instead, the leader proposes tick commands that carry the time.
 //!
-//! Reading order: [`rows`] (what is stored), `journal`, this file.
+//! Reading order: [`rows`] (what is stored), `journal`, this file, `rewind`.
 
 mod journal;
+mod rewind;
 pub mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +76,7 @@ pub struct Bookmarks {
     matcher: Matcher<i64>,
     /// Lease and name of each bookmark that has a lease.
     leased: BTreeSet<(i64, String)>,
-    /// The last id that was given to a bookmark. A journal has the id of the bookmark that it was created for.
+    /// Counts the bookmarks that were created. It gives the id of a journal, and of a bookmark whose command has none.
     last_id: i64,
     /// The sum of `held_bytes` of all journals.
     held_bytes: i64,
@@ -197,11 +198,7 @@ impl Bookmarks {
     /// Marks the bookmarks that lag most as lost, until all together hold no more than the quota has room for. Otherwise
     /// a consumer that is gone would stop the writes of everybody.
     fn keep_within_quota(&mut self, writer: &mut Writer) {
-        if self.quota_bytes <= 0 {
-            return;
-        }
-        let (sixteenth, data_bytes) = (self.quota_bytes / 16, writer.latest_bytes() as i64);
-        let held_bytes_max = (QUOTA_SIXTEENTHS_MAX * sixteenth - data_bytes).max(QUOTA_SIXTEENTHS_MIN * sixteenth);
+        let held_bytes_max = self.held_bytes_max(writer);
         while self.held_bytes > held_bytes_max {
             let largest =
                 self.journals.values().max_by_key(|journal| journal.held_bytes).expect("a journal holds events");
@@ -210,6 +207,15 @@ impl Bookmarks {
             self.lose(writer, self.records[name].clone(), reason);
             self.store_journal(writer, id);
         }
+    }
+
+    /// How many bytes all bookmarks may hold together.
+    fn held_bytes_max(&self, writer: &Writer) -> i64 {
+        if self.quota_bytes <= 0 {
+            return i64::MAX;
+        }
+        let (sixteenth, data_bytes) = (self.quota_bytes / 16, writer.latest_bytes() as i64);
+        (QUOTA_SIXTEENTHS_MAX * sixteenth - data_bytes).max(QUOTA_SIXTEENTHS_MIN * sixteenth)
     }
 
     /// Updates what the journal `id` holds, after it has got events or its slowest bookmark has changed.
@@ -224,6 +230,8 @@ impl Bookmarks {
     /// bookmark with that name keeps its position, and takes its lease and maximum lag from the request. The call fails
     /// if that bookmark has another range or `prev_kv` than the request. `user` is the name of the authenticated user,
     /// or empty. This user becomes the owner of the bookmark, unless it already has an owner.
+    ///
+    /// From format 3 on, the proposer has put an id into the request, and the owner that takes the place of `user`.
     ///
     /// The request was validated, and its defaults were filled in, before it was proposed.
     pub(super) fn create(&mut self, writer: &mut Writer, request: pb::CreateRequest, user: &[u8]) -> Outcome<Bookmark> {
@@ -242,7 +250,7 @@ impl Bookmarks {
             None => self.new_record(writer, &request)?,
         };
         if record.bookmark.owner.is_empty() {
-            record.bookmark.owner = String::from_utf8_lossy(user).into_owned();
+            record.bookmark.owner = if request.id == 0 { String::from_utf8_lossy(user).into() } else { request.owner };
         }
         (record.bookmark.lease, record.bookmark.max_lag) = (request.lease, request.max_lag);
         let journal = record.journal;
@@ -281,6 +289,7 @@ impl Bookmarks {
                 ..Default::default()
             })
         });
+        let id = if request.id == 0 { id } else { request.id };
         let bookmark =
             Bookmark { name: request.name.clone(), id, key, range_end, prev_kv, revision, ..Default::default() };
         Ok(Record { bookmark, journal: journal.record.id, acknowledged: journal.record.totals, ..Default::default() })
@@ -311,7 +320,7 @@ impl Bookmarks {
             record.acknowledged = self.journals[&journal].totals_at(writer, *revision)?;
             record.bookmark.revision = *revision;
             record.bookmark.set_state(State::Active);
-            if *revision >= record.behind_revision {
+            if *revision >= record.behind_revision || record.acknowledged == self.journals[&journal].record.totals {
                 (record.behind_revision, record.behind_unix_secs) = (0, 0);
             }
             self.put(writer, record);

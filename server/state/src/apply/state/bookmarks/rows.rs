@@ -35,7 +35,7 @@ const JOURNALS: [&[u8]; 2] = [b"bookmark/journal/", b"bookmark/journal0"];
 const EVENTS: &[u8] = b"bookmark/event/";
 
 /// Running totals of what a journal has received since it was created. Deleting events does not lower them. The lag of
-/// a bookmark is the difference between two such totals.
+/// a bookmark is the difference between two such totals. They are negative before the creation of the journal.
 #[derive(Copy, Clone, PartialEq, Eq, prost::Message)]
 pub struct Totals {
     /// The number of revisions that had an event in the journal's range.
@@ -86,7 +86,7 @@ pub struct JournalRecord {
     /// What the journal has received so far.
     #[prost(message, required, tag = "5")]
     pub totals: Totals,
-    /// The revision of the newest event, or the revision at which the journal was created if it has had no event.
+    /// The revision of the newest event, or the revision at which the journal was created if that is later.
     #[prost(int64, tag = "6")]
     pub last_revision: i64,
     /// The newest revision that all consumers of the journal have acknowledged; `i64::MAX` if no bookmark is left.
@@ -129,7 +129,7 @@ impl Record {
     pub fn tick_due(&self, journal: &JournalRecord) -> Option<i64> {
         let seconds_max = self.max_lag().seconds;
         match self.behind_revision {
-            0 => (journal.last_revision > self.bookmark.revision).then_some(0),
+            0 => (journal.totals.revisions > self.acknowledged.revisions).then_some(0),
             _ => (seconds_max > 0).then(|| self.behind_unix_secs.saturating_add(seconds_max).saturating_add(1)),
         }
     }

@@ -114,6 +114,23 @@ fn random_command(rng: &mut SmallRng, revision: i64) -> Command {
     }
 }
 
+/// Moves `bookmark` back to `revision`, with the events of `history` up to `last_revision`.
+fn rewind(history: &[Event], bookmark: &Bookmark, revision: i64, last_revision: i64) -> Command {
+    let range = KeyRange::from_wire(&bookmark.key, &bookmark.range_end);
+    let is_needed = |event: &&Event| {
+        (revision + 1..=last_revision).contains(&event.kv.mod_revision) && range.contains(&event.kv.key)
+    };
+    let convert = |event: &Event| crate::query::event(event, event.prev.as_ref().filter(|_| bookmark.prev_kv));
+    let (name, events) = (bookmark.name.clone(), history.iter().filter(is_needed).map(convert).collect());
+    Command::Bookmark(BookmarkCommand::Rewind(pb::RewindRequest { name, id: 0, revision, last_revision, events }))
+}
+
+/// A step back. Some steps leave a gap, and some repeat a part of an earlier one.
+fn random_rewind(rng: &mut SmallRng, history: &[Event], bookmark: &Bookmark) -> Command {
+    let last_revision = bookmark.revision + [-1, 0, 0, 0, 2][rng.random_range(0..5)];
+    rewind(history, bookmark, bookmark.revision - rng.random_range(0..8), last_revision)
+}
+
 /// The encoded events that a bookmark has not acknowledged, and their lag.
 fn missed(history: &[Event], bookmark: &Bookmark) -> (Vec<u8>, pb::Lag) {
     let range = KeyRange::from_wire(&bookmark.key, &bookmark.range_end);
@@ -147,13 +164,16 @@ fn read_pages(keyspace: &Keyspace, record: &Record, bytes_max: usize) -> Vec<u8>
 /// One member commits each command and has watchers. The other one commits and restarts at random.
 #[test]
 fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
-    let (mut lost, mut checked) = (0, 0);
+    let (mut lost, mut checked, mut rewound) = (0, 0, 0);
     for seed in 0..20 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut member, mut other, mut history) = (Member::new(), Member::new(), Vec::new());
         let mut before: Vec<Bookmark> = Vec::new();
         for _ in 0..300 {
-            let command = random_command(&mut rng, member.writer.latest_revision());
+            let command = match before.get(rng.random_range(0..20)) {
+                Some(bookmark) => random_rewind(&mut rng, &history, bookmark),
+                None => random_command(&mut rng, member.writer.latest_revision()),
+            };
             other.state.set_wants_events(false);
             let answers = [member.apply(command.clone()), other.apply(command)].map(|answer| format!("{answer:?}"));
             assert_eq!(answers[0], answers[1], "seed {seed}");
@@ -173,6 +193,8 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
                     assert_eq!(bookmark.lag, Some(lag), "seed {seed}");
                     assert_eq!(read_pages(&member.keyspace, record, rng.random_range(1..200)), bytes, "seed {seed}");
                     checked += lag.revisions;
+                    let moved_back = |old: &Bookmark| old.id == bookmark.id && old.revision > bookmark.revision;
+                    rewound += usize::from(before.iter().any(moved_back));
                 }
             }
             before = listing.bookmarks(0).collect();
@@ -188,6 +210,7 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
         assert_eq!(member.rows("bookmark/").len(), 1, "seed {seed}: only the last id stays");
     }
     assert!(lost > 20 && checked > 5000, "{lost} lost, {checked} revisions checked");
+    assert!(rewound > 50, "{rewound} rewound");
 }
 
 #[test]
@@ -221,6 +244,61 @@ fn a_long_journal_is_deleted_in_steps() {
         ticks += 1;
     }
     assert_eq!((ticks, member.rows("bookmark/event/").len()), (2, 0));
+}
+
+#[test]
+fn a_rewind_completes_a_revision_that_is_partly_deleted() {
+    let mut member = Member::new();
+    member.apply(put("A", 0)).unwrap();
+    (0..6000).for_each(|number| drop(member.apply(put(&format!("a{number}"), 0)).unwrap()));
+    // The key outside of the range makes the sub-revisions of the journal begin at 1.
+    for command in [create(request("one", "a", "b")), delete_range("A", "b"), advance("one", 0, 6003)] {
+        member.apply(command).unwrap();
+    }
+    assert!((1..6000).contains(&member.rows("bookmark/event/").len()));
+    member.apply(create(request("two", "a", "b"))).unwrap();
+    let (history, bookmark) = (member.state.take_effects().events, member.bookmark("two", 0));
+    member.apply(rewind(&history, &bookmark, 6000, 6003)).unwrap();
+    let (bytes, lag) = missed(&history, &member.bookmark("two", 0));
+    let record = member.listing().records.remove(1);
+    assert!(read_pages(&member.keyspace, &record, usize::MAX) == bytes);
+    assert_eq!((member.bookmark("two", 0).lag, lag.revisions), (Some(lag), 3));
+}
+
+#[test]
+fn a_rewind_is_refused_rather_than_lose_a_bookmark() {
+    let mut member = Member::new();
+    (0..10).for_each(|_| drop(member.apply(put("a", 10_000)).unwrap()));
+    member.apply(create(request("one", "a", ""))).unwrap();
+    let tick = BookmarkTick { unix_secs: 1, quota_bytes: 180_000 };
+    member.apply(Command::Bookmark(BookmarkCommand::Tick(tick))).unwrap();
+    let (history, bookmark) = (member.state.take_effects().events, member.bookmark("one", 0));
+    assert_eq!(member.apply(rewind(&history, &bookmark, 1, 11)).unwrap_err(), Error::BookmarksHoldTooMuch);
+    let foreign = Bookmark { key: "\0".into(), range_end: "\0".into(), ..bookmark.clone() };
+    let mut forged = history.clone();
+    forged[9].kv.key = "b".into();
+    assert_eq!(member.apply(rewind(&forged, &foreign, 9, 11)).unwrap_err(), Error::BookmarkEventsInvalid);
+    forged = history.iter().rev().cloned().collect();
+    assert_eq!(member.apply(rewind(&forged, &bookmark, 9, 11)).unwrap_err(), Error::BookmarkEventsInvalid);
+    assert_eq!(member.bookmark("one", 0), bookmark);
+    member.apply(rewind(&history, &bookmark, 9, 11)).unwrap();
+    assert_eq!(member.bookmark("one", 0).lag.unwrap().revisions, 2);
+}
+
+#[test]
+fn no_time_counts_for_past_revisions_without_events() {
+    let mut member = Member::new();
+    let max_lag = Some(pb::Lag { seconds: 10, ..Default::default() });
+    for command in [put("a", 1), put("b", 1), create(pb::CreateRequest { max_lag, ..request("one", "a", "") })] {
+        member.apply(command).unwrap();
+    }
+    let (history, bookmark) = (member.state.take_effects().events, member.bookmark("one", 0));
+    member.apply(rewind(&history, &bookmark, 2, 3)).unwrap();
+    assert_eq!(member.listing().tick_due(), None);
+    for command in [rewind(&history, &bookmark, 1, 3), tick(100), advance("one", 0, 2)] {
+        member.apply(command).unwrap();
+    }
+    assert_eq!(member.listing().tick_due(), None);
 }
 
 #[test]
