@@ -41,7 +41,7 @@ async fn settle(cluster: &mut Cluster, registers: Registers, what: &str) {
 async fn random_faults(members: usize, seconds: u64) {
     let seed = seed();
     println!("seed {seed}, {seconds} s, {members} members");
-    let mut cluster = Cluster::start(&Program::daymark(), members, &[]).await;
+    let mut cluster = Cluster::start(&Program::daymark(), members, &["--daymark-net-threads=3"]).await;
     let registers = Registers::start(&cluster.endpoints(), REGISTERS).await;
     let mut nemesis = Nemesis::new(seed);
     let (faults_min, calls_min) = (seconds / 4, seconds * 300 / members as u64);
