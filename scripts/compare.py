@@ -298,7 +298,7 @@ def client_crate(side: Side) -> None:
     with side.cluster() as [server]:
         for kind, shape, total in (("put", (100, 1000), size.puts), ("get", (10, 100), size.reads)):
             before = server.cpu_seconds()
-            run([f"{TOOLS}/client-rust-load/target/release/load", kind, server.address(), *map(str, (*shape, total, size.puts))])
+            run([f"{TOOLS}/client-rust-load/target/release/examples/load", kind, server.address(), *map(str, (*shape, total, size.puts))])
             side.add(f"client-crate-{kind}s", {"cpu_us": (server.cpu_seconds() - before) * 1e6 / total})
             # The background work of the puts ends.
             time.sleep(2)

@@ -186,19 +186,19 @@ install_rust_client() {
     is_built "$dir" "$source"/Cargo.* "$source"/src/* && return 0
     install_packages protobuf-compiler libprotobuf-dev
     say "building the checks with the Rust client etcd-client"
-    (cd "$source" && CARGO_TARGET_DIR="$dir/target" cargo build --release --locked --bin daymark-client-checks) </dev/null >&2 ||
+    (cd "$source" && CARGO_TARGET_DIR="$dir/target" cargo build --release --locked) </dev/null >&2 ||
         fail "the checks with etcd-client could not be built"
     stamp "$source"/Cargo.* "$source"/src/* >"$dir/built-from"
 }
 
 install_rust_load() {
     local source="$here/tests/clients/rust" dir="$tools_dir/client-rust-load"
-    is_built "$dir" "$source"/Cargo.* "$source"/src/load.rs && return 0
+    is_built "$dir" "$source"/Cargo.* "$source"/examples/load.rs && return 0
     install_packages protobuf-compiler libprotobuf-dev
     say "building the load by the Rust client etcd-client"
-    (cd "$source" && CARGO_TARGET_DIR="$dir/target" CARGO_PROFILE_RELEASE_OPT_LEVEL=3 cargo build --release --locked --bin load) \
+    (cd "$source" && CARGO_TARGET_DIR="$dir/target" CARGO_PROFILE_RELEASE_OPT_LEVEL=3 cargo build --release --locked --example load) \
         </dev/null >&2 || fail "the load by etcd-client could not be built"
-    stamp "$source"/Cargo.* "$source"/src/load.rs >"$dir/built-from"
+    stamp "$source"/Cargo.* "$source"/examples/load.rs >"$dir/built-from"
 }
 
 install_python_clients() {

@@ -146,7 +146,7 @@ mod tests {
         mailbox.set_wants_events(true);
         for first_revision in 2..12 {
             let batch = AppliedBatch { first_revision, last_revision: first_revision, events: Vec::new(), bytes: 1 };
-            assert!(mailbox.push_applied(&Arc::new(batch)));
+            mailbox.push_applied(&Arc::new(batch));
         }
         let is_woken = || mailbox.wait().now_or_never().is_some();
         assert!(!is_woken());

@@ -21,7 +21,7 @@ use super::watched::WatchedKeys;
 /// A net thread is woken for events that none of its watchers wants, once they have this many revisions or fill a
 /// quarter of its queue. Until then they wait for its next tick. It must be able to take them all at once, before it
 /// answers a progress request.
-const UNWANTED_REVISIONS_MAX: i64 = crate::watch::REVISIONS_AT_ONCE_MAX / 2;
+pub const UNWANTED_REVISIONS_MAX: i64 = 2048;
 
 /// An applied batch: the events of one write batch. That write batch has created the revisions
 /// `first_revision..=last_revision`. The events are in order. Each event includes the previous key-value pair if there

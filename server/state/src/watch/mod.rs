@@ -40,7 +40,7 @@ use hashbrown::hash_map::Entry;
 use slotmap::{KeyData, SlotMap};
 use tokio::sync::Notify;
 
-use crate::published::mailbox::{AppliedBatch, Mailbox};
+use crate::published::mailbox::{AppliedBatch, Mailbox, UNWANTED_REVISIONS_MAX};
 
 use catch_up::{BlockingPool, CatchUp};
 use encode::Headers;
@@ -51,7 +51,7 @@ use watcher::{Flags, Groups, Interest, Watcher, WatcherState};
 /// Before a net thread answers a progress request or cancels a watcher, it delivers the events that are applied but not
 /// delivered yet. The thread pauses after this many revisions, because new ones may arrive all the time. The thread
 /// delivers the rest after its other tasks have run.
-pub const REVISIONS_AT_ONCE_MAX: i64 = 4096;
+pub const REVISIONS_AT_ONCE_MAX: i64 = 2 * UNWANTED_REVISIONS_MAX;
 /// Memory for the watchers of one stream. Each needs `WATCHER_BYTES` and its key range, so there is enough for some
 /// 240,000 with usual keys. Further ones are refused.
 pub const WATCHERS_OF_STREAM_BYTES_MAX: usize = 256 << 20;
@@ -388,6 +388,10 @@ impl Engine {
         {
             let error = Error::TooManyWatchers;
             return self.refuse(stream, format!("rpc error: code = {:?} desc = {error}", error.code()));
+        }
+        // Events that nobody wanted may still wait in the mailbox. For the new watcher they are the past.
+        if create.start_revision != 0 {
+            self.take_applied();
         }
         self.subscribe();
         let current = self.keyspace.current_revision();
