@@ -11,5 +11,6 @@ program=$(cargo test --release --locked --workspace --tests --no-run 2>&1 </dev/
     sed -n 's/.*unittests.*(\(.*daymark_storage-.*\))$/\1/p')
 [ -n "$program" ] || fail "the tests of daymark-storage could not be built"
 # jemalloc is linked into the program, where valgrind replaces malloc only if it is told to.
-DAYMARK_MEMCHECK=1 valgrind -q --error-exitcode=1 --fair-sched=yes --soname-synonyms=somalloc=NONE \
-    "$program" --test-threads=1 backend::memtable:: | tee /dev/stderr | grep -c '^test result: ok. [1-9]' >/dev/null
+report=$(DAYMARK_MEMCHECK=1 valgrind -q --error-exitcode=1 --fair-sched=yes --soname-synonyms=somalloc=NONE \
+    "$program" --test-threads=1 backend::memtable::) || fail "a test has failed, or valgrind has found an error: $report"
+grep '^test result: ok. [1-9]' <<<"$report" || fail "no test of the memtable has run"
