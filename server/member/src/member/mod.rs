@@ -446,7 +446,7 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// The number of net threads: `asked`, or if that is 0, one less than there are cores, up to [`NET_THREADS_DEFAULT_MAX`].
+/// The number of net threads: `asked`, or if that is 0, one less than there are cores, between one and four.
 pub fn net_threads(asked: usize) -> usize {
     match asked {
         0 => std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).clamp(1, NET_THREADS_DEFAULT_MAX),
