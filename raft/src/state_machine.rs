@@ -1,7 +1,7 @@
 //! Passes committed log entries from openraft to the server. The server owns the replicated state and implements
 //! [`Apply`]; [`StateMachine`] adapts that trait to openraft's state machine interface.
 //!
-//! Entries are only queued here. The server executes them on its apply thread ("apply" below). An entry that was
+//! Entries are queued here. The server executes all but small ones on its thread "apply". An entry that was
 //! proposed on this member is queued with a [`Waiter`], which stands for the clients that wait for the result. The
 //! apply thread answers the clients through the waiter.
 

@@ -100,7 +100,7 @@ pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The most net threads that a member has by default. Each one makes its own command batches and encodes events for
-/// itself, so further threads make a write more expensive. Four serve several hundred thousand reads a second.
+/// itself, so further threads make a write more expensive.
 const NET_THREADS_DEFAULT_MAX: usize = 4;
 
 /// A callback that stops the process. Its argument describes the reason. Any thread may call the callback, and several
