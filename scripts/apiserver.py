@@ -266,9 +266,10 @@ def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: 
         certificates = Certificates(directory)
         members = [TlsMember(kind, binary, directory, f"m{number}", certificates) for number in range(3)]
         api = ApiServer(api_server_binary, directory, members, certificates)
-        for server in (*members, api):
-            # The data is removed anyway, and after SIGTERM the API server would wait for its watchers.
-            cleanup.callback(server.stop, signal.SIGKILL)
+        for member in members:
+            cleanup.callback(member.stop)
+        # After SIGTERM the API server would wait for its watchers.
+        cleanup.callback(api.stop, signal.SIGKILL)
         for member in members:
             member.spawn(members)
         for member in members:

@@ -76,7 +76,21 @@ fn member(given: flags::RawSettings) -> ExitCode {
     tracing::info!(signal = signal_name(number), "received signal; shutting down");
     member.stop();
     logging::flush();
+    write_profile();
     die_by(number)
+}
+
+/// In the program of `scripts/release --train`, writes the counts of the branches that were taken. That happens by
+/// itself only when a process exits, and a member ends by its signal.
+#[allow(unexpected_cfgs, reason = "only that script sets it")]
+fn write_profile() {
+    #[cfg(daymark_training)]
+    {
+        unsafe extern "C" {
+            safe fn __llvm_profile_write_file() -> i32;
+        }
+        __llvm_profile_write_file();
+    }
 }
 
 /// Logs why the member does not start and how to fix it. Returns exit code 1.
