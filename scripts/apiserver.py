@@ -256,7 +256,7 @@ def apply_load(api: ApiServer, threads: concurrent.futures.Executor, connections
     }
 
 
-def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: int) -> dict[str, float]:
+def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: int, ending: signal.Signals) -> dict[str, float]:
     """Starts a new cluster and an API server, creates for `seconds`, updates for as long, and returns the figures."""
     with contextlib.ExitStack() as cleanup:
         directory = cleanup.enter_context(tempfile.TemporaryDirectory(dir=root))
@@ -267,7 +267,7 @@ def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: 
         members = [TlsMember(kind, binary, directory, f"m{number}", certificates) for number in range(3)]
         api = ApiServer(api_server_binary, directory, members, certificates)
         for member in members:
-            cleanup.callback(member.stop)
+            cleanup.callback(member.stop, ending)
         # After SIGTERM the API server would wait for its watchers.
         cleanup.callback(api.stop, signal.SIGKILL)
         for member in members:

@@ -95,12 +95,17 @@ class Size(NamedTuple):
     minutes: float = 60
     # The loads that run only if they are named.
     left_out: tuple[str, ...] = ()
+    has_floors: bool = True
 
 
 SIZES = {
     "full": Size(),
     "quick": Size(puts=300_000, missed_puts=300_000, reads=100_000, one_client_puts=10_000, update_seconds=10, listed_keys=200_000, leases=200_000,
                   idle_seconds=10, watch_seconds=20, soak_mib=128, minutes=11),
+    # The rows of docs/benchmarks.md. Many short rounds suit a machine whose speed varies from minute to minute.
+    "short": Size(puts=200_000, missed_puts=200_000, reads=50_000, one_client_puts=4000, update_seconds=4, listed_keys=200_000,
+                  idle_seconds=4, rounds=5, minutes=math.inf, has_floors=False,
+                  left_out=("three-members", "leases", "keepalives", "idle-watchers", "progress", "slow-readers", "overwrites", "soak")),
     # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
     "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, rounds=1,
                  left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server")),
@@ -113,6 +118,8 @@ class Side:
     def __init__(self, name: str, binary: str, options: argparse.Namespace, size: Size, results: Results, root: str) -> None:
         self.name, self.binary, self.options, self.results, self.root = name, binary, options, results, root
         self.size = size
+        # Ends the members after a load. The last members of a cluster would try for seconds to hand leadership over.
+        self.ending = signal.SIGKILL
 
     @contextlib.contextmanager
     def cluster(self, members: int = 1, quota_bytes: int = 8 << 30) -> Iterator[list[Server]]:
@@ -126,6 +133,7 @@ class Side:
             yield cluster
         finally:
             for member in cluster:
+                member.stop(self.ending)
                 member.remove()
 
     def bench(self, cluster: Sequence[Server], *load: object) -> dict[str, float]:
@@ -140,7 +148,7 @@ def updates(side: Side, prefix: str = "updates", members: int = 1, rates: Sequen
         for rate in rates:
             flags = (*CONTROL_PLANE, "--rate", rate, "--total", rate * side.size.update_seconds)
             side.add(f"{prefix}-{rate}", side.bench(cluster, "updates", *flags))
-            if side.name == "daymark":
+            if side.name == "daymark" and side.size.has_floors:
                 floor = bench(side.options, cluster, "floor", *flags, "--members", members, "--dir", side.root)
                 side.results.add("floor", f"{prefix}-{rate}", {"cpu_us": floor["cpu_micros_per_op"]})
 
@@ -242,7 +250,7 @@ def events(side: Side) -> None:
         side.add("events", {"cpu_us": seen["server_cpu_micros_per_event"]})
         seen = watch(1000, 100, "--prefixes", 100, "--rate", 1000, "--clients", 100, "--total", 1000 * size.update_seconds)
         side.add("event-latency", {"p50_us": seen["latency_micros"]["p50"], "p99_us": seen["latency_micros"]["p99"]})
-        if side.name == "daymark":
+        if side.name == "daymark" and side.size.has_floors:
             floor = bench(side.options, cluster, "floor", "--rate", 1000, "--total", 1000 * size.update_seconds, "--dir", side.root)
             side.results.add("floor", "event-latency", {"p50_us": floor["event_p50_micros"]})
         seen = watch(size.watchers, size.watchers // 100, "--prefixes", 1, "--total", 1)
@@ -374,7 +382,7 @@ def soak(side: Side) -> None:
 
 def api_server(side: Side) -> None:
     side.add("api-server", apiserver.measure(side.name, side.binary, side.options.kube_apiserver, side.root,
-                                             side.size.update_seconds))
+                                             side.size.update_seconds, side.ending))
 
 
 LOADS: dict[str, Callable[[Side], None]] = {
@@ -417,7 +425,7 @@ def take_turns(loads: Sequence[str], sides: Sequence[Side], size: Size) -> None:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--size", choices=SIZES, default="full", help="full: over an hour; quick: 15 minutes (full)")
+    parser.add_argument("--size", choices=SIZES, default="full", help="full: over an hour; short: 25 minutes; quick: 15 minutes (full)")
     parser.add_argument("--rounds", metavar="N", type=int, help="run exactly N rounds, however long they take")
     parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds into this file")
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")

@@ -4,6 +4,7 @@ import argparse
 import os
 import pathlib
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -32,6 +33,8 @@ def main() -> None:
         member.chmod(0o755)
         options = argparse.Namespace(daymark=program, benchmark=compare.BENCHMARK, kube_apiserver=compare.KUBE_APISERVER)
         side = compare.Side("daymark", str(member), options, SIZE, Results(), root)
+        # A member that is killed leaves no counts.
+        side.ending = signal.SIGTERM
         for load in LOADS:
             compare.LOADS[load](side)
 
