@@ -18,6 +18,7 @@ pub mod metrics;
 mod replication_errors;
 pub mod request;
 pub mod rpc;
+pub mod text;
 pub mod threads;
 pub mod values;
 pub mod version;
