@@ -196,8 +196,7 @@ impl Client {
     }
 }
 
-/// Compiles the examples of the guide and of the README.
+/// Compiles the example of the README. The crate `daymark-testing` compiles those of the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/client.md")]
 #[doc = include_str!("../README.md")]
 struct Documents;
