@@ -37,7 +37,7 @@ pub mod v3electionpb {
 /// Daymark's own services.
 pub mod daymark {
     /// The Bookmarks service. A bookmark is a named position in the events of a key range. The cluster stores it, so
-    /// that a watch can resume from there.
+    /// that a watch can resume from there. The Load service tells who and what loads a cluster.
     pub mod v1 {
         include!("generated/daymark.v1.rs");
     }

@@ -16,6 +16,7 @@ const COMMITTED: &str = "src/generated";
 const FILES: &[&str] = &[
     "authpb/auth.proto",
     "daymark/v1/bookmarks.proto",
+    "daymark/v1/load.proto",
     "etcdserverpb/rpc.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",

@@ -471,3 +471,359 @@ pub mod bookmarks_client {
         }
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopRequest {
+    #[prost(enumeration = "top_request::Order", tag = "1")]
+    pub order: i32,
+    /// How many seconds to look back. 0 means 5. More than 60 means 60.
+    #[prost(uint32, tag = "2")]
+    pub seconds: u32,
+    /// The most rows of each list. 0 means 10. More than 100 means 100.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    /// Counts only requests and watchers whose key begins with these bytes.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Counts only those of this client: an address as in `TopRow.name`, or an IP address for all of its connections.
+    #[prost(string, tag = "5")]
+    pub client: ::prost::alloc::string::String,
+    /// Counts only those of this user.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// Makes one client of all connections from the same IP address.
+    #[prost(bool, tag = "7")]
+    pub by_host: bool,
+    /// Asks no other member.
+    #[prost(bool, tag = "8")]
+    pub local: bool,
+}
+/// Nested message and enum types in `TopRequest`.
+pub mod top_request {
+    /// What makes a row busy.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Order {
+        /// The largest of its three shares of the total: that of requests, of bytes or of time.
+        Share = 0,
+        Requests = 1,
+        Bytes = 2,
+        Time = 3,
+    }
+    impl Order {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Share => "SHARE",
+                Self::Requests => "REQUESTS",
+                Self::Bytes => "BYTES",
+                Self::Time => "TIME",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "SHARE" => Some(Self::Share),
+                "REQUESTS" => Some(Self::Requests),
+                "BYTES" => Some(Self::Bytes),
+                "TIME" => Some(Self::Time),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// How many seconds the sums cover.
+    #[prost(uint32, tag = "2")]
+    pub seconds: u32,
+    /// Everything that the caller may see and the request selects.
+    #[prost(message, optional, tag = "3")]
+    pub total: ::core::option::Option<Usage>,
+    /// The lists of rows begin with the busiest. A request counts for only one prefix, so if a prefix begins with another
+    /// one, the row of the shorter one has the rest. Requests without a key count for none.
+    #[prost(message, repeated, tag = "4")]
+    pub prefixes: ::prost::alloc::vec::Vec<TopRow>,
+    #[prost(message, repeated, tag = "5")]
+    pub clients: ::prost::alloc::vec::Vec<TopRow>,
+    /// Empty while authentication is disabled, unless clients have certificates.
+    #[prost(message, repeated, tag = "6")]
+    pub users: ::prost::alloc::vec::Vec<TopRow>,
+    /// The gRPC methods, such as `Put`. `Watch` stands for the requests of watchers, and `WatchEvents` for their events.
+    #[prost(message, repeated, tag = "7")]
+    pub methods: ::prost::alloc::vec::Vec<TopRow>,
+    /// Those of the last minute, the slowest first.
+    #[prost(message, repeated, tag = "8")]
+    pub slow_requests: ::prost::alloc::vec::Vec<SlowRequest>,
+    /// The one that is furthest behind comes first.
+    #[prost(message, repeated, tag = "9")]
+    pub slow_watchers: ::prost::alloc::vec::Vec<SlowWatcher>,
+    /// Every member that was to be asked, by name.
+    #[prost(message, repeated, tag = "10")]
+    pub members: ::prost::alloc::vec::Vec<TopMember>,
+    /// Whether the rights of the caller restrict what it sees.
+    #[prost(bool, tag = "11")]
+    pub restricted: bool,
+}
+/// Estimated sums over `TopResponse.seconds`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Usage {
+    /// Calls with one request, and the requests on streams: those of watchers and lease renewals.
+    #[prost(uint64, tag = "1")]
+    pub requests: u64,
+    /// Bytes of requests, responses and events.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The times from the arrival of a request to its response. The wait for a lock or an election does not count.
+    #[prost(uint64, tag = "3")]
+    pub time_micros: u64,
+}
+/// A prefix, a client, a user or a method.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopRow {
+    /// A prefix may be any bytes, and may be a whole key. One zero byte stands for ranges without a common prefix. All
+    /// other names are UTF-8. A client is `IP:port`, or `local` for all clients of Unix sockets.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub usage: ::core::option::Option<Usage>,
+    /// The largest of its three shares of `TopResponse.total`, from 0 to 1000.
+    #[prost(uint32, tag = "3")]
+    pub share_permille: u32,
+    /// The busiest prefix, client, user and method within this row. Each is empty if there is none.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(string, tag = "5")]
+    pub client: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub method: ::prost::alloc::string::String,
+}
+/// Where a request or a watcher comes from, and which keys it is about.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Origin {
+    /// The member that serves it.
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    /// As in `TopRow.name`. Client and user are empty if the caller may not see them.
+    #[prost(string, tag = "2")]
+    pub client: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// The key range, as in etcd. For a transaction it is that of one operation. Long keys are cut after 256 bytes.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub range_end: ::prost::bytes::Bytes,
+}
+/// A request that took longer than `--warning-apply-duration`, or `--warning-unary-request-duration` if that is less.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowRequest {
+    #[prost(message, optional, tag = "1")]
+    pub origin: ::core::option::Option<Origin>,
+    #[prost(string, tag = "2")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub took_micros: u64,
+    /// How long ago it ended.
+    #[prost(uint64, tag = "4")]
+    pub age_millis: u64,
+    #[prost(uint64, tag = "5")]
+    pub request_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub response_bytes: u64,
+    /// The name of its gRPC status code, such as `OK`.
+    #[prost(string, tag = "7")]
+    pub code: ::prost::alloc::string::String,
+}
+/// A watch stream with watchers that lack events. `origin` has the range of the one that is furthest behind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowWatcher {
+    #[prost(message, optional, tag = "1")]
+    pub origin: ::core::option::Option<Origin>,
+    /// How many revisions that watcher is behind.
+    #[prost(int64, tag = "2")]
+    pub revisions_behind: i64,
+    /// How many watchers of the stream are behind.
+    #[prost(uint64, tag = "3")]
+    pub watchers: u64,
+    /// Whether the stream waits for its client to read. Otherwise it waits for the member to read history.
+    #[prost(bool, tag = "4")]
+    pub blocked: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopMember {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(enumeration = "top_member::State", tag = "3")]
+    pub state: i32,
+    /// Its part of `TopResponse.total`.
+    #[prost(message, optional, tag = "4")]
+    pub usage: ::core::option::Option<Usage>,
+}
+/// Nested message and enum types in `TopMember`.
+pub mod top_member {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// Its load is included.
+        Counted = 0,
+        /// It did not answer in time.
+        Unreachable = 1,
+        /// It runs a version before 0.3.0, which counts nothing.
+        Unsupported = 2,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Counted => "COUNTED",
+                Self::Unreachable => "UNREACHABLE",
+                Self::Unsupported => "UNSUPPORTED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "COUNTED" => Some(Self::Counted),
+                "UNREACHABLE" => Some(Self::Unreachable),
+                "UNSUPPORTED" => Some(Self::Unsupported),
+                _ => None,
+            }
+        }
+    }
+}
+/// Generated client implementations.
+pub mod load_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Each member samples the requests of its clients, and keeps the samples of the last minute.
+    #[derive(Debug, Clone)]
+    pub struct LoadClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> LoadClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LoadClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            LoadClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the busiest prefixes, clients and users, the slow requests and the slow watchers of all members. It needs
+        /// no leader. While authentication is enabled, a caller other than root sees only the requests for keys that it may
+        /// read, and neither the address nor the name of another user.
+        pub async fn top(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TopRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.Load/Top");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Load", "Top"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}

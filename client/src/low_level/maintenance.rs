@@ -2,6 +2,7 @@
 //! `Client::maintenance` returns it.
 
 use bytes::Bytes;
+use daymark_api::daymark::v1::{TopRequest, TopResponse, load_client::LoadClient};
 use daymark_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, MoveLeaderRequest, SnapshotRequest, StatusRequest,
     StatusResponse, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
@@ -83,6 +84,25 @@ impl Maintenance {
             next = stream.message().await?;
         }
         Ok(version)
+    }
+
+    /// Tells who and what loads the cluster: the busiest prefixes, clients and users, slow requests and slow watchers.
+    /// etcd, and Daymark before 0.3.0, refuse the call as unimplemented.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, maintenance::Maintenance, api::daymark::v1::TopRequest};
+    /// # async fn example(maintenance: Maintenance) -> Result<()> {
+    /// for row in maintenance.top(TopRequest { seconds: 30, ..Default::default() }).await?.prefixes {
+    ///     println!("{:?}: {:?}, mostly from {}", row.name, row.usage, row.client);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn top(&self, message: TopRequest) -> Result<TopResponse> {
+        retry::read(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { LoadClient::new(channel).top(request).await }
+        })
+        .await
     }
 
     /// All active alarms of the cluster.
