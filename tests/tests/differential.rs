@@ -204,7 +204,7 @@ const NOT_ASKED: &[(&str, &str)] = &[
         "Daymark's own: etcd has no bound; server/net/src",
     ),
     (
-        "daymark: the request was carried out, but there is no memory for its answer: look before you repeat it",
+        "daymark: the request was carried out, but there is no memory for its response: do not retry it",
         "Daymark's own: etcd has no bound; server/member/tests",
     ),
     ("daymark: too many streams: try again later", "Daymark's own: etcd has no bound; server/net/src"),

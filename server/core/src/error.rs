@@ -212,7 +212,7 @@ errors! {
     /// has written nothing.
     AnswerUnread, Unavailable, "daymark: the answer was given up, as nobody read it while others needed its memory: try again";
     /// The request has succeeded, but there is no memory for its reply. Clients do not retry after this code.
-    AnswerLost, FailedPrecondition, "daymark: the request was carried out, but there is no memory for its answer: look before you repeat it";
+    AnswerLost, FailedPrecondition, "daymark: the request was carried out, but there is no memory for its response: do not retry it";
     /// The limit on open streams is reached. The code is `Unavailable`, because clients give up a watch after most
     /// other codes.
     TooManyStreams, Unavailable, "daymark: too many streams: try again later";
