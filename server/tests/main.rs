@@ -4,4 +4,5 @@
 
 mod process;
 mod quota;
+mod reference;
 mod settings;

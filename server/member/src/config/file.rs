@@ -77,7 +77,7 @@ fn lookalikes(text: &str) -> String {
 }
 
 /// Keys of etcd that have no effect here.
-const WITHOUT_EFFECT: [&str; 3] = [
+pub const WITHOUT_EFFECT: [&str; 3] = [
     "client-transport-security: skip-client-san-verification",
     "discovery-config: client: max-request-bytes",
     "discovery-config: client: max-recv-bytes",

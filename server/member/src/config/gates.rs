@@ -28,6 +28,8 @@ pub struct GateInfo {
     pub default: bool,
     /// How mature the feature is: `ALPHA` or `BETA`. The metrics show this text.
     pub stage: &'static str,
+    /// What the gate switches on, for `--help` and the manual.
+    pub meaning: &'static str,
     /// Why the gate has no effect in Daymark, or `None` if it has an effect.
     pub no_effect: Option<&'static str>,
 }
@@ -37,19 +39,30 @@ const BETA: &str = "BETA";
 
 /// Every gate, in the order of [`Gate`].
 pub const GATES: [GateInfo; 9] = [
-    gate("CompactHashCheck", false, ALPHA, None),
-    gate("FastLeaseKeepAlive", true, BETA, Some("a keepalive of a known lease never waits for apply here")),
-    gate("InitialCorruptCheck", false, ALPHA, None),
-    gate("LeaseCheckpoint", false, ALPHA, None),
-    gate("LeaseCheckpointPersist", false, ALPHA, Some("checkpoints are always kept, as in etcd since 3.6")),
-    gate("PriorityRequest", false, ALPHA, None),
-    gate("SetMemberLocalAddr", false, ALPHA, Some("the system chooses the address that others are called from")),
-    gate("StopGRPCServiceOnDefrag", false, ALPHA, Some("Defragment has nothing to do and stops nothing")),
-    gate("TxnModeWriteWithSharedBuffer", true, BETA, Some("reads of a transaction never copy a buffer here")),
+    gate("CompactHashCheck", false, ALPHA, "compare the hashes of the members, every --compact-hash-check-time"),
+    gate("FastLeaseKeepAlive", true, BETA, "renew leases without waiting for apply")
+        .without_effect("a keepalive of a known lease never waits for apply here"),
+    gate("InitialCorruptCheck", false, ALPHA, "compare all records with those of the other members before serving"),
+    gate("LeaseCheckpoint", false, ALPHA, "record what is left of long leases, so that a new leader continues there"),
+    gate("LeaseCheckpointPersist", false, ALPHA, "keep these checkpoints on disk; needs LeaseCheckpoint")
+        .without_effect("checkpoints are always kept, as in etcd since 3.6"),
+    gate("PriorityRequest", false, ALPHA, "still revoke leases when other writes get \"too many requests\""),
+    gate("SetMemberLocalAddr", false, ALPHA, "connect to other members from the advertised address")
+        .without_effect("the system chooses the address that others are called from"),
+    gate("StopGRPCServiceOnDefrag", false, ALPHA, "report the member as not serving during Defragment")
+        .without_effect("reads and writes go on during Defragment"),
+    gate("TxnModeWriteWithSharedBuffer", true, BETA, "let transactions that write share the buffer of reads")
+        .without_effect("reads of a transaction never copy a buffer here"),
 ];
 
-const fn gate(name: &'static str, default: bool, stage: &'static str, no_effect: Option<&'static str>) -> GateInfo {
-    GateInfo { name, default, stage, no_effect }
+const fn gate(name: &'static str, default: bool, stage: &'static str, meaning: &'static str) -> GateInfo {
+    GateInfo { name, default, stage, meaning, no_effect: None }
+}
+
+impl GateInfo {
+    const fn without_effect(self, why: &'static str) -> Self {
+        Self { no_effect: Some(why), ..self }
+    }
 }
 
 /// For each gate, whether it is enabled.
@@ -123,8 +136,9 @@ pub fn help() -> String {
     let mut text =
         String::from("  AllAlpha=true|false (ALPHA - default=false)\n  AllBeta=true|false (BETA - default=false)\n");
     for gate in &GATES {
-        let note = gate.no_effect.map(|why| format!(" - without effect: {why}")).unwrap_or_default();
-        text.push_str(&format!("  {}=true|false ({} - default={}){note}\n", gate.name, gate.stage, gate.default));
+        let note = gate.no_effect.map(|why| format!("\n    Accepted without effect: {why}.")).unwrap_or_default();
+        let GateInfo { name, stage, default, meaning, .. } = gate;
+        text.push_str(&format!("  {name}=true|false ({stage} - default={default})\n    {meaning}.{note}\n"));
     }
     text
 }

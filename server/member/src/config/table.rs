@@ -124,7 +124,7 @@ const MEMBER: &[Flag] = &[
     ignored("snapshot-count", Unsigned, "10000", "applied entries between raft snapshots", BY_BYTES),
     used   ("heartbeat-interval", Unsigned, "100", "heartbeat of the leader, in milliseconds"),
     used   ("election-timeout", Unsigned, "1000", "election timeout in milliseconds; at least 5 heartbeats, at most 50000"),
-    ignored("initial-election-tick-advance", Bool, "true", "shorten the first wait for an election", "of several founders one campaigns at once"),
+    ignored("initial-election-tick-advance", Bool, "true", "shorten the first wait for an election", "one initial member starts the first election at once"),
     used   ("listen-peer-urls", Urls, "http://localhost:2380", "where to listen for other members"),
     used   ("listen-client-urls", Urls, "http://localhost:2379", "where to listen for clients (gRPC and HTTP)"),
     used   ("listen-client-http-urls", Urls, "", "separate listeners for HTTP; those for clients then speak gRPC only"),
@@ -136,7 +136,7 @@ const MEMBER: &[Flag] = &[
     ignored("backend-batch-interval", Duration, "0s", "time between commits of the backend", BATCHES),
     ignored("backend-batch-limit", Signed, "0", "operations between commits of the backend", BATCHES),
     used   ("max-txn-ops", Unsigned, "128", "most operations in one transaction"),
-    used   ("max-request-bytes", Unsigned, "1572864", "largest request"),
+    used   ("max-request-bytes", Unsigned, "1572864", "largest request; at most 30 MiB"),
     used   ("max-concurrent-streams", Unsigned32, "4294967295", "most streams of one client connection; at most 131072, which 0 means, too"),
     used   ("grpc-keepalive-min-time", Duration, "5s", "shortest time between a client's pings; after three that come sooner its connection is closed"),
     used   ("grpc-keepalive-interval", Duration, "2h", "idle time after which the server pings; 0 here or for --grpc-keepalive-timeout: the defaults of both"),
@@ -155,7 +155,7 @@ const MEMBER: &[Flag] = &[
 const CLUSTER: &[Flag] = &[
     used   ("initial-advertise-peer-urls", Urls, "http://localhost:2380", "peer URLs that other members use"),
     used   ("initial-cluster", Members, "default=http://localhost:2380", "first members: name=url,name=url"),
-    used   ("initial-cluster-state", Choice(&["new", "existing"]), "new", "new or existing"),
+    used   ("initial-cluster-state", Choice(&["new", "existing"]), "new", "new: form a cluster; existing: join one that has added this member"),
     used   ("initial-cluster-token", Text, "etcd-cluster", "mixed into the ids of cluster and members"),
     used   ("advertise-client-urls", Urls, "http://localhost:2379", "client URLs that clients use; must be given with --listen-client-urls"),
     used   ("strict-reconfig-check", Bool, "true", "refuse membership changes that endanger the quorum"),
@@ -183,8 +183,8 @@ const CLUSTER: &[Flag] = &[
 
 #[rustfmt::skip] // A table reads by its columns.
 const SECURITY: &[Flag] = &[
-    used   ("cert-file", Text, "", "certificate for clients").at("client-transport-security: cert-file"),
-    used   ("key-file", Text, "", "key for clients").at("client-transport-security: key-file"),
+    used   ("cert-file", Text, "", "certificate that this member shows to clients").at("client-transport-security: cert-file"),
+    used   ("key-file", Text, "", "key of --cert-file").at("client-transport-security: key-file"),
     used   ("client-cert-auth", Bool, "false", "require client certificates; their common names are users").at("client-transport-security: client-cert-auth"),
     ignored("client-cert-file", Text, "", "certificate for connections of the gateway", OWN_CALL).at("client-transport-security: client-cert-file"),
     ignored("client-key-file", Text, "", "key for connections of the gateway", OWN_CALL).at("client-transport-security: client-key-file"),
@@ -192,8 +192,8 @@ const SECURITY: &[Flag] = &[
     used   ("client-cert-allowed-hostname", List, "", "allowed names in client certificates, comma list").at("client-transport-security: allowed-hostname"),
     used   ("trusted-ca-file", Text, "", "CAs of client certificates; with it, each client must show one").at("client-transport-security: trusted-ca-file"),
     used   ("auto-tls", Bool, "false", "self-made certificate for clients, in <data-dir>/fixtures/client").at("client-transport-security: auto-tls"),
-    used   ("peer-cert-file", Text, "", "certificate for members").at("peer-transport-security: cert-file"),
-    used   ("peer-key-file", Text, "", "key for members").at("peer-transport-security: key-file"),
+    used   ("peer-cert-file", Text, "", "certificate that this member shows to other members").at("peer-transport-security: cert-file"),
+    used   ("peer-key-file", Text, "", "key of --peer-cert-file").at("peer-transport-security: key-file"),
     used   ("peer-client-cert-auth", Bool, "false", "require certificates of members").at("peer-transport-security: client-cert-auth"),
     used   ("peer-client-cert-file", Text, "", "certificate for connections to members").at("peer-transport-security: client-cert-file"),
     used   ("peer-client-key-file", Text, "", "key for connections to members").at("peer-transport-security: client-key-file"),
@@ -205,8 +205,8 @@ const SECURITY: &[Flag] = &[
     used   ("peer-skip-client-san-verification", Bool, "false", "do not check the names in members' certificates").at("peer-transport-security: skip-client-san-verification"),
     used   ("self-signed-cert-validity", Unsigned, "1", "years of self-made certificates"),
     used   ("cipher-suites", List, "", "suites of TLS 1.2, IANA names, comma list"),
-    used   ("tls-min-version", Text, "TLS1.2", "TLS1.2 or TLS1.3"),
-    used   ("tls-max-version", Text, "", "TLS1.2 or TLS1.3"),
+    used   ("tls-min-version", Text, "TLS1.2", "oldest version of TLS: TLS1.2 or TLS1.3"),
+    used   ("tls-max-version", Text, "", "newest version of TLS: TLS1.2 or TLS1.3; empty: TLS1.3"),
     used   ("cors", UrlsOrAny, "*", "origins whose web pages may call the server, comma list"),
     used   ("host-whitelist", Text, "*", "allowed Host names of plain HTTP, comma list"),
 ];
@@ -267,7 +267,7 @@ const OURS: &[Flag] = &[
     ignored("daymark-http2-server", Choice(&["lean", "h2"]), "lean", "which implementation serves HTTP/2", "there is only one"),
     used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
-    used   ("daymark-memory-budget-bytes", Unsigned, "0", "memory of the member, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
+    used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
 ];
