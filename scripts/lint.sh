@@ -68,7 +68,9 @@ check_manifests() {
     rm -rf "$lint_dir/crates"
     log=$(cargo package --locked --workspace --exclude daymark-tests --exclude daymark-simulation \
         --exclude base2histogram --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
-    ! grep 'manifest has no' <<<"$log" || fail "a manifest lacks metadata: see the output of cargo package"
+    # The project has no address that a manifest could name.
+    ! grep 'manifest has no' <<<"$log" | grep -v 'has no documentation, homepage or repository' ||
+        fail "a manifest lacks metadata: see the output of cargo package"
     for crate in "$lint_dir"/crates/package/*.crate; do
         for file in README.md LICENSE; do
             tar -tf "$crate" "$(basename "$crate" .crate)/$file" >/dev/null || fail "${crate##*/} has no $file"

@@ -7,7 +7,8 @@ from pathlib import Path
 from file_tree import Tree, compress
 from release_inputs import PACKAGING, Inputs, output
 
-MAINTAINER = "Daymark maintainers <daymark@users.noreply.github.com>"
+# Debian demands an address. The project has none, and nobody can own one that ends in .invalid.
+MAINTAINER = "Daymark maintainers <maintainers@daymark.invalid>"
 
 
 def needed_libraries(program: Path) -> str:
@@ -45,7 +46,7 @@ def make(inputs: Inputs, licences: str) -> tuple[str, bytes]:
     version = inputs.version.replace("-", "~") + "-1"
     data, control = installed_files(inputs, version, licences), Tree()
     control.add("control", (PACKAGING / "debian/control").read_text().format(
-        version=version, architecture=inputs.architecture, maintainer=MAINTAINER, homepage=inputs.homepage,
+        version=version, architecture=inputs.architecture, maintainer=MAINTAINER,
         size_kib=sum(len(entry.content or b"") // 1024 + 1 for entry in data.entries.values()),
         libraries=needed_libraries(inputs.program_path)))
     control.add("conffiles", "".join(f"/{path}\n" for path, _ in data.files() if path.startswith("etc/")))

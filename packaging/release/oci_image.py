@@ -50,7 +50,7 @@ def digest(content: bytes) -> str:
 
 def configuration(inputs: Inputs, layer: bytes) -> dict[str, Any]:
     created = f"{datetime.datetime.fromtimestamp(inputs.time, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
-    labels = {"title": "Daymark", "version": inputs.version, "source": inputs.homepage, "licenses": "Apache-2.0"}
+    labels = {"title": "Daymark", "version": inputs.version, "licenses": "Apache-2.0"}
     return {
         "created": created, "architecture": inputs.architecture, "os": "linux",
         # No flags and no variables of the member: it refuses a flag together with its variable, so either would forbid

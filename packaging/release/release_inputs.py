@@ -27,7 +27,6 @@ class Inputs:
     def __init__(self, program: Path) -> None:
         package = tomllib.loads((CHECKOUT / "Cargo.toml").read_text())["workspace"]["package"]
         self.version: str = package["version"]
-        self.homepage: str = package["repository"]
         self.time = int(os.environ["SOURCE_DATE_EPOCH"])
         self.architecture = output("dpkg", "--print-architecture").strip()
         if f"Daymark Version: {self.version}" not in output(program, "--version").splitlines():

@@ -19,6 +19,7 @@ mod etcd_tests;
 mod faults;
 mod http;
 mod idle;
+mod install;
 mod jobs;
 mod joins;
 mod kubernetes;

@@ -5,5 +5,4 @@ type: application
 version: 0.3.0
 appVersion: 0.3.0
 kubeVersion: ">=1.25.0-0"
-home: https://github.com/daymark/daymark
 keywords: [etcd, key-value, raft]
