@@ -208,9 +208,9 @@ fn a_collector_that_hangs_costs_bounded_memory() {
         runtime().block_on(async { read_often(&Connection::open(&server.endpoint()).await, count, &key, &[]).await });
         server.resident_bytes()
     };
-    // The spans of 20,000 calls take over 30 MB.
+    // The attributes of 20,000 calls alone take over 10 MB.
     let (full, later) = (read(5000), read(20_000));
-    assert!(later < full + (15 << 20), "from {full} to {later} bytes");
+    assert!(later < full + (7 << 20), "from {full} to {later} bytes");
     server.terminate();
     assert!(server.log().contains("closed etcd server"));
 }
