@@ -8,6 +8,7 @@ pub mod budget;
 pub mod command;
 pub mod error;
 pub mod go_duration;
+pub mod kubernetes;
 pub mod limits;
 #[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
 pub mod machine;
