@@ -14,6 +14,7 @@ pub mod bootstrap;
 pub mod config;
 #[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
 pub mod frontend;
+pub mod health;
 #[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
 pub mod logging;
 #[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]

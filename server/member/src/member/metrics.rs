@@ -37,7 +37,8 @@ pub(super) fn source(
         let published = &shared.published;
         raft(&shared, out);
         cluster(&shared, out);
-        diagnosis(&shared, &name, out);
+        // If there are users, only they may know the addresses of members. Causes and remedies contain addresses, too.
+        diagnosis(&shared, &name, !published.auth.load().is_enabled(), out);
         features(&gates, out);
         data(published, out);
         disk(&shared, &wal, out);
@@ -95,7 +96,8 @@ fn cluster(shared: &Shared, out: &mut Exposition) {
 }
 
 /// `daymark status` reads these metrics when gRPC fails: before the member serves, or if a login finds no quorum.
-fn diagnosis(shared: &Shared, name: &str, out: &mut Exposition) {
+/// `is_open` says whether the reader may know the addresses of members.
+pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Exposition) {
     let published = &shared.published;
     let cluster_id = format!("{:x}", published.cluster_id);
     out.gauges("daymark_member_info", "this member")
@@ -104,8 +106,6 @@ fn diagnosis(shared: &Shared, name: &str, out: &mut Exposition) {
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();
     out.gauge("daymark_peer_strangers_asking_seconds", "how long non-members have kept asking for the members", asked);
-    // If there are users, only they may know the addresses of members. Causes and remedies contain addresses, too.
-    let is_open = !published.auth.load().is_enabled();
     let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
     for member in published.known_members() {
         let (id, role) = (format!("{:x}", member.id), if member.is_learner { "learner" } else { "voter" });
@@ -160,6 +160,7 @@ fn disk(shared: &Shared, wal: &Wal, out: &mut Exposition) {
     if let Some(free) = Some(published.free_bytes()).filter(|bytes| *bytes < u64::MAX) {
         out.gauge("daymark_disk_free_bytes", "free disk space", free);
     }
+    out.gauge("daymark_disk_reserve_bytes", "free disk space below which writes are refused", reserve_bytes(published));
     let refused = u8::from(published.disk_space() != DiskSpace::Ok);
     out.gauge("daymark_disk_writes_refused", "1: this member refuses writes because the disk is full", refused);
     let syncs = bucket_histogram(&stats.sync_buckets, stats.sync_total);
@@ -175,6 +176,11 @@ fn disk(shared: &Shared, wal: &Wal, out: &mut Exposition) {
     );
     out.histogram("etcd_disk_backend_defrag_duration_seconds", "duration of defragmentations", &defrag);
     out.histogram("etcd_disk_backend_snapshot_duration_seconds", "duration of snapshots for clients", &snapshot);
+}
+
+/// The free space of the data directory below which writes are refused.
+pub(super) fn reserve_bytes(published: &Published) -> u64 {
+    daymark_core::limits::disk_reserves(published.volume_bytes()).0
 }
 
 fn watchers(watched: &[Arc<WatchGauges>], out: &mut Exposition) {

@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde_json::{Value, json};
 
 use super::certificates::OwnCertificates;
+use super::metrics;
 use crate::frontend::Shared;
 
 use daymark_core::machine::unix_secs;
+use daymark_core::metrics::exposition::Exposition;
 use daymark_state::published::DiskSpace;
 use daymark_state::watch::gauges::WatchGauges;
 
@@ -32,6 +34,10 @@ impl Reporter {
         let keyspace = &published.keyspace;
         let certificates = self.certificates.list();
         let certificates = certificates.iter().map(|own| json!({ "use": own.usage, "expires": own.expires }));
+        let mut diagnosis = Exposition::default();
+        let name = published.member_name(published.member_id).unwrap_or_default();
+        metrics::diagnosis(&self.shared, &name, true, &mut diagnosis);
+        let connected = self.shared.raft.peer_traffic().into_iter().filter(|peer| peer.open > 0);
         json!({
             "version": daymark_core::version::VERSION,
             "time": unix_secs(),
@@ -46,10 +52,14 @@ impl Reporter {
             "quotaBytes": self.shared.settings.quota_bytes,
             // Not every file system reports its free space.
             "freeBytes": Some(published.free_bytes()).filter(|bytes| *bytes < u64::MAX),
+            "reserveBytes": metrics::reserve_bytes(published),
             "refusesWrites": published.disk_space() != DiskSpace::Ok,
             "certificates": certificates.collect::<Vec<_>>(),
             "watchers": self.watch_total(|thread| &thread.watchers),
             "slowWatchers": self.watch_total(|thread| &thread.behind),
+            "connected": connected.map(|peer| id_text(peer.member_id)).collect::<Vec<_>>(),
+            // In the text format of metrics.
+            "diagnosis": diagnosis.finish(),
         })
     }
 

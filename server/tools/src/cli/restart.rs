@@ -12,13 +12,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use daymark_core::values::{duration_text, parse_url};
+use daymark_member::health::finding::listing;
+use daymark_member::health::report::{Failure, Report};
+use daymark_member::health::survey::{Member, Survey};
 use serde_json::json;
 
 use super::connection::{Connection, ConnectionArgs};
 use super::output::{self, Form};
-use super::status::listing;
-use super::status::probe::{Failure, Report};
-use super::status::survey::{Member, Survey};
+use super::status::survey;
 use crate::client_flags::duration;
 
 const POLL: Duration = Duration::from_millis(250);
@@ -97,7 +98,7 @@ impl RestartArgs {
 
 impl Rollout<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
-        let survey = Survey::take(self.connection, self.connection.endpoints()).await;
+        let survey = survey::take(self.connection, self.connection.endpoints()).await;
         let (members, absent) = self.plan(&survey).await?;
         self.endpoints = members.iter().filter_map(|member| Some(member.answer()?.endpoint.clone())).collect();
         self.pending = members.iter().map(|member| member.listed.id).collect();
@@ -172,7 +173,7 @@ impl Rollout<'_> {
 
     /// Chooses the next member and takes the leadership from it. Returns its id, name, command and start time.
     async fn prepare_next(&self) -> anyhow::Result<(u64, String, String, f64)> {
-        let survey = Survey::take(self.connection, &self.endpoints).await;
+        let survey = survey::take(self.connection, &self.endpoints).await;
         let pending = survey.members.iter().filter(|member| self.pending.contains(&member.listed.id));
         let member = pending.min_by_key(|member| is_leader(member)).context("a member has left the cluster")?;
         let name = member.name();
@@ -221,7 +222,7 @@ impl Rollout<'_> {
     async fn wait_caught_up(&self, id: u64, started: f64, begun: Instant) -> anyhow::Result<()> {
         let mut goal = None;
         loop {
-            let survey = Survey::take(self.connection, &self.endpoints).await;
+            let survey = survey::take(self.connection, &self.endpoints).await;
             let why = match survey.answers().find(|(member, _)| member.listed.id == id) {
                 None => "it does not answer",
                 Some((_, report)) if start_time(report).is_none_or(|time| time == started) => {

@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use daymark_client::KeyRange;
 use daymark_client::history::Verdict;
+use daymark_member::health::finding::Severity::{Problem, Warning};
+use daymark_member::health::finding::{Finding, span};
+use daymark_member::health::remedies::RUN_BACKUP;
+use daymark_member::health::survey::Survey;
 use serde_json::{Value, json};
 
-use super::finding::Severity::{Problem, Warning};
-use super::finding::{Finding, span};
-use super::survey::Survey;
 use crate::backup::NewestBackup;
 use crate::cli::connection::Connection;
-
-const RUN_BACKUP: &str = "Start `daymark backup run` for this cluster, or read in its log why it fails.";
 
 /// Returns what is wrong with `newest`, the state that a restore would give.
 pub async fn findings(

@@ -1,246 +1,77 @@
 //! Queries one endpoint, of Daymark or etcd, for `daymark status` and `daymark restart`. The result is a [`Report`].
 //!
-//! `Report::of` reads the `/metrics` page first. The page needs no login, so it is readable even without a quorum, when
-//! logins fail. Then the function makes the gRPC calls `MemberList` and `Status`. Most methods of the report take their
-//! value from the answer to `Status` if there is one, and from the metrics otherwise. They return `None` if neither
-//! source has the value.
+//! [`report`] reads the `/metrics` page first. The page needs no login, so it is readable even without a quorum, when
+//! logins fail. Then the function makes the gRPC calls `MemberList` and `Status`.
 
 use std::io::ErrorKind;
 
-use daymark_api::etcdserverpb as pb;
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
+use daymark_member::health::metrics::Metrics;
+use daymark_member::health::report::{Failure, Report};
 use daymark_net::listen::early::STATUS_MARK;
 use daymark_tls::Time;
 use tokio::time::timeout;
 
 use super::handshake;
-use super::metrics::Metrics;
 use crate::cli::connection::Connection;
 use crate::cli::http;
 
-/// Everything that one endpoint has answered. Any part may be missing.
-#[derive(Default)]
-pub struct Report {
-    pub endpoint: String,
-    /// The `/metrics` page. Empty if it could not be read.
-    pub metrics: Metrics,
-    /// The answer to the `Status` call, if the call has succeeded.
-    pub status: Option<pb::StatusResponse>,
-    /// The answer to the `MemberList` call. Empty if the call has failed.
-    pub listed: Vec<pb::Member>,
-    /// When the endpoint's TLS certificate expires. `None` without TLS.
-    pub certificate_expiry: Option<Time>,
-    /// Why there is no `status`. `None` if there is one.
-    pub failure: Option<Failure>,
+/// Queries `endpoint`. This takes at most twice `connection.timeout`. An error is recorded in `failure`.
+pub async fn report(connection: &Connection, endpoint: &str) -> Report {
+    let mut report = Report { endpoint: endpoint.to_owned(), ..Report::default() };
+    let mut outcome = timeout(connection.timeout, read_metrics(&mut report, connection)).await;
+    if outcome == Ok(Ok(())) {
+        outcome = timeout(connection.timeout, call(&mut report, connection)).await;
+    }
+    report.failure = outcome.unwrap_or(Err(Failure::Silent)).err();
+    report
 }
 
-/// Why an endpoint has not returned its status. The strings are details for the operator.
-#[derive(Debug, PartialEq)]
-pub enum Failure {
-    /// The connection fails: nothing listens at the address, or the network is broken.
-    Down(String),
-    /// The endpoint does not answer in time.
-    Silent,
-    /// The member runs, but still waits for its cluster and does not serve clients yet.
-    Waiting,
-    /// The endpoint's certificate has expired. The endpoint's metrics were read without verifying the certificate.
-    ExpiredCertificate,
-    /// The TLS settings of the command and of the endpoint do not match.
-    Tls(String),
-    /// The member has refused the call. Usually authentication is enabled, and the login is missing or has failed.
-    Login(String),
+async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
+    let dialer = connection.dialer(&report.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
+    let (opened, outcome) = match handshake::open(&dialer, connection.tls()).await {
+        Ok(opened) => (opened, Ok(())),
+        Err(error) if error.to_string().contains("it expired on") => {
+            let opened = handshake::open(&dialer, Some(&handshake::unverified(connection.tls()))).await;
+            (opened.map_err(|_| Failure::Tls(error.to_string()))?, Err(Failure::ExpiredCertificate))
+        }
+        Err(error) if error.to_string().contains("is refused: ") => return Err(Failure::Tls(error.to_string())),
+        // The client library has better words for the other errors of TLS.
+        Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
+        Err(error) => return Err(down(&error.to_string())),
+    };
+    report.certificate_expiry = opened.1;
+    // A port may serve gRPC only.
+    if let Ok((_, page)) = http::get(&dialer, opened.0, "/metrics", STATUS_MARK).await {
+        report.metrics = Metrics::parse(&page);
+    }
+    if report.metrics.value("daymark_member_serving") == Some(0.0) {
+        outcome.and(Err(Failure::Waiting))
+    } else {
+        outcome
+    }
 }
 
-impl Report {
-    /// Queries `endpoint`. This takes at most twice `connection.timeout`. An error is recorded in `failure`.
-    pub async fn of(connection: &Connection, endpoint: &str) -> Self {
-        let mut report = Self { endpoint: endpoint.to_owned(), ..Self::default() };
-        let mut outcome = timeout(connection.timeout, report.read_metrics(connection)).await;
-        if outcome == Ok(Ok(())) {
-            outcome = timeout(connection.timeout, report.call(connection)).await;
+async fn call(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
+    let client = connection.anonymous(&report.endpoint).map_err(failure)?;
+    match call_with(report, &client).await.map_err(failure) {
+        Err(Failure::Login(_)) if report.metrics.value("etcd_server_has_leader") == Some(0.0) => {
+            Err(Failure::Login("a login needs a leader".into()))
         }
-        report.failure = outcome.unwrap_or(Err(Failure::Silent)).err();
-        report
-    }
-
-    async fn read_metrics(&mut self, connection: &Connection) -> Result<(), Failure> {
-        let dialer = connection.dialer(&self.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
-        let (opened, outcome) = match handshake::open(&dialer, connection.tls()).await {
-            Ok(opened) => (opened, Ok(())),
-            Err(error) if error.to_string().contains("it expired on") => {
-                let opened = handshake::open(&dialer, Some(&handshake::unverified(connection.tls()))).await;
-                (opened.map_err(|_| Failure::Tls(error.to_string()))?, Err(Failure::ExpiredCertificate))
-            }
-            Err(error) if error.to_string().contains("is refused: ") => return Err(Failure::Tls(error.to_string())),
-            // The client library has better words for the other errors of TLS.
-            Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
-            Err(error) => return Err(down(&error.to_string())),
-        };
-        self.certificate_expiry = opened.1;
-        // A port may serve gRPC only.
-        if let Ok((_, page)) = http::get(&dialer, opened.0, "/metrics", STATUS_MARK).await {
-            self.metrics = Metrics::parse(&page);
+        Err(Failure::Login(_)) => {
+            call_with(report, &connection.client(&report.endpoint).map_err(failure)?).await.map_err(failure)
         }
-        if self.metrics.value("daymark_member_serving") == Some(0.0) {
-            outcome.and(Err(Failure::Waiting))
-        } else {
-            outcome
-        }
+        outcome => outcome,
     }
+}
 
-    async fn call(&mut self, connection: &Connection) -> Result<(), Failure> {
-        let client = connection.anonymous(&self.endpoint).map_err(failure)?;
-        match self.call_with(&client).await.map_err(failure) {
-            Err(Failure::Login(_)) if self.metrics.value("etcd_server_has_leader") == Some(0.0) => {
-                Err(Failure::Login("a login needs a leader".into()))
-            }
-            Err(Failure::Login(_)) => {
-                self.call_with(&connection.client(&self.endpoint).map_err(failure)?).await.map_err(failure)
-            }
-            outcome => outcome,
-        }
-    }
-
-    async fn call_with(&mut self, client: &Client) -> Result<(), ClientError> {
-        // A learner of etcd refuses this call.
-        let listed = client.cluster().member_list(false).await;
-        self.listed = listed.map(|answer| answer.members).unwrap_or_default();
-        self.status = Some(client.maintenance().status(&self.endpoint).await?);
-        Ok(())
-    }
-
-    /// The id of the member at this endpoint. `None` if neither the status nor the metrics could be read.
-    pub fn id(&self) -> Option<u64> {
-        let of_metrics = || self.metrics.series("etcd_server_id").next()?.id("server_id");
-        self.header().map(|header| header.member_id).or_else(of_metrics)
-    }
-
-    /// The id of the member's cluster. For an etcd member, only the status has this id, not the metrics.
-    pub fn cluster_id(&self) -> Option<u64> {
-        let of_metrics = || self.metrics.series("daymark_member_info").next()?.id("cluster_id");
-        self.header().map(|header| header.cluster_id).or_else(of_metrics)
-    }
-
-    fn header(&self) -> Option<&pb::ResponseHeader> {
-        self.status.as_ref()?.header.as_ref()
-    }
-
-    /// The members of the cluster as this member knows them. The boolean says whether the listed member has ever served
-    /// clients. If `MemberList` has not succeeded, the list comes from the metrics. The list then lacks the peer URLs,
-    /// and for etcd it has only the ids.
-    pub fn members(&self) -> Vec<(pb::Member, bool)> {
-        if !self.listed.is_empty() {
-            return self.listed.iter().map(|member| (member.clone(), !member.client_ur_ls.is_empty())).collect();
-        }
-        let named = self.metrics.series("daymark_cluster_member").filter_map(|series| {
-            let (name, is_learner) = (series.label("name").to_owned(), series.label("role") == "learner");
-            // An unverified server must not choose where the password goes.
-            let is_trusted = self.failure != Some(Failure::ExpiredCertificate);
-            let urls = series.label("client_urls").split(',').filter(|url| is_trusted && !url.is_empty());
-            let client_ur_ls = urls.map(str::to_owned).collect();
-            let member = pb::Member { id: series.id("id")?, name, is_learner, client_ur_ls, ..Default::default() };
-            Some((member, series.value > 0.0))
-        });
-        let mut members: Vec<_> = named.collect();
-        let known = self.metrics.series("etcd_network_known_peers").filter(|series| series.value > 0.0);
-        for id in known.filter_map(|series| series.id("Remote")).chain(self.id()) {
-            if members.iter().all(|(member, _)| member.id != id) {
-                members.push((pb::Member { id, ..Default::default() }, true));
-            }
-        }
-        members
-    }
-
-    /// Returns `of_status` of the gRPC status if there is one, and otherwise the value of `metric`.
-    fn figure(&self, of_status: fn(&pb::StatusResponse) -> u64, metric: &str) -> Option<u64> {
-        self.status.as_ref().map(of_status).or_else(|| self.metrics.value(metric).map(|value| value as u64))
-    }
-
-    /// Whether the member knows a leader.
-    pub fn has_leader(&self) -> bool {
-        self.figure(|status| status.leader, "etcd_server_has_leader").is_some_and(|leader| leader != 0)
-    }
-
-    /// Whether the member considers itself the leader.
-    pub fn is_leader(&self) -> bool {
-        match &self.status {
-            Some(status) => Some(status.leader) == self.id(),
-            None => self.metrics.value("etcd_server_is_leader") == Some(1.0),
-        }
-    }
-
-    /// The member's current revision.
-    pub fn revision(&self) -> Option<u64> {
-        let revision = |status: &pb::StatusResponse| status.header.as_ref().map_or(0, |header| header.revision as u64);
-        self.figure(revision, "etcd_debugging_mvcc_current_revision")
-    }
-
-    /// The index of the last log entry that the member knows to be committed.
-    pub fn committed_index(&self) -> Option<u64> {
-        self.figure(|status| status.raft_index, "etcd_server_proposals_committed_total")
-    }
-
-    /// The index of the last log entry that the member has applied.
-    pub fn applied_index(&self) -> Option<u64> {
-        self.figure(|status| status.raft_applied_index, "etcd_server_proposals_applied_total")
-    }
-
-    /// The size of the member's database.
-    pub fn size_bytes(&self) -> Option<u64> {
-        self.figure(|status| status.db_size as u64, "etcd_mvcc_db_total_size_in_bytes")
-    }
-
-    /// The member's `--quota-backend-bytes`; `None` if there is no quota or it is unknown. The metric is preferred,
-    /// because etcd's status has the quota only from version 3.6 on, and only if the quota is not the default.
-    pub fn quota_bytes(&self) -> Option<u64> {
-        let of_status = || self.status.as_ref().map(|status| status.db_size_quota as f64);
-        let quota = self.metrics.value("etcd_server_quota_backend_bytes").or_else(of_status);
-        quota.filter(|bytes| *bytes > 0.0).map(|bytes| bytes as u64)
-    }
-
-    /// The free space on the volume of the data directory. Only Daymark reports it.
-    pub fn free_bytes(&self) -> Option<u64> {
-        self.metrics.value("daymark_disk_free_bytes").map(|bytes| bytes as u64)
-    }
-
-    /// The number of watchers on this member that are behind with their events; 0 if the number is unknown.
-    pub fn slow_watchers(&self) -> u64 {
-        self.metrics.value("etcd_debugging_mvcc_slow_watcher_total").unwrap_or(0.0) as u64
-    }
-
-    /// The program and its version, such as `etcd 3.5.21`. If the program is unknown, this returns only the version of
-    /// the API.
-    pub fn version(&self) -> Option<String> {
-        if let Some(version) = self.metrics.label("daymark_member_info", "version") {
-            return Some(format!("Daymark {version}"));
-        }
-        let of_status = self.status.as_ref().map(|status| status.version.as_str());
-        let version = of_status.or(self.metrics.label("etcd_server_version", "server_version"))?;
-        Some(match self.metrics.value("daymark_log_lines_dropped_total") {
-            // The first release does not tell its version.
-            Some(_) => "Daymark 0.1".to_owned(),
-            None if self.metrics.series("go_info").next().is_some() => format!("etcd {version}"),
-            None => format!("API {version}"),
-        })
-    }
-
-    /// Whether this member has a connection to the member `id`. `None` if its metrics do not say.
-    pub fn is_connected_to(&self, id: u64) -> Option<bool> {
-        let mut peers = self.metrics.series("etcd_network_active_peers");
-        peers.find(|series| series.id("Remote") == Some(id)).map(|series| series.value > 0.0)
-    }
-
-    /// Whether the alarm `name`, such as `NOSPACE`, is active in the cluster. An empty name matches any alarm.
-    pub fn has_alarm(&self, name: &str) -> bool {
-        match &self.status {
-            Some(status) => status.errors.iter().any(|error| error.contains(&format!("alarm:{name}"))),
-            None => {
-                let mut alarms = self.metrics.series("etcd_debugging_server_alarms");
-                alarms.any(|series| series.label("alarm_type").starts_with(name) && series.value > 0.0)
-            }
-        }
-    }
+async fn call_with(report: &mut Report, client: &Client) -> Result<(), ClientError> {
+    // A learner of etcd refuses this call.
+    let listed = client.cluster().member_list(false).await;
+    report.listed = listed.map(|answer| answer.members).unwrap_or_default();
+    report.status = Some(client.maintenance().status(&report.endpoint).await?);
+    Ok(())
 }
 
 fn failure(error: ClientError) -> Failure {
@@ -268,23 +99,4 @@ pub async fn peer_certificate_expiry(connection: &Connection, url: &str) -> Opti
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
     timeout(connection.timeout, handshake::open(&dialer, Some(&tls))).await.ok()?.ok()?.1
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn status_and_metrics_show_the_same_alarms() {
-        let found = |report: Report| ["", "NOSPACE", "CORRUPT"].map(|name| report.has_alarm(name));
-        let status = pb::StatusResponse { errors: vec!["memberID:10 alarm:NOSPACE".into()], ..Default::default() };
-        assert_eq!(found(Report { status: Some(status), ..Report::default() }), [true, true, false]);
-
-        let of_metrics = |value: u32| {
-            let page = format!("etcd_debugging_server_alarms{{alarm_type=\"NOSPACE\",server_id=\"a\"}} {value}\n");
-            Report { metrics: Metrics::parse(&page), ..Report::default() }
-        };
-        assert_eq!(found(of_metrics(1)), [true, true, false]);
-        assert_eq!(found(of_metrics(0)), [false; 3], "a disarmed alarm");
-    }
 }

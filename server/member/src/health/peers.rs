@@ -1,11 +1,12 @@
-//! The part of `daymark status` that looks for problems between members. It reports members that belong to different
+//! The part of the health rules that looks for problems between members. It reports members that belong to different
 //! clusters, a missing leader or quorum, and members that are down, cut off from the leader or far behind the leader.
 //! This module makes no calls itself. It evaluates a [`Survey`], which holds each member's status and metrics.
 
 use super::finding::Severity::{Problem, Warning};
-use super::finding::{Finding, listing};
+use super::finding::{Finding, argument, listing};
 use super::metrics::Series;
-use super::probe::{Failure, Report};
+use super::remedies;
+use super::report::{Failure, Report};
 use super::survey::{Member, Survey};
 
 /// A member is reported as lagging if it is more than this many log entries behind the leader. The number comes from
@@ -31,7 +32,7 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
     }
     for member in &survey.members {
         if member.has_served || survey.has_leader() && !is_misconfigured {
-            findings.extend(of_member(survey, member, after_certificates));
+            findings.extend(of_member(survey, member, after_certificates).map(|it| it.about(member.listed.id)));
         }
     }
     for stray in &survey.strays {
@@ -67,12 +68,12 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
             // A follower does not retry a failed connection, so the reason that it reports may be outdated.
             .filter(|(other, _)| !survey.runs(other) && !explained.contains(&other.listed.id))
             .collect();
-        others.sort_by_key(|(other, series)| (series.label("cause").is_empty(), other.name()));
+        others.sort_by_key(|(other, series)| (series.label("cause").is_empty(), other.label()));
         let Some((_, series)) = others.first().filter(|_| report.is_leader() || survey.leader().is_none()) else {
             continue;
         };
         explained.extend(others.iter().map(|(other, _)| other.listed.id));
-        let (name, them) = (reporter.name(), listing(others.iter().map(|(other, _)| other.name())));
+        let (name, them) = (reporter.label(), listing(others.iter().map(|(other, _)| other.label())));
         let mut cause = "All founders need the same --initial-cluster and --initial-cluster-token.".to_owned();
         let mut remedy =
             format!("Stop the member whose flags differ, remove its data directory, and start it with {SAME_FLAGS}.");
@@ -109,7 +110,7 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         && only.answer().and_then(|report| report.metrics.value("daymark_peer_strangers_asking_seconds"))
             >= Some(ASKING_SECS_MAX)
     {
-        let name = only.name();
+        let name = only.label();
         findings.push(Problem.of(
             "other-cluster",
             format!(
@@ -128,7 +129,7 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
 
 fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
     let (present, missing): (Vec<_>, Vec<_>) = survey.voters().partition(|member| survey.runs(member));
-    let names = |members: &[&Member]| listing(members.iter().map(|member| member.name()));
+    let names = |members: &[&Member]| listing(members.iter().map(|member| member.label()));
     let reasons = |members: &[&Member]| -> String {
         members.iter().filter_map(|member| why_unreachable(survey, member)).take(3).collect()
     };
@@ -140,10 +141,7 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
             "no-leader",
             "The cluster has no leader. It serves neither writes nor up-to-date reads.".into(),
             format!("Enough voters run ({here}), but they have not elected one.{}", reasons(&present)),
-            format!(
-                "{first}An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: \
-                 check network, firewall and peer certificates."
-            ),
+            format!("{first}{}", remedies::NO_LEADER),
         );
     }
     let unasked: Vec<_> = missing.iter().copied().filter(|member| member.report.is_none()).collect();
@@ -152,10 +150,7 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
         reasons(&unasked)
     );
     let mut summary = "The cluster has no quorum. It serves neither writes nor up-to-date reads.".to_owned();
-    let mut remedy = format!(
-        "{first}Bring back at least {} of {away}: start the process, or repair the network to it.",
-        needed - running
-    );
+    let mut remedy = first.to_owned() + &remedies::bring_back(&format!("at least {} of {away}", needed - running));
     if missing.iter().all(|member| !member.has_served) {
         remedy += &format!(" They have never served: each needs {SAME_FLAGS}.");
     } else if unasked.len() >= needed {
@@ -163,14 +158,13 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
         summary = format!("The cluster has no quorum, as seen from {here}.");
         remedy += &format!(" {} were not asked, and may work together: name them in --endpoints.", names(&unasked));
     } else if !after_certificates {
-        remedy += " Only if they are lost for good: restore a backup, or restart one surviving member with \
-                   --force-new-cluster. Both may lose the newest writes.";
+        remedy += &format!(" {}", remedies::QUORUM_GONE);
     }
     Problem.of("quorum-lost", summary, cause, remedy)
 }
 
 fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Option<Finding> {
-    let name = member.name();
+    let name = member.label();
     let why = why_unreachable(survey, member).unwrap_or_default();
     let Some(report) = &member.report else {
         if !member.has_served && !survey.runs(member) {
@@ -185,7 +179,8 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
                 ),
                 format!(
                     "Start it{urls}. `daymark check` with its flags, on its machine, shows what is wrong with them. If \
-                     it is not wanted, run `daymark member remove {name}`."
+                     it is not wanted, run `daymark member remove {}`.",
+                    argument(&member.name())
                 ),
             ));
         }
@@ -194,7 +189,7 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
         let is_lost =
             survey.leader().is_some_and(|(_, leader)| leader.is_connected_to(member.listed.id) == Some(false));
         let (summary, cause) = (format!("{name} is down."), format!("The leader has no connection to it.{why}"));
-        return is_lost.then(|| Problem.of("member-down", summary, cause, "Start it, or repair the network to it."));
+        return is_lost.then(|| Problem.of("member-down", summary, cause, remedies::MEMBER_DISCONNECTED));
     };
     if report.id().is_none() {
         let is_connected = survey.runs(member) && survey.has_leader();
@@ -211,7 +206,7 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
         ));
     }
     let lag = survey.lag(report).unwrap_or(0);
-    let catches_up = format!("Wait while it catches up. If the gap grows, check the disk and the network of {name}.");
+    let catches_up = remedies::catch_up(&name);
     match &report.failure {
         Some(Failure::Waiting) if report.has_leader() => {
             let cause = format!("It has started, and is {lag} log entries behind the leader.");
@@ -233,7 +228,7 @@ fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
             "member-down",
             format!("{name} is down."),
             format!("The connection to {endpoint} fails: {why}.{more}"),
-            "Check the address, and start the member. If it has stopped by itself, the last line of its log says why.",
+            remedies::MEMBER_DOWN,
         ),
         Failure::Silent | Failure::Waiting => Problem.of(
             "member-silent",
@@ -268,7 +263,7 @@ fn why_unreachable(survey: &Survey, member: &Member) -> Option<String> {
     reporters.find_map(|(reporter, report)| {
         let series = report.metrics.series(UNREACHABLE).find(|series| series.id("id") == Some(member.listed.id))?;
         let why = Some(series.label("cause")).filter(|why| !why.is_empty())?;
-        Some(format!(" {} cannot reach {}: {why}.", reporter.name(), member.name()))
+        Some(format!(" {} cannot reach {}: {why}.", reporter.label(), member.label()))
     })
 }
 

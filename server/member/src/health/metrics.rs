@@ -18,6 +18,12 @@ impl Metrics {
         Self(page.lines().filter(|line| !line.starts_with('#')).filter_map(Series::parse).collect())
     }
 
+    /// Adds a series.
+    pub fn add(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
+        let labels = labels.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())).collect();
+        self.0.push(Series { name: name.to_owned(), labels, value });
+    }
+
     /// Returns all series of the metric `name`, one for each combination of labels.
     pub fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Series> {
         self.0.iter().filter(move |series| series.name == name)

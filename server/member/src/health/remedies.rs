@@ -1,0 +1,64 @@
+//! The remedies that `daymark status`, the console and the alert rules share. A remedy without an alert stands beside
+//! its rule.
+
+pub const MEMBER_DOWN: &str =
+    "Check the address, and start the member. If it has stopped by itself, the last line of its log says why.";
+pub const MEMBER_DISCONNECTED: &str = "Start it, or repair the network to it.";
+pub const NO_LEADER: &str = "An election takes a few seconds. If this lasts, let the members reach each other's peer \
+                             URLs: check network, firewall and peer certificates.";
+pub const CORRUPT: &str = "Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data \
+                           directory and add it again.";
+pub const SLOW_WATCHERS: &str = "Look for a client of that member that hangs or is overloaded; `daymark top` names it. \
+                                 Restart it, or let it watch fewer keys.";
+pub const RUN_BACKUP: &str = "Start `daymark backup run` for this cluster, or read in its log why it fails.";
+/// Follows [`bring_back`] where it is safe.
+pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup, or restart one surviving member with \
+                               --force-new-cluster. Both may lose the newest writes.";
+
+const SHRINK: &str = "Run `daymark compact`, then `daymark defrag --cluster`";
+const SHRINK_MORE: &str = "If that frees too little, delete keys first, or raise --quota-backend-bytes on all members.";
+
+/// For a lost quorum. `voters` says which are needed.
+pub fn bring_back(voters: &str) -> String {
+    format!("Bring back {voters}: start the process, or repair the network to it.")
+}
+
+pub fn catch_up(member: &str) -> String {
+    format!("Wait while it catches up. If the gap grows, check the disk and the network of {member}.")
+}
+
+pub fn disk_low(member: &str) -> String {
+    format!("Delete other files on the volume of {member}, or enlarge that volume.")
+}
+
+pub fn disk_full(member: &str) -> String {
+    let more = "If the data is large, `daymark compact` deletes its history. Writes resume without a restart.";
+    format!("{} {more}", disk_low(member))
+}
+
+pub fn quota_near() -> String {
+    format!("{SHRINK}. {SHRINK_MORE}")
+}
+
+pub fn quota_reached() -> String {
+    format!("{SHRINK}, then `daymark alarm disarm`. {SHRINK_MORE}")
+}
+
+/// `files` is the flag that names the certificate, or other words for it.
+pub fn certificate(files: &str, member: &str) -> String {
+    format!("Put a new certificate and its key into the files of {files} on {member}. It needs no restart.")
+}
+
+/// `argument` is the bookmark's name, quoted for a shell.
+pub fn consumer_lags(argument: &str) -> String {
+    format!("Start that consumer, or make it faster. It resumes where it stopped. {}", give_up(argument))
+}
+
+/// `argument` is as for [`consumer_lags`].
+pub fn bookmark_lost(argument: &str) -> String {
+    format!("Start the consumer. It has to create the bookmark again and list its keys. {}", give_up(argument))
+}
+
+fn give_up(argument: &str) -> String {
+    format!("If it is gone for good, run `daymark bookmark delete {argument}`.")
+}

@@ -1,0 +1,129 @@
+//! [`Survey`]: the members of a cluster, and what each has answered. `daymark status` and `daymark restart` ask the
+//! members at their client URLs, and the console asks them over the peer connections.
+
+use daymark_api::etcdserverpb as pb;
+use daymark_core::text;
+use daymark_state::published::members::name;
+use daymark_tls::Time;
+
+use super::report::{Failure, Report};
+
+/// The members of a cluster and their answers at one moment.
+pub struct Survey {
+    /// The id of the cluster. `None` if no endpoint has reported it.
+    pub cluster_id: Option<u64>,
+    /// All members of the cluster, ordered by name. Empty if no endpoint has answered.
+    pub members: Vec<Member>,
+    /// The reports of those endpoints that were asked but match none of `members`. Such an endpoint has not answered,
+    /// or belongs to another cluster.
+    pub strays: Vec<Report>,
+}
+
+/// One member of the cluster, and the result of querying it.
+pub struct Member {
+    /// The member's entry in the member list.
+    pub listed: pb::Member,
+    /// Whether the member has ever served clients in this cluster.
+    pub has_served: bool,
+    /// The result of the query, which may be a failure. `None` if the member's client URL is unknown.
+    pub report: Option<Report>,
+    /// When the certificate at its peer URL expires, if the metrics do not say so and somebody has looked.
+    pub peer_certificate_expiry: Option<Time>,
+}
+
+impl Member {
+    /// The member's name, or its id in hexadecimal if it has no name yet.
+    pub fn name(&self) -> String {
+        name(&self.listed)
+    }
+
+    /// The name for a text, with hidden characters escaped.
+    pub fn label(&self) -> String {
+        text::name(self.name())
+    }
+
+    /// `learner`, `leader`, `follower`, or `voter` if it is not known which of the last two.
+    pub fn role(&self) -> &'static str {
+        match self.answer() {
+            _ if self.listed.is_learner => "learner",
+            Some(report) if report.is_leader() => "leader",
+            Some(report) if report.has_leader() => "follower",
+            _ => "voter",
+        }
+    }
+
+    /// The member's report, or `None` if the member has not answered. A gRPC status counts as an answer, and so do
+    /// metrics alone.
+    pub fn answer(&self) -> Option<&Report> {
+        self.report.as_ref().filter(|report| report.id().is_some())
+    }
+}
+
+impl Survey {
+    /// The members that have answered, each with its report.
+    pub fn answers(&self) -> impl Iterator<Item = (&Member, &Report)> {
+        self.members.iter().filter_map(|member| Some((member, member.answer()?)))
+    }
+
+    /// The leader, if it has answered. A deposed leader may still believe that it leads. So if several members claim to
+    /// lead, this returns the one with the highest term.
+    pub fn leader(&self) -> Option<(&Member, &Report)> {
+        let leaders = self.answers().filter(|(_, report)| report.is_leader());
+        leaders.max_by_key(|(_, report)| report.status.as_ref().map(|status| status.raft_term))
+    }
+
+    /// Whether any member that has answered knows a leader. The leader itself need not have answered.
+    pub fn has_leader(&self) -> bool {
+        self.answers().any(|(_, report)| report.has_leader())
+    }
+
+    /// All members that are not learners, whether they have answered or not.
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.listed.is_learner)
+    }
+
+    /// The number of voters that form a majority.
+    pub fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    /// The number of log entries by which the applied index in `report` is behind the leader's applied index. `None` if
+    /// either index is unknown.
+    pub fn lag(&self, report: &Report) -> Option<u64> {
+        Some(self.leader()?.1.applied_index()?.saturating_sub(report.applied_index()?))
+    }
+
+    /// The state of a member in a word or two.
+    pub fn state(&self, member: &Member) -> &'static str {
+        let Some(report) = &member.report else {
+            return match self.runs(member) {
+                false if !member.has_served => "not joined",
+                false if !self.has_leader() || self.leader().is_some() => "missing",
+                _ => "not asked",
+            };
+        };
+        match report.failure {
+            Some(Failure::Down(_)) => "down",
+            Some(Failure::Silent) => "no answer",
+            Some(Failure::Waiting) => "waiting",
+            Some(Failure::ExpiredCertificate) => "certificate expired",
+            Some(Failure::Tls(_)) => "TLS fails",
+            _ if !report.has_leader() => "no leader",
+            _ if report.is_disk_full() => "disk full",
+            _ if report.has_alarm("") => "alarm",
+            _ => "ok",
+        }
+    }
+
+    /// Whether `member` seems to be running: it has answered, or another member has a connection to it. Connections do
+    /// not count if the query of `member` has timed out.
+    pub fn runs(&self, member: &Member) -> bool {
+        let is_connected = || self.answers().any(|(_, report)| report.is_connected_to(member.listed.id) == Some(true));
+        match member.report.as_ref() {
+            Some(report) if report.id().is_some() => true,
+            // The connections of a frozen process stay open for a while.
+            Some(Report { failure: Some(Failure::Silent), .. }) => false,
+            _ => is_connected(),
+        }
+    }
+}
