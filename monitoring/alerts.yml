@@ -1,4 +1,5 @@
-# Prometheus alert rules for Daymark. docs/monitoring.md explains them.
+# Prometheus alert rules for Daymark. docs/monitoring.md explains them. An alert with the annotation "finding" has the
+# threshold and the remedy of that finding of "daymark status" and the console; server/member/tests/health.rs checks it.
 #
 # No rule depends on the name of a job. Every member has the metric daymark_disk_writes_refused, so
 # "and on (job, instance) daymark_disk_writes_refused" keeps a rule away from etcd, whose metrics have the same names.
@@ -12,7 +13,9 @@ groups:
           severity: warning
         annotations:
           summary: Prometheus cannot reach the member {{ $labels.instance }}.
-          remedy: Start the member. If it has stopped by itself, the last line of its log has the error and a remedy.
+          finding: member-down
+          remedy: >-
+            Check the address, and start the member. If it has stopped by itself, the last line of its log says why.
 
       - alert: DaymarkMemberLost
         expr: |
@@ -25,10 +28,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No other member has a connection to the member with the id {{ $labels.Remote }}.
-          remedy: >-
-            Run "daymark status" for its name. Start it, or repair the network or its certificate. If its data is gone,
-            replace it. The cluster stops when it loses the majority of its members.
+          summary: No other member has a connection to the member {{ $labels.Remote }}. `daymark status` names it.
+          finding: member-down
+          remedy: Start it, or repair the network to it.
 
       - alert: DaymarkNoLeader
         expr: etcd_server_has_leader == 0 and on (job, instance) daymark_disk_writes_refused
@@ -36,10 +38,12 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The member {{ $labels.instance }} has no leader, and serves no writes.
+          summary: The member {{ $labels.instance }} has no leader, and serves no writes. `daymark status` says why.
+          finding: quorum-lost
           remedy: >-
-            A majority of the members must run and reach each other. The log of this member names those that it waits
-            for. If the majority is lost for good, restore a backup.
+            Bring back a majority of the voters: start the process, or repair the network to it. Only if they are lost
+            for good: restore a backup, or restart one surviving member with --force-new-cluster. Both may lose the
+            newest writes.
 
       - alert: DaymarkFrequentElections
         expr: |
@@ -70,7 +74,8 @@ groups:
           severity: warning
         annotations:
           summary: The member {{ $labels.instance }} is more than two minutes behind the others.
-          remedy: Look at its disk, CPU and network. If its log shows a snapshot that makes progress, wait for it.
+          finding: member-lags
+          remedy: Wait while it catches up. If the gap grows, check the disk and the network of {{ $labels.instance }}.
 
       - alert: DaymarkDataCorrupt
         expr: |
@@ -81,22 +86,25 @@ groups:
           severity: critical
         annotations:
           summary: The data of the member with the id {{ $labels.server_id }} differs. The cluster refuses writes.
-          remedy: Replace that member, then run "daymark alarm disarm".
+          finding: corrupt
+          remedy: >-
+            Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data directory and add
+            it again.
 
   - name: daymark-space
     rules:
-      # Writes are refused below a reserve of at most 1 GiB. A small volume has a smaller reserve, and may be nearly
-      # empty with less than 2 GiB free: the second condition leaves it alone while its data could double.
+      # Writes are refused below the reserve, which depends on the size of the volume. Version 0.2.0 reports none.
       - alert: DaymarkDiskNearlyFull
         expr: |
-          daymark_disk_free_bytes < 2 * 2^30
-            and daymark_disk_free_bytes < etcd_mvcc_db_total_size_in_bytes + 512 * 2^20
+          daymark_disk_free_bytes < 2 * daymark_disk_reserve_bytes
+            or (daymark_disk_free_bytes < 2 * 512 * 2^20 unless daymark_disk_reserve_bytes)
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free.
-          remedy: Free space on the volume or enlarge it, or remove history with "daymark compact" and "daymark defrag".
+          finding: disk-low
+          remedy: Delete other files on the volume of {{ $labels.instance }}, or enlarge that volume.
 
       - alert: DaymarkDiskFull
         expr: daymark_disk_writes_refused == 1
@@ -104,20 +112,24 @@ groups:
           severity: critical
         annotations:
           summary: The member {{ $labels.instance }} refuses writes, because its disk is nearly full.
-          remedy: Free space on the volume, enlarge it, or run "daymark compact". Writes then work without a restart.
+          finding: disk-full
+          remedy: >-
+            Delete other files on the volume of {{ $labels.instance }}, or enlarge that volume. If the data is large,
+            `daymark compact` deletes its history. Writes resume without a restart.
 
       - alert: DaymarkQuotaNearlyReached
         expr: |
-          etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.8
+          etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) >= 0.8
             and on (job, instance) daymark_disk_writes_refused
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: The data of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its quota.
+          finding: quota-near
           remedy: >-
-            Run "daymark compact" and "daymark defrag --cluster", and set --auto-compaction-retention. If that frees too
-            little, delete keys or lagging bookmarks, or raise --quota-backend-bytes.
+            Run `daymark compact`, then `daymark defrag --cluster`. If that frees too little, delete keys first, or
+            raise --quota-backend-bytes on all members.
 
       - alert: DaymarkQuotaReached
         expr: |
@@ -128,7 +140,10 @@ groups:
           severity: critical
         annotations:
           summary: The cluster {{ $labels.job }} has reached its quota, and refuses writes.
-          remedy: Run "daymark compact", "daymark defrag --cluster" and "daymark alarm disarm".
+          finding: quota-reached
+          remedy: >-
+            Run `daymark compact`, then `daymark defrag --cluster`, then `daymark alarm disarm`. If that frees too
+            little, delete keys first, or raise --quota-backend-bytes on all members.
 
       - alert: DaymarkSlowSyncs
         expr: |
@@ -144,13 +159,16 @@ groups:
   - name: daymark-certificates
     rules:
       - alert: DaymarkCertificateExpiresSoon
-        expr: daymark_certificate_expiry_timestamp_seconds - time() < 21 * 86400 >= 3 * 86400
+        expr: daymark_certificate_expiry_timestamp_seconds - time() < 30 * 86400 >= 3 * 86400
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: The {{ $labels.use }} certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}.
-          remedy: Replace the files of the certificate and its key. The member reads them without a restart.
+          finding: certificate-expires
+          remedy: >-
+            Put a new certificate and its key into the files of the {{ $labels.use }} certificate on {{ $labels.instance
+            }}. It needs no restart.
 
       - alert: DaymarkCertificateExpires
         expr: daymark_certificate_expiry_timestamp_seconds - time() < 3 * 86400
@@ -160,21 +178,27 @@ groups:
           summary: >-
             The {{ $labels.use }} certificate of {{ $labels.instance }}
             {{ if lt $value 0.0 }}has expired{{ else }}ends in {{ $value | humanizeDuration }}{{ end }}.
-          remedy: Replace the files of the certificate and its key. The member reads them without a restart.
+          finding: certificate-expired
+          remedy: >-
+            Put a new certificate and its key into the files of the {{ $labels.use }} certificate on {{ $labels.instance
+            }}. It needs no restart.
 
   - name: daymark-consumers
     rules:
-      # 128 MiB is half of the default maximum lag.
+      # 128 MiB is half of the default maximum lag. A consumer that restarts raises no alert.
       - alert: DaymarkBookmarkLagging
         expr: |
-          max by (job, name) (daymark_bookmark_lag_seconds) > 900
-            or max by (job, name) (daymark_bookmark_lag_bytes) > 128 * 2^20
+          max by (job, name) (min_over_time(daymark_bookmark_lag_seconds[10m])) >= 30
+            or max by (job, name) (daymark_bookmark_lag_bytes) >= 128 * 2^20
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: The consumer of the bookmark {{ $labels.name }} is more than 15 minutes or 128 MiB behind.
-          remedy: Start or repair the consumer. If it is gone for good, free its events with "daymark bookmark delete".
+          summary: The consumer of the bookmark {{ $labels.name }} stays 30 seconds or 128 MiB behind.
+          finding: consumer-lags
+          remedy: >-
+            Start that consumer, or make it faster. It resumes where it stopped. If it is gone for good, run `daymark
+            bookmark delete NAME`.
 
       - alert: DaymarkBookmarkLost
         expr: max by (job) (daymark_bookmarks{state="lost"}) > 0
@@ -182,10 +206,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The cluster {{ $labels.job }} has lost bookmarks ({{ $value }}). Their consumers have missed events.
+          summary: The cluster {{ $labels.job }} has lost bookmarks ({{ $value }}). `daymark status` names them.
+          finding: bookmark-lost
           remedy: >-
-            "daymark bookmark list" shows the reason. The consumer has to create its bookmark anew and list its keys
-            again. Delete the bookmark if nobody needs it.
+            Start the consumer. It has to create the bookmark again and list its keys. If it is gone for good, run
+            `daymark bookmark delete NAME`.
 
       - alert: DaymarkSlowWatchers
         expr: etcd_debugging_mvcc_slow_watcher_total > 0 and on (job, instance) daymark_disk_writes_refused
@@ -194,7 +219,10 @@ groups:
           severity: warning
         annotations:
           summary: Watchers of {{ $labels.instance }} are behind ({{ $value }}).
-          remedy: Look for clients that read their events too slowly. Their watches fail at the next compaction.
+          finding: slow-watchers
+          remedy: >-
+            Look for a client of that member that hangs or is overloaded; `daymark top` names it. Restart it, or let it
+            watch fewer keys.
 
   - name: daymark-records
     rules:
@@ -217,4 +245,5 @@ groups:
           severity: critical
         annotations:
           summary: The backup {{ $labels.job }} holds nothing of the last hour.
-          remedy: Start "daymark backup run", or read in its log why it cannot reach the cluster or the backups.
+          finding: backup-stale
+          remedy: Start `daymark backup run` for this cluster, or read in its log why it fails.

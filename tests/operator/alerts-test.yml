@@ -108,13 +108,14 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{job="j"}', value: 1 }]
 
-  - name: a disk fills, a small one has little data
+  - name: a disk fills, a small one has a small reserve, and one of version 0.2.0 fills
     interval: 1m
     input_series:
       - { series: 'daymark_disk_free_bytes{job="j", instance="m:1"}', values: 3e9-1e8x25 }
-      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="m:1"}', values: 2e9x25 }
+      - { series: 'daymark_disk_reserve_bytes{job="j", instance="m:1"}', values: 1073741824x25 }
       - { series: 'daymark_disk_free_bytes{job="j", instance="m:2"}', values: 9e8x25 }
-      - { series: 'etcd_mvcc_db_total_size_in_bytes{job="j", instance="m:2"}', values: 1e6x25 }
+      - { series: 'daymark_disk_reserve_bytes{job="j", instance="m:2"}', values: 268435456x25 }
+      - { series: 'daymark_disk_free_bytes{job="j", instance="m:3"}', values: 2e9-1e8x18 }
       - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x19 1x5 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="DaymarkDiskNearlyFull", alertstate="firing"})
@@ -122,7 +123,7 @@ tests:
         exp_samples: []
       - expr: count by (instance) (ALERTS{alertname="DaymarkDiskNearlyFull", alertstate="firing"})
         eval_time: 15m
-        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }, { labels: '{instance="m:3"}', value: 1 }]
       - expr: count by (instance) (ALERTS{alertname="DaymarkDiskFull", alertstate="firing"})
         eval_time: 19m
         exp_samples: []
@@ -143,7 +144,7 @@ tests:
       - { series: 'etcd_server_quota_backend_bytes{job="j", instance="e:1"}', values: 100x30 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="DaymarkQuotaNearlyReached", alertstate="firing"})
-        eval_time: 20m
+        eval_time: 19m
         exp_samples: []
       - expr: count by (instance) (ALERTS{alertname="DaymarkQuotaNearlyReached", alertstate="firing"})
         eval_time: 25m
@@ -168,10 +169,10 @@ tests:
         eval_time: 15m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
-  - name: a certificate ends after 21 days and an hour, another after three days and an hour
+  - name: a certificate ends after 30 days and an hour, another after three days and an hour
     interval: 1m
     input_series:
-      - { series: 'daymark_certificate_expiry_timestamp_seconds{job="j", instance="m:1"}', values: 1818000x120 }
+      - { series: 'daymark_certificate_expiry_timestamp_seconds{job="j", instance="m:1"}', values: 2595600x120 }
       - { series: 'daymark_certificate_expiry_timestamp_seconds{job="j", instance="m:2"}', values: 262800x120 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="DaymarkCertificateExpiresSoon", alertstate="firing"})
@@ -196,7 +197,7 @@ tests:
       - { series: 'daymark_bookmarks{job="j", instance="m:1", state="lost"}', values: 0x29 1x9 }
     promql_expr_test:
       - expr: count by (name) (ALERTS{alertname="DaymarkBookmarkLagging", alertstate="firing"})
-        eval_time: 15m
+        eval_time: 14m
         exp_samples: []
       - expr: count by (name) (ALERTS{alertname="DaymarkBookmarkLagging", alertstate="firing"})
         eval_time: 25m

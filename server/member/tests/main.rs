@@ -7,6 +7,7 @@ mod bookmarks;
 mod commands;
 mod coordination;
 mod frontend;
+mod health;
 mod language;
 mod leases;
 mod maintenance;

@@ -35,11 +35,19 @@ fn status_finds_a_full_disk() {
     let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");
     fleet[1].flags.push(format!("--data-dir={}", disk.root().join("data").display()));
     let fleet = fleet.started();
-    fleet.ask(0, "status").expect(0, &["Warning: The disk of b is nearly full"]);
+    assert!(!fleet.ask(0, "status").expect(0, &[]).says("The disk of b"), "a small disk is not a full one");
 
-    let (volume, ballast) = (statvfs(disk.root()).expect("it is mounted"), disk.root().join("ballast"));
-    let bytes = volume.f_bavail * volume.f_frsize - (96 << 20);
-    fallocate(File::create(&ballast).expect("a file"), FallocateFlags::empty(), 0, bytes).expect("there is room");
+    // The reserve is a third of this volume.
+    let ballast = disk.root().join("ballast");
+    let leave = |free_bytes: u64| {
+        let file = File::options().create(true).append(true).open(&ballast).expect("a file");
+        let (volume, taken) = (statvfs(disk.root()).expect("it is mounted"), file.metadata().expect("its size").len());
+        let bytes = volume.f_bavail * volume.f_frsize - free_bytes;
+        fallocate(file, FallocateFlags::empty(), taken, bytes).expect("there is room");
+    };
+    leave(400 << 20);
+    fleet.status_until(0, "Warning: The disk of b is nearly full").expect(0, &[]);
+    leave(96 << 20);
     fleet.status_until(0, "The disk of b is full").expect(1, &["enlarge that volume"]);
     fleet.ask(1, "health").expect(1, &["its disk is full"]);
     fleet.ask(1, "compact").expect(0, &["Compacted"]);

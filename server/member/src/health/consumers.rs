@@ -9,13 +9,14 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use daymark_api::daymark::v1::Bookmark;
 use daymark_api::daymark::v1::bookmark::State;
+use daymark_api::daymark::v1::{Bookmark, Lag};
 use daymark_core::text;
 
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, argument, count, size, span};
 use super::remedies;
+use super::report::Report;
 use super::survey::Survey;
 
 /// A consumer lags if an event has waited for this long, unless `daymark status --max-lag-time` says otherwise.
@@ -26,6 +27,26 @@ pub const LAG_TIME_TEXT: &str = "30s";
 pub const LAG_PERCENT_MAX: i64 = 50;
 /// The maximum number of bookmarks that get a finding of their own. One further finding counts the rest.
 const NAMED_MAX: usize = 10;
+
+/// Adds the bookmarks that the metrics of `report` name and `bookmarks` lacks. The metrics name no lost bookmark.
+pub fn add_from_metrics(bookmarks: &mut Vec<Bookmark>, report: &Report) {
+    for series in report.metrics.series("daymark_bookmark_lag_revisions") {
+        let name = series.label("name");
+        let figure = |metric| {
+            report
+                .metrics
+                .series(metric)
+                .find(|other| other.label("name") == name)
+                .map_or(0, |other| other.value as i64)
+        };
+        // A label may have its hidden characters escaped.
+        if bookmarks.iter().all(|known| text::lines(&known.name) != text::lines(name)) {
+            let (bytes, seconds) = (figure("daymark_bookmark_lag_bytes"), figure("daymark_bookmark_lag_seconds"));
+            let lag = Some(Lag { revisions: series.value as i64, bytes, seconds });
+            bookmarks.push(Bookmark { name: name.to_owned(), lag, ..Bookmark::default() });
+        }
+    }
+}
 
 /// Puts lost bookmarks first, and then those whose events have waited longest.
 pub fn sort(bookmarks: &mut [Bookmark]) {

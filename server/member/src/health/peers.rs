@@ -18,6 +18,8 @@ const ASKING_SECS_MAX: f64 = 8.0;
 /// The metric in which a member reports the peers that it cannot reach, with cause and remedy as labels.
 const UNREACHABLE: &str = "daymark_peer_unreachable";
 const CERTIFICATES_FIRST: &str = "Replace the expired certificates first. ";
+const NO_LEADER: &str = "An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: \
+                         check network, firewall and peer certificates.";
 const SAME_FLAGS: &str = "the same --initial-cluster and --initial-cluster-token as the others";
 
 /// Returns the findings about the members in `survey`. Set `after_certificates` if an expired certificate has already
@@ -141,7 +143,7 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
             "no-leader",
             "The cluster has no leader. It serves neither writes nor up-to-date reads.".into(),
             format!("Enough voters run ({here}), but they have not elected one.{}", reasons(&present)),
-            format!("{first}{}", remedies::NO_LEADER),
+            format!("{first}{}", NO_LEADER),
         );
     }
     let unasked: Vec<_> = missing.iter().copied().filter(|member| member.report.is_none()).collect();

@@ -4,8 +4,6 @@
 pub const MEMBER_DOWN: &str =
     "Check the address, and start the member. If it has stopped by itself, the last line of its log says why.";
 pub const MEMBER_DISCONNECTED: &str = "Start it, or repair the network to it.";
-pub const NO_LEADER: &str = "An election takes a few seconds. If this lasts, let the members reach each other's peer \
-                             URLs: check network, firewall and peer certificates.";
 pub const CORRUPT: &str = "Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data \
                            directory and add it again.";
 pub const SLOW_WATCHERS: &str = "Look for a client of that member that hangs or is overloaded; `daymark top` names it. \

@@ -25,7 +25,7 @@ pub struct Report {
 }
 
 /// Why an endpoint has not returned its status. The strings are details for the operator.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Failure {
     /// The connection fails: nothing listens at the address, or the network is broken.
     Down(String),

@@ -29,7 +29,7 @@ use crate::propose::Proposer;
 use crate::read::Reader;
 
 /// The maximum lag in bytes if the request gives none: an hour of events at 100 changes of 700 bytes per second.
-const LAG_BYTES_DEFAULT: i64 = 256 << 20;
+pub const LAG_BYTES_DEFAULT: i64 = 256 << 20;
 /// Ids are random, because a restore would reset a counter. They lie above those that earlier versions have counted,
 /// and are exact as numbers of JavaScript.
 const IDS: Range<i64> = 1 << 52..1 << 53;

@@ -1,7 +1,6 @@
 //! Fetches the bookmarks of a cluster for `daymark status`, so that the health rules can find consumers that lag.
 
-use daymark_client::bookmark::{Bookmark, Lag};
-use daymark_core::text;
+use daymark_client::bookmark::Bookmark;
 use daymark_member::health::consumers;
 use daymark_member::health::survey::Survey;
 
@@ -19,22 +18,7 @@ pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark
     let can_list =
         report.has_leader() && report.status.is_some() && (has_any || report.metrics.value("etcd_server_id").is_none());
     let mut bookmarks = if can_list { connection.in_time(list).await.unwrap_or_default() } else { Vec::new() };
-    for series in report.metrics.series("daymark_bookmark_lag_revisions") {
-        let name = series.label("name");
-        let figure = |metric| {
-            report
-                .metrics
-                .series(metric)
-                .find(|other| other.label("name") == name)
-                .map_or(0, |other| other.value as i64)
-        };
-        // A label may have its hidden characters escaped.
-        if bookmarks.iter().all(|known| text::lines(&known.name) != text::lines(name)) {
-            let (bytes, seconds) = (figure("daymark_bookmark_lag_bytes"), figure("daymark_bookmark_lag_seconds"));
-            let lag = Some(Lag { revisions: series.value as i64, bytes, seconds });
-            bookmarks.push(Bookmark { name: name.to_owned(), lag, ..Bookmark::default() });
-        }
-    }
+    consumers::add_from_metrics(&mut bookmarks, report);
     consumers::sort(&mut bookmarks);
     bookmarks
 }

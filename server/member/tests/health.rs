@@ -1,0 +1,115 @@
+//! The health rules: the alert rules agree with them, and a name in a finding stays a name.
+
+use std::collections::BTreeMap;
+
+use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
+use daymark_api::etcdserverpb as pb;
+use daymark_core::go_duration::parse_nanos;
+use daymark_core::text::is_hidden;
+use daymark_member::health::metrics::Metrics;
+use daymark_member::health::report::Report;
+use daymark_member::health::survey::{Member, Survey};
+use daymark_member::health::{self, Evidence, certificates, consumers, remedies, space};
+use daymark_member::services::bookmark::LAG_BYTES_DEFAULT;
+use saphyr_parser::{Event, Parser};
+
+/// Alerts about a course of time, which one look at a cluster cannot show.
+const WITHOUT_FINDING: [&str; 3] = ["DaymarkFrequentElections", "DaymarkSlowSyncs", "DaymarkLogLinesDropped"];
+
+/// The fields `expr`, `finding` and `remedy` of each alert, by its name.
+fn alerts() -> BTreeMap<String, BTreeMap<String, String>> {
+    let text = std::fs::read_to_string("../../monitoring/alerts.yml").unwrap();
+    let scalars = Parser::new_from_str(&text).filter_map(|event| match event.unwrap().0 {
+        Event::Scalar(text, ..) => Some(text.split_whitespace().collect::<Vec<_>>().join(" ")),
+        _ => None,
+    });
+    let (mut alerts, mut name) = (BTreeMap::<_, BTreeMap<_, _>>::new(), String::new());
+    for pair in scalars.collect::<Vec<_>>().windows(2) {
+        match pair[0].as_str() {
+            "alert" => name = pair[1].clone(),
+            "expr" | "finding" | "remedy" => {
+                alerts.entry(name.clone()).or_default().insert(pair[0].clone(), pair[1].clone());
+            }
+            _ => {}
+        }
+    }
+    alerts
+}
+
+#[test]
+fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
+    let member = "{{ $labels.instance }}";
+    let secs = |text| parse_nanos(text).unwrap() as u64 / 1_000_000_000;
+    assert_eq!(secs(consumers::LAG_TIME_TEXT), consumers::LAG_TIME.as_secs());
+    let certificate = remedies::certificate("the {{ $labels.use }} certificate", member);
+    let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
+    let (reserves, assumed_mib) = (space::FREE_RESERVES_MIN, space::RESERVE_BYTES_ASSUMED >> 20);
+    let lag_mib = (LAG_BYTES_DEFAULT * consumers::LAG_PERCENT_MAX / 100) >> 20;
+    let expected: [(&str, &str, String); 15] = [
+        ("MemberDown", "member-down", remedies::MEMBER_DOWN.into()),
+        ("MemberLost", "member-down", remedies::MEMBER_DISCONNECTED.into()),
+        ("NoLeader", "quorum-lost", quorum),
+        ("MemberLagging", "member-lags", remedies::catch_up(member)),
+        ("DataCorrupt", "corrupt", remedies::CORRUPT.into()),
+        ("DiskNearlyFull", "disk-low", remedies::disk_low(member)),
+        ("DiskFull", "disk-full", remedies::disk_full(member)),
+        ("QuotaNearlyReached", "quota-near", remedies::quota_near()),
+        ("QuotaReached", "quota-reached", remedies::quota_reached()),
+        ("CertificateExpiresSoon", "certificate-expires", certificate.clone()),
+        ("CertificateExpires", "certificate-expired", certificate),
+        ("BookmarkLagging", "consumer-lags", remedies::consumer_lags("NAME")),
+        ("BookmarkLost", "bookmark-lost", remedies::bookmark_lost("NAME")),
+        ("SlowWatchers", "slow-watchers", remedies::SLOW_WATCHERS.into()),
+        ("BackupStale", "backup-stale", remedies::RUN_BACKUP.into()),
+    ];
+    let thresholds = [
+        ("DiskNearlyFull", format!("< {reserves} * daymark_disk_reserve_bytes ")),
+        ("DiskNearlyFull", format!("< {reserves} * {assumed_mib} * 2^20 ")),
+        ("QuotaNearlyReached", format!(">= {} ", space::QUOTA_PERCENT_MAX as f64 / 100.0)),
+        ("CertificateExpiresSoon", format!("< {} * 86400 ", certificates::NOTICE_SECS / 86_400)),
+        ("BookmarkLagging", format!("_seconds[10m])) >= {} ", consumers::LAG_TIME.as_secs())),
+        ("BookmarkLagging", format!("_bytes) >= {lag_mib} * 2^20 ")),
+        ("BackupStale", format!("> {} ", secs(health::BACKUP_AGE_TEXT))),
+    ];
+    let mut alerts = alerts();
+    for (name, threshold) in thresholds {
+        let expr = &alerts[&format!("Daymark{name}")]["expr"];
+        assert!(format!("{expr} ").contains(&threshold), "{name} lacks `{threshold}`: {expr}");
+    }
+    for (name, kind, remedy) in expected {
+        let alert = alerts.remove(&format!("Daymark{name}")).expect(name);
+        assert_eq!((alert["finding"].as_str(), &alert["remedy"]), (kind, &remedy), "{name}");
+    }
+    alerts.retain(|name, _| !WITHOUT_FINDING.contains(&name.as_str()));
+    assert!(alerts.is_empty(), "alerts without a health rule: {alerts:?}");
+}
+
+#[test]
+fn names_are_escaped_and_quoted_in_findings() {
+    let member = |id, name: &str, report: Option<Report>| {
+        let listed = pb::Member { id, name: name.into(), ..Default::default() };
+        Member { listed, has_served: report.is_some(), report, peer_certificate_expiry: None }
+    };
+    let page = "etcd_server_id{server_id=\"1\"} 1\netcd_server_has_leader 1\ndaymark_disk_writes_refused 1\n";
+    let full = Report { metrics: Metrics::parse(page), ..Report::default() };
+    let members = vec![member(1, "a\x1b[2J\n", Some(full)), member(2, "b; echo", None)];
+    let lag = Some(Lag { revisions: 1, bytes: 1, seconds: 30 });
+    let bookmarks = [
+        Bookmark { name: "x; echo it's".into(), state: State::Lost.into(), ..Default::default() },
+        Bookmark { name: "-\u{202e}".into(), lag, ..Default::default() },
+    ];
+    let survey = &Survey { cluster_id: None, members, strays: Vec::new() };
+    let evidence =
+        Evidence { survey, earlier: None, bookmarks: &bookmarks, lag_time: consumers::LAG_TIME, now_secs: 0 };
+    let findings = health::findings(&evidence, Vec::new());
+    let text: String = findings.iter().map(|it| [&*it.summary, &it.cause, &it.remedy].concat()).collect();
+    assert!(!text.contains(is_hidden), "{text:?}");
+    for part in [
+        r"The disk of a\x1b[2J\x0a is full",
+        "`daymark member remove 'b; echo'`",
+        r"`daymark bookmark delete 'x; echo it'\''s'`",
+        r"`daymark bookmark delete -- $'-\342\200\256'`",
+    ] {
+        assert!(text.contains(part), "{part} is missing: {text}");
+    }
+}
