@@ -297,10 +297,24 @@ install_api_server() {
     local dir="$tools_dir/kube-apiserver-1.34.3"
     [ -x "$dir/kube-apiserver" ] && return 0
     [ "$(uname -m)" = x86_64 ] ||
-        fail "kube-apiserver is pinned for x86-64 only: give compare.py another with --kube-apiserver"
+        fail "kube-apiserver is pinned for x86-64 only: put another on PATH, and give it to compare.py with --kube-apiserver"
     install_conda kubernetes-server-1.34.3-h6950dcc_0 631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907 \
         "$dir" bin/kube-apiserver
     ln -s bin/kube-apiserver "$dir/kube-apiserver"
+}
+
+# For the console's decoder: an API server, and Kubernetes' own sample of each kind in protobuf and in JSON.
+install_kubernetes_objects() {
+    local script="$here/scripts/kubernetes_schema.py" dir="$tools_dir/kubernetes-samples"
+    if [ "$(uname -m)" = x86_64 ] || ! command -v kube-apiserver >/dev/null; then
+        install_api_server
+    fi
+    is_built "$dir" "$script" && return 0
+    say "fetching Kubernetes' samples into $dir"
+    rm -rf "$dir"
+    PATH="$("$go" env GOROOT)/bin:$PATH" python3 "$script" --samples "$dir" </dev/null >&2 ||
+        fail "Kubernetes' samples could not be fetched"
+    stamp "$script" >"$dir/built-from"
 }
 
 if [ "${1:-}" = api-server ]; then
@@ -334,5 +348,6 @@ install_rust_client
 install_python_clients
 install_node_client
 install_browser
+install_kubernetes_objects
 unpack_package 'prometheus=2.42.*' "$tools_dir/prometheus" prometheus promtool
 install_packaging_tools

@@ -4,6 +4,7 @@ reads Kubernetes' Go modules, and compiles nothing. For a new release of Kuberne
 
 The .proto files give the number and type of each field. The tags of the Go types give its name in JSON, and say whether
 JSON leaves out its zero value. schema.rs describes the format."""
+import argparse
 import functools
 import json
 import re
@@ -108,7 +109,17 @@ class Schema:
             yield f"{number}:{name}:{shape}{type_name}"
 
 
-def main() -> None:
+def copy_samples(target: Path) -> None:
+    """Copies Kubernetes' sample of each stored kind, in which every field is set, in protobuf and in JSON."""
+    target.mkdir(parents=True)
+    for file in module_directory("k8s.io/api").glob("testdata/HEAD/*.json"):
+        sample = json.loads(file.read_text())
+        if "name" in sample.get("metadata", {}) and sample["apiVersion"].split(".")[0] not in UNSTORED_GROUPS:
+            for source in (file, file.with_suffix(".pb")):
+                (target / source.name).write_bytes(source.read_bytes())
+
+
+def write_schema() -> None:
     schema, kinds = Schema(), []
     # Stable versions come first, so that their messages get the plain names.
     files = sorted(module_directory("k8s.io/api").glob("*/*/generated.proto"), key=lambda it: (it.parent.name, it))
@@ -125,4 +136,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--samples", type=Path, metavar="DIRECTORY", help="only copy the samples that tests decode")
+    if samples := parser.parse_args().samples:
+        copy_samples(samples)
+    else:
+        write_schema()

@@ -140,9 +140,9 @@ def of_system(inputs: Inputs) -> list[Component]:
 def licence_texts(components: list[Component]) -> str:
     """A list of the components, and then each text once, with the components that it belongs to."""
     lines = ["Daymark is under the Apache License 2.0. Its API is built from the protocol definitions of etcd and gRPC,",
-             "and its table of Kubernetes fields from those of The Kubernetes Authors,",
-             "which have the same licence. It includes the following work of others. Where Apache-2.0 is one of several",
-             "choices, Daymark uses the work under that licence.", ""]
+             "and its names of Kubernetes' fields from those of The Kubernetes Authors, which have the same licence.",
+             "It includes the following work of others. Where Apache-2.0 is one of several choices, Daymark uses the",
+             "work under that licence.", ""]
     owners = collections.defaultdict(list, {read(CHECKOUT / "LICENSE"): ["Daymark"]})
     for component in components:
         lines.append(f"{component.name} {component.version}: {component.licence}")

@@ -83,3 +83,18 @@ export const showsRows = (page, name, columns, expected) =>
       expected,
     ),
   );
+
+/** Checks that nothing has to be scrolled sideways on a desktop and on a phone. $DAYMARK_PICTURES gets the pictures. */
+export async function fitsBothWidths(page, name) {
+  for (const width of [390, 1280]) {
+    await page.setViewportSize({ width, height: 720 });
+    const tooWide = await page.evaluate(() =>
+      [document.documentElement, ...document.querySelectorAll('.card')]
+        .filter((it) => it.scrollWidth > it.clientWidth)
+        .map((it) => it.innerText.slice(0, 100)),
+    );
+    const folder = process.env.DAYMARK_PICTURES;
+    if (folder) await page.screenshot({ path: join(folder, `${name}-${width}.png`), fullPage: true });
+    assert.deepEqual(tooWide, [], `${name} at ${width} pixels`);
+  }
+}

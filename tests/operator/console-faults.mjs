@@ -1,10 +1,26 @@
 // The console names the cause of real faults of a cluster. `tests/tests/console.rs` runs this file.
 
 import assert from 'node:assert/strict';
+import { execFile } from 'node:child_process';
 import { before, it } from 'node:test';
 
-import { group, open, post, shows, showsRows } from './browser.mjs';
+import { fitsBothWidths, group, open, post, shows, showsRows } from './browser.mjs';
 import { base64, eventually, freePort, mayMount, prepare, startAll } from './members.mjs';
+
+/** Waits until the console of a member has a finding of this kind, and the same remedies as `daymark status`. */
+const agreesWithStatus = (member, kind) =>
+  eventually(async () => {
+    const command = ['status', '-w', 'json', '--endpoints', member.client];
+    const output = await new Promise((resolve) => execFile(process.env.DAYMARK_BIN, command, (_, out) => resolve(out)));
+    const [ofStatus, ofConsole] = [JSON.parse(output), await (await post(member, 'api/cluster')).json()].map(
+      ({ findings }) => findings.map((it) => [it.kind, it.severity, it.remedy]),
+    );
+    assert.deepEqual(ofConsole, ofStatus);
+    assert.ok(
+      ofConsole.some(([it]) => it === kind),
+      `${kind}: ${output}`,
+    );
+  });
 
 group('a cluster with faults', () => {
   let a, b, c;
@@ -21,6 +37,7 @@ group('a cluster with faults', () => {
     const { members } = await a.call('cluster/member/list');
     const expected = members.map(({ name, ID }) => [`${name}\n${BigInt(ID).toString(16)}`, 'healthy']).sort();
     await showsRows(page, 'Members', [0, 1], expected);
+    await fitsBothWidths(page, 'three-members');
     await assert.rejects(fetch(b.console));
   });
 
@@ -31,8 +48,9 @@ group('a cluster with faults', () => {
     await a.call('bookmark/create', { name: 'fine', key: base64('quiet') });
     for (const job of [1, 2, 3]) await a.put(`jobs/${job}`, 'waits');
     const page = await open(t, a.console);
-    await shows(page, /The consumer of the bookmark slow lags\s+It is 3 revisions/);
-    await shows(page, /The bookmark gone is lost/);
+    await shows(page, /The consumer of the bookmark "slow" lags by 3 revisions/);
+    await shows(page, /The consumer of the bookmark "gone" has lagged too far/);
+    await agreesWithStatus(a, 'bookmark-lost');
     await page.getByRole('link', { name: 'Lag' }).click();
     await showsRows(
       page,
@@ -59,24 +77,30 @@ group('a cluster with faults', () => {
   it('names certificates that end', async (t) => {
     const page = await open(t, a.console);
     await c.withConsole(10).restart();
-    await shows(page, /The server certificate of c expires in (9|10) days/);
+    await shows(page, /The certificate for clients of c expires in (9|10) days/);
     await c.withConsole(0).restart();
-    await shows(page, /The server certificate of c expired \d+ seconds? ago/);
+    await shows(page, /The certificate for clients of c has expired/);
+    await agreesWithStatus(a, 'certificate-expired');
+    await c.withConsole(365).restart();
   });
 
   it('names a full disk', { skip: !mayMount() && 'a full disk needs the right to mount' }, async (t) => {
     b.fillDisk();
-    await shows(await open(t, a.console), /The disk of b is nearly full: it refuses writes/);
+    await shows(await open(t, a.console), /The disk of b is full. b refuses writes/);
+    await agreesWithStatus(a, 'disk-full');
   });
 
   it('explains an alarm, a lost member and a lost quorum', async (t) => {
     const page = await open(t, a.console);
     await eventually(() => a.call('maintenance/alarm', { action: 'ACTIVATE', memberID: '1', alarm: 'NOSPACE' }));
-    await shows(page, /The quota is reached/);
+    await shows(page, /The data has reached its quota/);
     await b.kill();
-    await shows(page, /b does not answer/);
+    await shows(page, /b is down/);
+    await agreesWithStatus(a, 'member-down');
     await c.kill();
-    await shows(page, /The quorum is lost.*\s+This member reaches 1 of 3 voters, and 2 are needed/);
+    await shows(page, /no quorum.*\s+It needs 2 of its 3 voters, and has 1.*\s+Remedy: .*--force-new-cluster/);
+    await agreesWithStatus(a, 'quorum-lost');
+    await fitsBothWidths(page, 'faults');
     await page.goto(`${a.console}/#keys`);
     await showsRows(page, 'Keys', [0, 1], [['jobs/', '3']]);
   });
@@ -88,8 +112,8 @@ group('a cluster with faults', () => {
     z.start();
     await eventually(() => fetch(z.console));
     await startAll([x.withConsole(), y]);
-    await shows(await open(t, z.console), /Another cluster answers at the address of x\s.*--initial-cluster/s);
-    await shows(await open(t, x.console), /Another cluster answers at the address of z/);
+    await shows(await open(t, z.console), /Wrong --initial-cluster: z is in another cluster than x/);
+    await shows(await open(t, x.console), /Wrong --initial-cluster: z started with other --initial flags/);
     assert.equal((await post(z, 'v3/kv/range', { key: base64('a'), serializable: true })).status, 503);
   });
 });

@@ -7,7 +7,7 @@ import { readFileSync } from 'node:fs';
 import { createServer, get } from 'node:http';
 import { before, it } from 'node:test';
 
-import { browser, group, open, post, rows, shows, showsRows } from './browser.mjs';
+import { browser, fitsBothWidths, group, open, post, rows, shows, showsRows } from './browser.mjs';
 import { base64, eventually, freePort, prepare } from './members.mjs';
 
 const MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>';
@@ -121,6 +121,71 @@ group('one member', () => {
     assert.deepEqual([...readFileSync(await download.path())], [0, 0xfe, 0x41]);
   });
 
+  it('lets no character hide or reverse a text', async (t) => {
+    const [reversed, shown] = ['\u202eeslaf\u202c', '\\xe2\\x80\\xaeeslaf\\xe2\\x80\\xac'];
+    await m.put('hidden/a', `"${reversed}"`);
+    await m.put('hidden/a ', '');
+    await m.call('bookmark/create', { name: reversed, key: base64('hidden/a') });
+    await m.call('auth/role/add', { name: reversed });
+    const page = await open(t, `${m.console}/#keys?prefix=hidden/`);
+    await showsRows(page, 'Keys', [0], [['a'], ['a\\x20']]);
+    await page.getByRole('link', { name: 'a', exact: true }).click();
+    await showsLines(page, 'div', [`"${shown}"`]);
+    await page.goto(`${m.console}/#lag`);
+    await showsRows(page, 'Bookmarks', [0], [[shown]]);
+    await page.goto(`${m.console}/#users`);
+    await showsRows(page, 'Roles', [0], [[shown]]);
+    await m.call('bookmark/delete', { name: reversed });
+    await m.call('auth/role/delete', { role: reversed });
+  });
+
+  it('shows leases, and who holds a lock or waits for it', async (t) => {
+    const [first, second] = ['00000000000000ff', '00000000000000aa'];
+    for (const ID of [0xff, 0xaa]) await m.call('lease/grant', { ID, TTL: 7200 });
+    await m.call('lock/lock', { name: base64('queue/deploy'), lease: 0xff });
+    // As the client library names its keys.
+    await m.put('queue/deploy/aa-0', '', { lease: 0xaa });
+    await m.put('queue/other/aa0', '', { lease: 0xaa });
+    const page = await open(t, `${m.console}/#locks`);
+    await showsRows(page, 'Locks', [0, 1, 5, 6], [['queue/deploy', first, '1', second]]);
+    await page.goto(`${m.console}/#keys?prefix=queue/deploy/`);
+    await showsRows(
+      page,
+      'Keys',
+      [0, 5],
+      [
+        ['aa-0', second],
+        ['ff', first],
+      ],
+    );
+    await page.getByRole('link', { name: second }).click();
+    await showsRows(page, 'Keys', [0], [['queue/deploy/aa-0'], ['queue/other/aa0']]);
+    await fitsBothWidths(page, 'lease');
+    await m.call('lease/revoke', { ID: 0xff });
+    await page.goto(`${m.console}/#leases`);
+    await showsRows(
+      page,
+      'Leases',
+      [0, 2, 3],
+      [
+        [second, '2 hours', '2'],
+        ['7fffffffffffffff', '2 hours', '1'],
+      ],
+    );
+    await page.goto(`${m.console}/#leases?id=ff`);
+    await shows(page, /The lease 0+ff has ended/);
+  });
+
+  it('names the prefix and the client behind a load', async (t) => {
+    const page = await open(t, `${m.console}/#top?order=REQUESTS&prefix=flood/&hosts=1`);
+    await eventually(async () => {
+      for (let index = 0; index < 100; index++) await m.put(`flood/busy/${index}`, 'x');
+      assert.match((await rows(page, 'Prefix'))[0].join(' '), /^flood\/\S* .* 127.0.0.1 Put$/);
+    });
+    await page.getByRole('link', { name: '127.0.0.1' }).first().click();
+    await shows(page, /client 127.0.0.1 ×/);
+  });
+
   it('finds the history of a deleted key, up to a compaction', async (t) => {
     const remove = () => m.call('kv/deleterange', { key: base64('gone') });
     await m.put('gone', 'one');
@@ -217,6 +282,11 @@ group('one member', () => {
     assert.equal((await fetch(`${m.console}/metrics`)).status, 404);
     assert.equal((await fetch(`${m.client}/app.js`)).status, 404);
     assert.equal((await post(m, 'api/space', { prefix: '?' })).status, 400);
+    for (const request of [{ key: '?' }, { key: base64('doc'), after: '-1' }, { key: base64('doc'), after: 1 }, []])
+      assert.equal((await post(m, 'api/object', request)).status, 400);
+    assert.equal((await post(m, 'api/events', { events: Array(26).fill({}) })).status, 400);
+    const first = await post(m, 'api/keys', { prefix: base64('many/small/'), from: base64('a') });
+    assert.equal((await first.json()).heads.length, 1);
     const before = await post(m, 'api/space', { prefix: base64('many/small/'), from: base64('a') });
     assert.equal((await before.json()).keys, 1);
   });
@@ -231,6 +301,7 @@ group('one member', () => {
     };
     await button(page, 'New key').click();
     await page.locator('#name').fill('new/ü');
+    await fitsBothWidths(page, 'editor');
     await save('süß');
     await showsLines(page, 'div', ['süß']);
     await button(page, 'Edit').click();
@@ -301,6 +372,13 @@ group('one member', () => {
       'api/cluster',
       'api/samples',
       'api/space',
+      'api/keys',
+      'api/locks',
+      'api/object',
+      'api/events',
+      'v3/load/top',
+      'v3/lease/leases',
+      'v3/auth/user/list',
       'v3/kv/range',
       'v3/kv/txn',
       'v3/watch',
@@ -310,6 +388,7 @@ group('one member', () => {
       assert.equal((await post(m, path, {}, { authorization: 'wrong.1' })).status, 401, path);
     }
 
+    await fitsBothWidths(page, 'login');
     await page.keyboard.type('alice');
     await page.keyboard.press('Tab');
     await page.keyboard.type('wrong\n');
@@ -317,9 +396,19 @@ group('one member', () => {
     await page.getByLabel('Password').fill("alice's");
     await page.keyboard.press('Enter');
     await shows(page, /The cluster is healthy/);
+    const authorization = await page.evaluate(() => JSON.parse(sessionStorage.user).token);
+    const key = base64('doc');
+    assert.equal((await post(m, 'api/object', { key, after: '1' }, { authorization })).status, 403);
+    assert.equal((await post(m, 'api/events', { events: [{ key, revision: '1' }] }, { authorization })).status, 403);
+    await page.goto(`${m.console}/#users`);
+    await showsRows(page, 'Users', [0, 1], [['alice', 'reader']]);
+    await showsRows(page, 'Roles', [0, 1], [['reader', 'read many/small/*']]);
+    await page.goto(`${m.console}/#leases?id=aa`);
+    await shows(page, /You may not read all of them/);
     for (const [name, pattern] of [
       ['keys', /1 key with this prefix/],
       ['space', /1000 B in 1 key/],
+      ['locks', /Nobody holds a lock/],
       ['watch', /live/],
     ]) {
       await page.goto(`${m.console}/#${name}?prefix=many/`);
@@ -327,7 +416,6 @@ group('one member', () => {
       await page.getByRole('link', { name: 'many/small/*' }).click();
       await shows(page, pattern);
     }
-    const authorization = await page.evaluate(() => JSON.parse(sessionStorage.user).token);
     assert.equal((await post(m, 'api/space', { prefix: base64('many/') }, { authorization })).status, 403);
     assert.equal((await post(m, 'v3/kv/txn', PUT, { authorization })).status, 403);
     await button(page, 'Log out alice').click();

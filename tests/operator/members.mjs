@@ -51,12 +51,13 @@ export async function eventually(check) {
 }
 
 // Below the ranges of `scripts/members.py` and `tests/src/ports.rs`, and so below the ports of outgoing connections.
-const FIRST_PORT = 11_000 + 1_000 * Number(process.env.DAYMARK_PORTS_THIRD ?? 0);
-let offset = Math.floor(Math.random() * 1_000);
+const PORTS = 750;
+const FIRST_PORT = 11_000 + PORTS * Number(process.env.DAYMARK_PORTS_PART ?? 0);
+let offset = Math.floor(Math.random() * PORTS);
 
 export async function freePort() {
   for (;;) {
-    const port = FIRST_PORT + (offset++ % 1_000);
+    const port = FIRST_PORT + (offset++ % PORTS);
     const socket = connect(port, '127.0.0.1');
     const isTaken = await once(socket, 'connect').then(
       () => true,

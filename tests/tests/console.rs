@@ -13,8 +13,8 @@ const REMEDY: &str = "run ./test.sh, which installs it";
 const PLAYWRIGHT: &str = "browser/node_modules/playwright-core";
 
 /// Runs one file of checks with Node's test runner. `tool` is what it needs below the directory of tools. Each file has
-/// its own third of the ports.
-fn passes(test: &str, script: &str, tool: &str, third: u8) {
+/// its own part of the ports.
+fn passes(test: &str, script: &str, tool: &str, part: u8) {
     let tools = etcd::tools_directory();
     if !tools.join(tool).exists() {
         return skip::missing_tool(test, tool, REMEDY);
@@ -23,7 +23,7 @@ fn passes(test: &str, script: &str, tool: &str, third: u8) {
     clear_settings(&mut node);
     node.arg("--test-reporter=tap").arg(daymark_tests::package().join(script));
     node.env("DAYMARK_BIN", Program::daymark().command().get_program()).env("DAYMARK_TOOLS_DIR", tools);
-    node.env("DAYMARK_PORTS_THIRD", third.to_string());
+    node.env("DAYMARK_PORTS_PART", part.to_string());
     let done = node.output().expect("node runs");
     let (out, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "{out}\n{errors}");
@@ -43,4 +43,9 @@ fn the_console_names_the_cause_of_faults() {
 #[test]
 fn alerts_and_dashboard_work_in_prometheus() {
     passes("alerts_and_dashboard_work_in_prometheus", "operator/monitoring.mjs", "prometheus/promtool", 2);
+}
+
+#[test]
+fn the_console_reads_the_objects_of_an_api_server() {
+    passes("the_console_reads_the_objects_of_an_api_server", "operator/kubernetes.mjs", "kubernetes-samples", 3);
 }

@@ -195,7 +195,7 @@ fn watchers(watched: &[Arc<WatchGauges>], out: &mut Exposition) {
     out.gauge("etcd_debugging_mvcc_pending_events_total", "revisions that watchers have not seen yet", pending);
 }
 
-fn bookmarks(published: &Published, out: &mut Exposition) {
+pub(super) fn bookmarks(published: &Published, out: &mut Exposition) {
     /// Only the bookmarks that lag most have series of their own.
     const NAMED_MAX: usize = 100;
     // A storage error is skipped here. The next request that meets it reports it and stops the member.

@@ -1,33 +1,52 @@
-//! Supplies the web console with the data that etcd's API does not offer: the status of all members, this member's
-//! statistics of the last hour, and the space used by each key prefix. [`Console`] exists only with
+//! Supplies the web console with the data that etcd's API does not offer: the health of all members, this member's
+//! statistics of the last hour, scans of keys, and decoded Kubernetes objects. [`Console`] exists only with
 //! `--listen-console-urls`. The HTTP handlers in `net/http/console` check permissions and then call `Console` through
 //! the trait [`ConsoleSource`].
 
+mod heads;
+mod objects;
 mod samples;
 mod space;
+mod survey;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use daymark_api::etcdserverpb as pb;
+use daymark_api::daymark::v1::Bookmark;
+use daymark_api::daymark::v1::bookmark::State;
 use daymark_core::error::Error;
+use daymark_core::kubernetes::View;
+use daymark_core::machine::unix_secs;
 use daymark_core::metrics::Metrics;
-use daymark_net::{ConsoleOptions, ConsoleSource};
+use daymark_core::metrics::exposition::Exposition;
+use daymark_net::{ConsoleOptions, ConsoleSource, Scan};
 use daymark_storage::wal::Wal;
 use futures_util::future::{LocalBoxFuture, join_all};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::metrics;
 use super::report::{Reporter, id_text};
 use crate::config::Config;
+use crate::health::finding::Finding;
+use crate::health::report::Failure;
+use crate::health::survey::Survey;
+use crate::health::{self, Evidence, consumers};
 use crate::peers::{PeerReply, PeerRequest, ask_member};
 use crate::pool::Pool;
 use samples::Samples;
+use survey::Answer;
 
 /// How long the page waits for the report of another member.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How old an earlier survey must be, and may be, to show that watchers stay slow.
+const EARLIER_AGES: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
+/// The page lists this many bookmarks: those that lag most.
+const BOOKMARKS_MAX: usize = 200;
 
 /// The source of data for this member's web console.
 pub(super) struct Console {
@@ -36,11 +55,19 @@ pub(super) struct Console {
     /// Runs the scans of keys on other threads, and limits how many run at the same time.
     pool: Pool,
     is_ready: AtomicBool,
+    /// The two latest surveys that lie a second or more apart, the older one first.
+    surveys: Mutex<[Option<(Instant, Arc<Survey>)>; 2]>,
 }
 
 impl Console {
     pub fn new(reporter: Reporter) -> Arc<Self> {
-        Arc::new(Self { reporter, samples: Samples::default(), pool: Pool::default(), is_ready: false.into() })
+        Arc::new(Self {
+            reporter,
+            samples: Samples::default(),
+            pool: Pool::default(),
+            is_ready: false.into(),
+            surveys: Mutex::default(),
+        })
     }
 
     /// Returns the settings for the console's HTTP routes, with `self` as their source of data.
@@ -65,35 +92,34 @@ impl Console {
         }
     }
 
-    async fn report_of(&self, member_id: u64) -> Option<Value> {
+    async fn ask(&self, member_id: u64) -> Answer {
         let shared = &self.reporter.shared;
         if member_id == shared.published.member_id {
-            return Some(self.reporter.report());
+            return Ok(self.reporter.report());
         }
+        let down = || {
+            let unreachable = shared.raft.unreachable().into_iter().find(|other| other.member_id == member_id);
+            unreachable.map(|other| Failure::Down(other.why))
+        };
         // A member that joins does not know yet whether the cluster has users.
         if !self.is_ready() {
-            return None;
+            return Err(down());
         }
         match ask_member(&shared.raft, member_id, &PeerRequest::Report, Instant::now() + REPORT_TIMEOUT).await {
-            Ok(PeerReply::Report(text)) => serde_json::from_str(&text).ok(),
-            _ => None,
+            Ok(PeerReply::Report(text)) => serde_json::from_str(&text).map_err(|_| None),
+            Err(Error::TimedOut) => Err(Some(Failure::Silent)),
+            // It may also be busy, or run a version that sends no report.
+            _ => Err(down()),
         }
     }
 
-    async fn describe(&self, member: &pb::Member) -> Value {
-        let report = self.report_of(member.id).await;
-        let raft = &self.reporter.shared.raft;
-        let unreachable = raft.unreachable().into_iter().find(|other| other.member_id == member.id);
-        json!({
-            "id": id_text(member.id),
-            "name": member.name,
-            "isLearner": member.is_learner,
-            "peerUrls": member.peer_ur_ls,
-            "clientUrls": member.client_ur_ls,
-            "report": report,
-            "isOfOtherCluster": unreachable.as_ref().is_some_and(|other| other.is_of_other_cluster),
-            "unreachable": unreachable.map(|other| other.why),
-        })
+    /// Keeps `survey`, and returns one from a moment before if there is one.
+    fn earlier_than(&self, survey: &Arc<Survey>) -> Option<Arc<Survey>> {
+        let mut surveys = self.surveys.lock();
+        if surveys[1].as_ref().is_none_or(|(time, _)| time.elapsed() >= EARLIER_AGES.start) {
+            surveys[0] = surveys[1].replace((Instant::now(), survey.clone()));
+        }
+        surveys[0].clone().filter(|(time, _)| EARLIER_AGES.contains(&time.elapsed())).map(|(_, earlier)| earlier)
     }
 }
 
@@ -102,20 +128,57 @@ impl ConsoleSource for Console {
         self.is_ready.load(Ordering::Acquire)
     }
 
-    fn cluster(&self) -> LocalBoxFuture<'_, Value> {
-        Box::pin(async {
+    fn cluster<'a>(&'a self, bookmarks: LocalBoxFuture<'a, Option<Vec<Bookmark>>>) -> LocalBoxFuture<'a, Value> {
+        Box::pin(async move {
             let published = &self.reporter.shared.published;
-            let (is_ready, members) = (self.is_ready(), published.known_members());
-            let members = join_all(members.iter().map(|member| self.describe(member))).await;
+            let mut listed = published.known_members();
+            listed.sort_by(|one, other| one.name.cmp(&other.name));
+            let bookmarks = async { if self.is_ready() { bookmarks.await } else { None } };
+            let (mut answers, bookmarks) = tokio::join!(join_all(listed.iter().map(|it| self.ask(it.id))), bookmarks);
+            // Like `daymark status`, fall back on the metrics. They would name the bookmarks of other users.
+            if bookmarks.is_none()
+                && self.is_ready()
+                && !published.auth.load().is_enabled()
+                && let Some(own) = listed.iter().position(|it| it.id == published.member_id)
+                && let Ok(Value::String(page)) = answers[own].as_mut().map(|report| &mut report["diagnosis"])
+            {
+                let mut more = Exposition::default();
+                metrics::bookmarks(published, &mut more);
+                page.push_str(&more.finish());
+            }
             let alarms = published.alarms.load();
-            let alarms =
-                alarms.iter().map(|it| json!({ "member": id_text(it.member_id), "type": it.alarm().as_str_name() }));
+            let members = listed.into_iter().zip(&answers).map(|(it, answer)| survey::member(it, answer, &alarms));
+            let survey =
+                Arc::new(Survey { cluster_id: Some(published.cluster_id), members: members.collect(), strays: vec![] });
+            let (count, mut bookmarks) = (bookmarks.as_ref().map(Vec::len), bookmarks.unwrap_or_default());
+            survey.answers().for_each(|(_, report)| consumers::add_from_metrics(&mut bookmarks, report));
+            consumers::sort(&mut bookmarks);
+            let earlier = self.earlier_than(&survey);
+            let evidence = Evidence {
+                survey: &survey,
+                earlier: earlier.as_deref(),
+                bookmarks: &bookmarks,
+                lag_time: consumers::LAG_TIME,
+                now_secs: unix_secs() as i64,
+            };
+            let finding_json = |finding: &Finding| {
+                let mut json = finding.to_json();
+                json["member"] = finding.member_id.map(id_text).into();
+                json
+            };
+            let findings: Value = health::findings(&evidence, Vec::new()).iter().map(finding_json).collect();
+            let members = survey.members.iter().zip(answers);
+            let members: Value = members.map(|(member, answer)| survey::member_json(&survey, member, answer)).collect();
+            bookmarks.sort_by_key(|it| it.state() != State::Lost && !consumers::lags(it, consumers::LAG_TIME));
+            let bookmarks: Option<Value> =
+                count.map(|_| bookmarks.iter().take(BOOKMARKS_MAX).map(survey::bookmark_json).collect());
             json!({
                 "id": id_text(published.cluster_id),
                 "self": id_text(published.member_id),
-                "isReady": is_ready,
                 "members": members,
-                "alarms": alarms.collect::<Vec<_>>(),
+                "findings": findings,
+                "bookmarks": bookmarks,
+                "bookmarkCount": count,
             })
         })
     }
@@ -124,8 +187,19 @@ impl ConsoleSource for Console {
         self.samples.to_json()
     }
 
-    fn space(&self, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>> {
+    fn scan(&self, scan: Scan, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>> {
         let keyspace = self.reporter.shared.published.keyspace.clone();
-        Box::pin(self.pool.run(move |_| Ok(keyspace.read_current(|keys| space::measure(keys, &prefix, &from))?)))
+        let scan = match scan {
+            Scan::Keys => heads::page,
+            Scan::Locks => heads::candidates,
+            Scan::Space => space::measure,
+        };
+        Box::pin(self.pool.run(move |_| Ok(keyspace.read_current(|keys| scan(keys, &prefix, &from))?)))
+    }
+
+    fn describe(&self, [before, after]: [Bytes; 2], view: Option<View>) -> LocalBoxFuture<'_, Result<Value, Error>> {
+        Box::pin(self.pool.run(move |_| {
+            Ok(view.map_or_else(|| objects::summary(&before, &after), |view| objects::in_full(&before, &after, view)))
+        }))
     }
 }

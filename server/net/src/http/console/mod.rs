@@ -7,15 +7,17 @@
 //! GET  /, /NAME.js, ...     the page; it holds no data
 //! POST /api/session         whether users have to log in, and whether writes are allowed
 //! POST /v3/auth/authenticate
-//! POST /api/cluster, /api/samples, /api/space, /v3/...     for a user who has logged in
+//! POST /api/cluster, /api/samples, /v3/...     for a user who has logged in
+//! POST /api/keys, /api/locks, /api/space       for a user who may read the prefix
+//! POST /api/object, /api/events                for a user who may read the keys
 //! ```
 //!
 //! Reading order: this file, `guard` (protection from other web sites), `files`, `page/app.js`.
 
 mod files;
 mod guard;
+mod objects;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,9 +28,11 @@ use ::http::{Method, Request, Response, StatusCode};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::{Code, Error};
-use daymark_core::request::{self, Context};
+use daymark_core::kubernetes::View;
+use daymark_core::request::{self, Context, Reply};
 use daymark_core::rpc::Rpc;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt, stream};
@@ -42,14 +46,38 @@ use crate::grpc::status::Status;
 use crate::handler::Handler;
 use crate::listen::caller::Caller;
 use crate::thread::NetThread;
+use objects::Objects;
 
 /// The methods that the page calls. The console serves no others, so a method that is added to the API is refused by
 /// default. `WRITES` are served only with `--console-allow-writes`.
-const READS: &[Rpc] =
-    &[Rpc::Authenticate, Rpc::Range, Rpc::Watch, Rpc::LeaseTimeToLive, Rpc::BookmarkList, Rpc::UserGet, Rpc::RoleGet];
+const READS: &[Rpc] = &[
+    Rpc::Authenticate,
+    Rpc::Range,
+    Rpc::Watch,
+    Rpc::LeaseTimeToLive,
+    Rpc::LeaseLeases,
+    Rpc::BookmarkList,
+    Rpc::UserList,
+    Rpc::UserGet,
+    Rpc::RoleList,
+    Rpc::RoleGet,
+];
 const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
 /// Time between two progress responses of a watch.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Bookmarks need a leader, and must not hold up the news that it is gone.
+const BOOKMARKS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What [`ConsoleSource::scan`] looks for.
+#[derive(Clone, Copy, Debug)]
+pub enum Scan {
+    /// The first keys, with all but their values.
+    Keys,
+    /// The keys of locks and elections.
+    Locks,
+    /// How much space the keys use.
+    Space,
+}
 
 /// Supplies the page with JSON data that etcd's API does not provide. The member implements this trait. The console
 /// authorizes the user before it calls a method of this trait.
@@ -58,15 +86,20 @@ pub trait ConsoleSource: Send + Sync {
     /// may be out of date.
     fn is_ready(&self) -> bool;
 
-    /// Returns the members of the cluster with the state of each, and the active alarms. Serves `/api/cluster`.
-    fn cluster(&self) -> LocalBoxFuture<'_, Value>;
+    /// Returns the members of the cluster with the state of each, and the findings of the health rules. `bookmarks`
+    /// yields those that the user may see, or `None` if they cannot be listed. Serves `/api/cluster`.
+    fn cluster<'a>(&'a self, bookmarks: LocalBoxFuture<'a, Option<Vec<v1::Bookmark>>>) -> LocalBoxFuture<'a, Value>;
 
     /// Returns this member's measurements of the last hour, which the page plots. Serves `/api/samples`.
     fn samples(&self) -> Value;
 
-    /// Measures how much space is used by the keys that begin with `prefix`. The scan starts at the key `from`. One
-    /// call reads only some of the keys, so the page calls repeatedly and adds up the results. Serves `/api/space`.
-    fn space(&self, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
+    /// Scans the keys that begin with `prefix`, from the key `from` on. One call reads only some of the keys, so the
+    /// page calls repeatedly and adds up the results. Serves `/api/keys`, `/api/locks` and `/api/space`.
+    fn scan(&self, scan: Scan, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
+
+    /// Describes the old and the new value of a key as Kubernetes objects: in full with a `view`, and in a few lines
+    /// without one. Serves `/api/object` and `/api/events`.
+    fn describe(&self, values: [Bytes; 2], view: Option<View>) -> LocalBoxFuture<'_, Result<Value, Error>>;
 }
 
 /// The settings of the web console, and the source of its data.
@@ -134,17 +167,25 @@ async fn call<D: Handler>(
         let user = Context { requires_leader: false, ..user.clone() };
         thread.handler.call(&user, request::Request::Status(pb::StatusRequest::default())).await?;
     }
+    let bytes_max = thread.options.transport.message_bytes_max;
+    let objects = Objects { handler: &thread.handler, user: &user, source: &**source };
+    let scan = async |scan, body| {
+        let request = read_request(body, bytes_max).await?;
+        let (prefix, from) = (bytes_field(&request, "prefix")?, bytes_field(&request, "from")?);
+        thread.handler.call(&user, request::Request::Range(count_of(&prefix))).await?;
+        document(source.scan(scan, prefix, from).await?)
+    };
     match (path, rpc) {
-        ("/api/cluster", _) => document(source.cluster().await),
+        ("/api/cluster", _) => document(source.cluster(Box::pin(bookmarks(&thread.handler, &user))).await),
         ("/api/samples", _) => document(source.samples()),
         _ if !source.is_ready() => {
             Err(Status::new(Code::Unavailable, "this member does not serve clients yet: it waits for a leader"))
         }
-        ("/api/space", _) => {
-            let (prefix, from) = read_position(body, thread.options.transport.message_bytes_max).await?;
-            thread.handler.call(&user, request::Request::Range(count_of(&prefix))).await?;
-            document(source.space(prefix, from).await?)
-        }
+        ("/api/keys", _) => scan(Scan::Keys, body).await,
+        ("/api/locks", _) => scan(Scan::Locks, body).await,
+        ("/api/space", _) => scan(Scan::Space, body).await,
+        ("/api/object", _) => document(objects.object(&read_request(body, bytes_max).await?).await?),
+        ("/api/events", _) => document(objects.events(&read_request(body, bytes_max).await?).await?),
         (_, Some(rpc)) if READS.contains(&rpc) || console.allows_writes && WRITES.contains(&rpc) => {
             let is_duplex = rpc == Rpc::Watch;
             let body = if is_duplex { body.chain(progress_requests()).boxed_local() } else { body };
@@ -168,9 +209,18 @@ fn progress_requests() -> impl Stream<Item = Result<Bytes, Error>> {
     })
 }
 
-/// Reads `{"prefix": BASE64, "from": BASE64}`. Both may be missing.
-async fn read_position(mut body: RequestBody, bytes_max: usize) -> Result<(Bytes, Bytes), Status> {
-    let malformed = || Status::new(Code::InvalidArgument, "expected a JSON object with prefix and from in base64");
+/// The bookmarks that the user may see, or `None` if they cannot be listed now.
+async fn bookmarks<D: Handler>(handler: &Rc<D>, user: &Context) -> Option<Vec<v1::Bookmark>> {
+    let user = Context { requires_leader: true, ..user.clone() };
+    let list = handler.call(&user, request::Request::BookmarkList(v1::ListRequest::default()));
+    match tokio::time::timeout(BOOKMARKS_TIMEOUT, list).await {
+        Ok(Ok(Reply::BookmarkList(reply))) => Some(reply.bookmarks),
+        _ => None,
+    }
+}
+
+/// Reads the JSON object of a request to `/api/`.
+async fn read_request(mut body: RequestBody, bytes_max: usize) -> Result<Value, Status> {
     let mut text = Vec::new();
     while let Some(piece) = body.next().await {
         text.extend_from_slice(&piece?);
@@ -178,9 +228,15 @@ async fn read_position(mut body: RequestBody, bytes_max: usize) -> Result<(Bytes
             return Err(Status::new(Code::InvalidArgument, "the request is too large"));
         }
     }
-    let fields: BTreeMap<String, String> = serde_json::from_slice(&text).map_err(|_| malformed())?;
-    let field = |name| BASE64_STANDARD.decode(fields.get(name).map_or("", String::as_str)).map_err(|_| malformed());
-    Ok((field("prefix")?.into(), field("from")?.into()))
+    let request = serde_json::from_slice(&text).ok().filter(Value::is_object);
+    request.ok_or_else(|| Status::new(Code::InvalidArgument, "expected a JSON object"))
+}
+
+/// Reads a field in base64. A missing field is empty.
+fn bytes_field(request: &Value, name: &str) -> Result<Bytes, Status> {
+    let text = if request[name].is_null() { Some("") } else { request[name].as_str() };
+    let bytes = text.and_then(|text| BASE64_STANDARD.decode(text).ok());
+    bytes.map(Bytes::from).ok_or_else(|| Status::new(Code::InvalidArgument, format!("expected base64 in {name}")))
 }
 
 /// Returns a cheap request that succeeds only if the user may read all keys with this prefix.

@@ -61,6 +61,13 @@ export async function range(request, signal) {
 export const countKeys = async (prefix, signal) =>
   Number((await range({ ...prefixRange(prefix), count_only: true }, signal)).count);
 
+/** The seconds that a lease has `left` and was `granted` for, and its `keys`. `left` is negative after its end. */
+export async function leaseTime(id, withKeys, signal) {
+  const request = { ID: String(id), keys: withKeys };
+  const { TTL = 0, grantedTTL = 0, keys = [] } = await callCluster('v3/lease/timetolive', request, signal);
+  return { left: Number(TTL), granted: Number(grantedTTL), keys: keys.map((key) => atob(key)).sort() };
+}
+
 /** The responses of a watch. One without events says that all events up to its revision have been sent. */
 export async function* watch(request, signal) {
   const response = await post('v3/watch', { create_request: request }, signal, false);

@@ -3,29 +3,35 @@
 // A page is `show(root, {parameters, signal, follow})`. It fills `root`, and ends its work when `signal` aborts.
 // `follow(listener)` calls the listener with the state of the cluster, now and after each refresh.
 
-import { call, callCluster, session, setUser } from './api.js';
+import { call, session, setUser } from './api.js';
+import { levelOf, selfOf } from './cluster.js';
 import { badge, fill, h, href, notice, refresh, repeat } from './dom.js';
-import { findings, nameOf, selfOf } from './findings.js';
 import { clock, plural } from './format.js';
 import { showKey } from './key.js';
 import { explainDenial, showKeys } from './keys.js';
 import { showLag } from './lag.js';
+import { showLeases } from './leases.js';
+import { showLocks } from './locks.js';
 import { showLogin } from './login.js';
 import { showMembers } from './members.js';
 import { showPlots } from './plots.js';
 import { showSpace } from './space.js';
+import { showTop } from './top.js';
+import { showUsers } from './users.js';
 import { showWatch } from './watch.js';
 
 const REFRESH_MS = 2000;
 const ANSWER_TIMEOUT_MS = 10_000;
-/** Bookmarks need a leader, and must not hold up the news that it is gone. */
-const BOOKMARKS_TIMEOUT_MS = 3000;
 const PAGES = new Map([
   ['members', { title: 'Members', show: showMembers }],
   ['keys', { title: 'Keys', show: showKeys }],
   ['key', { title: 'Key', show: showKey, below: 'keys' }],
   ['watch', { title: 'Watch', show: showWatch }],
+  ['top', { title: 'Top', show: showTop }],
   ['lag', { title: 'Lag', show: showLag }],
+  ['leases', { title: 'Leases', show: showLeases }],
+  ['locks', { title: 'Locks', show: showLocks }],
+  ['users', { title: 'Users', show: showUsers }],
   ['space', { title: 'Space', show: showSpace }],
   ['plots', { title: 'Last hour', show: showPlots }],
 ]);
@@ -35,7 +41,7 @@ const [main, nav, corner, connection] = ['main', 'nav', '#session', '#connection
 );
 /** These end the work of the present login, and of the present page. */
 let [visit, page] = [new AbortController(), new AbortController()];
-/** `{cluster, bookmarks, time}`. The bookmarks are missing if they could not be read. */
+/** `{cluster, time}` */
 let state;
 let listener;
 
@@ -75,20 +81,14 @@ async function showPage() {
 }
 
 async function refreshState(signal) {
-  const within = (ms) => AbortSignal.any([signal, AbortSignal.timeout(ms)]);
   try {
-    const [cluster, bookmarks] = await Promise.all([
-      call('api/cluster', {}, within(ANSWER_TIMEOUT_MS)),
-      callCluster('v3/bookmark/list', {}, within(BOOKMARKS_TIMEOUT_MS)).then(
-        (it) => it.bookmarks ?? [],
-        () => undefined,
-      ),
-    ]);
+    const cluster = await call('api/cluster', {}, AbortSignal.any([signal, AbortSignal.timeout(ANSWER_TIMEOUT_MS)]));
     if (signal.aborted) return;
-    state = { cluster, bookmarks, time: new Date() };
+    state = { cluster, time: new Date() };
     fill(connection);
-    const found = findings(cluster, bookmarks);
-    showCorner(found.length ? badge(found[0].level, plural(found.length, 'problem')) : badge('good', 'healthy'));
+    const [worst] = cluster.findings;
+    const alike = cluster.findings.filter(({ severity }) => severity === worst.severity);
+    showCorner(worst ? badge(levelOf(worst), plural(alike.length, worst.severity)) : badge('good', 'healthy'));
     listener?.(state);
   } catch (error) {
     if (signal.aborted) return;
@@ -102,7 +102,7 @@ function showCorner(health) {
   const self = state && selfOf(state.cluster);
   refresh(
     corner,
-    self && h('span.faint', {}, `on ${nameOf(self)}`),
+    self && h('span.faint', {}, `on ${self.name}`),
     h('a', { id: 'health', href: href('members') }, health),
     !session.writes && badge('neutral', 'read-only'),
     session.user && h('button', { id: 'log-out', onclick: logOut }, `Log out ${session.user}`),

@@ -28,10 +28,19 @@ export function asText(bytes) {
   return text !== undefined && !/[^\P{Cc}\t\n\r]/u.test(text) ? text : undefined;
 }
 
-/** Any bytes as one line, with `\xNN` for a byte that is invisible or not UTF-8, and `\\` for a backslash. */
+/** Characters that are invisible, or change how others are shown. Line feeds and tabs do not count. */
+const HIDDEN = /[^\P{C}\t\n]|[^\P{Z} ]/gu;
+
+/** A text with `\xNN` for each byte of a hidden character. */
+export const visible = (text) => text.replace(HIDDEN, (letter) => escapeAll(encode(letter)));
+
+/**
+ * Any bytes as one line, with `\xNN` for a byte that is invisible or not UTF-8, and `\\` for a backslash. A space at
+ * either end is invisible, too.
+ */
 export function escaped(bytes) {
   return bytes.replace(
-    /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]|\\/g,
+    /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]|\\|^ | $/g,
     (part) => {
       const letter = decode(part);
       if (letter === '\\') return '\\\\';
@@ -39,6 +48,9 @@ export function escaped(bytes) {
     },
   );
 }
+
+/** The name of a bookmark, a user or a member, in the notation of keys. */
+export const nameText = (name) => escaped(encode(name));
 
 /** The reverse of `escaped`. */
 export const unescaped = (text) =>
@@ -87,10 +99,17 @@ export function linesOf(bytes, form) {
   return form === 'json' ? jsonLines(asText(bytes)) : asText(bytes).split('\n');
 }
 
+/** A narrower window has no room for 16 bytes in a line. */
+const HEX_WINDOW_PX_MIN = 660;
+
 function hexLines(bytes) {
-  return bytes.match(/.{1,16}/gs).map((row, index) => {
-    const offset = (16 * index).toString(16).padStart(8, '0');
-    return `${offset}  ${[...row].map(hex).join(' ').padEnd(47)}  ${row.replace(/[^ -~]/g, '.')}`;
+  const width = innerWidth < HEX_WINDOW_PX_MIN ? 8 : 16;
+  return bytes.match(new RegExp(`.{1,${width}}`, 'gs')).map((row, index) => {
+    const offset = (width * index).toString(16).padStart(8, '0');
+    return `${offset}  ${[...row]
+      .map(hex)
+      .join(' ')
+      .padEnd(3 * width - 1)}  ${row.replace(/[^ -~]/g, '.')}`;
   });
 }
 

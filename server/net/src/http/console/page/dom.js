@@ -1,7 +1,14 @@
-// Builds elements. A string always becomes a text node, so keys and values are never read as HTML.
+// Builds elements. A string always becomes a text node, so keys and values are never read as HTML. Its hidden
+// characters are escaped, so none can reverse the direction of writing.
+
+import { visible } from './bytes.js';
 
 const SVG = new Set(['svg', 'path', 'line', 'text']);
-const present = (children) => children.flat(Infinity).filter((child) => child || child === 0);
+const present = (children) =>
+  children
+    .flat(Infinity)
+    .filter((child) => child || child === 0)
+    .map((child) => (typeof child === 'string' ? visible(child) : child));
 
 /** An element. `tag` may have classes, as in `div.card`. Attributes that begin with `on` are listeners. */
 export function h(tag, attributes, ...children) {
@@ -40,10 +47,18 @@ export function href(page, parameters = {}) {
   return `#${page}${query && '?'}${query.replaceAll('%2F', '/')}`;
 }
 
-/** A table. A heading that begins with `#` is that of a column of numbers. */
+/**
+ * A table. A heading that begins with `#` is that of a column of numbers. On a narrow screen, each row of a table with
+ * many columns becomes a paragraph, in which every cell has its heading before it.
+ */
 export function table(name, headings, rows, emptyText) {
   if (!rows.length) return h('div.card', {}, h('p.empty', {}, emptyText));
-  const cell = (tag, column, content) => h(headings[column].startsWith('#') ? `${tag}.number` : tag, {}, content);
+  const cell = (tag, column, content) =>
+    h(
+      headings[column].startsWith('#') ? `${tag}.number` : tag,
+      { 'data-heading': headings[column].replace('#', '') },
+      content,
+    );
   const head = h(
     'tr',
     {},
@@ -56,7 +71,16 @@ export function table(name, headings, rows, emptyText) {
       row.map((content, column) => cell('td', column, content)),
     ),
   );
-  return h('div.card', {}, h('table', { 'aria-label': name }, h('thead', {}, head), h('tbody', {}, body)));
+  return h(
+    'div.card',
+    {},
+    h(
+      headings.length > 3 ? 'table.wraps' : 'table',
+      { 'aria-label': name },
+      h('thead', {}, head),
+      h('tbody', {}, body),
+    ),
+  );
 }
 
 /** `level` is good, warning, bad or neutral. */

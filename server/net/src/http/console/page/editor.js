@@ -1,7 +1,7 @@
 // The dialogs that change something. They appear only with --console-allow-writes, which the member enforces.
 
 import { callCluster } from './api.js';
-import { asText, encode, escaped, unescaped } from './bytes.js';
+import { asText, encode, escaped, nameText, unescaped, visible } from './bytes.js';
 import { fill, form, go, h, href, notice, textInput } from './dom.js';
 
 /** Shows a dialog until it is cancelled or `act` has succeeded. */
@@ -39,8 +39,8 @@ async function change(key, pair, operation) {
 export function editKey({ key, pair }) {
   const bytes = atob(pair?.value ?? '');
   const text = asText(bytes);
-  // A text area would drop carriage returns.
-  const hasEscapes = text === undefined || text.includes('\r');
+  // A text area would drop carriage returns, and obey other hidden characters.
+  const hasEscapes = text === undefined || visible(text) !== text;
   const name = textInput('name', escaped(key), { required: true, readonly: !!pair });
   const value = h('textarea', { rows: 14, spellcheck: 'false', autofocus: !!pair }, hasEscapes ? escaped(bytes) : text);
   const fields = [
@@ -59,6 +59,9 @@ export function deleteKey(key, pair) {
 }
 
 export function deleteBookmark(name) {
-  const fields = [h('p.key', {}, name), h('p', {}, 'Its events are deleted, and its consumer has to list again.')];
+  const fields = [
+    h('p.key', {}, nameText(name)),
+    h('p', {}, 'Its events are deleted, and its consumer has to list again.'),
+  ];
   ask('Delete this bookmark?', 'Delete', fields, () => callCluster('v3/bookmark/delete', { name }));
 }

@@ -27,5 +27,17 @@ export function duration(seconds) {
 
 export const clock = (date) => date.toLocaleTimeString('en-GB');
 
+/** A short time, given in microseconds. */
+export const micros = (value) => (value >= 1e6 ? `${rounded(value / 1e6)} s` : `${rounded(value / 1e3)} ms`);
+
 /** The id of a lease, as `etcdctl` writes it. */
-export const leaseId = (id) => BigInt(id).toString(16).padStart(16, '0');
+export function leaseId(id) {
+  const value = BigInt(id);
+  return value < 0n ? `-${(-value).toString(16).padStart(15, '0')}` : value.toString(16).padStart(16, '0');
+}
+
+/** The reverse of `leaseId`, or undefined. */
+export function parseLeaseId(text) {
+  const [, sign, digits] = /^(-?)([0-9a-f]{1,16})$/i.exec(text) ?? [];
+  return digits && BigInt.asIntN(64, BigInt(`0x${digits}`) * (sign ? -1n : 1n));
+}

@@ -3,7 +3,8 @@
 import { range, watch } from './api.js';
 
 /**
- * The changes of a key up to a revision. A change is `{revision, pair}`, without a pair for a delete.
+ * The changes of a key up to a revision. A change is `{revision, pair, readAt}`, without a pair for a delete.
+ * `readAt` is a revision at which the key was in that state. Unlike `revision`, it was not compacted.
  *
  * Each pair names the revision that wrote it, so a read just before that revision finds the pair before it. If there
  * is none, the key may have been deleted earlier. Only a watch can find that revision. It reads all history, so it
@@ -54,7 +55,7 @@ export class History {
   }
 
   #add(revision, pair) {
-    this.changes.push({ revision, pair });
+    this.changes.push({ revision, pair, readAt: pair ? this.#next : revision });
     this.#next = revision - 1n;
   }
 }

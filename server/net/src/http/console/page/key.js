@@ -1,17 +1,23 @@
 // One key: its history, the value at each revision, and the difference between any two.
 
-import { callCluster, session } from './api.js';
-import { escaped, toArray, unescaped } from './bytes.js';
+import { call, leaseTime, session } from './api.js';
+import { escaped, linesOf, toArray, unescaped } from './bytes.js';
+import { selfOf } from './cluster.js';
 import { badge, fill, h, href, notice, select, table, tiles } from './dom.js';
 import { deleteKey, editKey } from './editor.js';
-import { selfOf } from './findings.js';
-import { count, duration, leaseId, size } from './format.js';
+import { count, duration, size } from './format.js';
 import { History } from './history.js';
-import { crumbs } from './keys.js';
-import { diffBox, formsFor, valueBox } from './value.js';
+import { crumbs, leaseLink } from './keys.js';
+import { changesBox, linesOfObject, mayBeObject, objectHeading, secretTable } from './object.js';
+import { diffBox, formsFor, remark, valueBox } from './value.js';
 
 const CHANGES_AT_ONCE = 15;
 const ENDS = { compacted: 'Older history has been compacted.', complete: 'This is the whole history.' };
+
+const OBJECT_FORMS = [
+  ['yaml', 'YAML'],
+  ['json', 'JSON'],
+];
 
 const valueOf = (change) => atob(change?.pair?.value ?? '');
 
@@ -20,8 +26,9 @@ export async function showKey(root, { parameters, signal, follow }) {
   const upTo = /^\d+$/.test(parameters.revision) ? BigInt(parameters.revision) : 0n;
   const history = new History(key, upTo, signal);
   const [list, detail, failure] = [h('section'), h('section'), h('div', { role: 'alert' })];
-  /** The indexes of the change that is shown and of the one that it is compared with, and the wanted form. */
-  const choice = { shown: 0, base: '', form: undefined };
+  /** The indexes of the change that is shown and of the one that it is compared with, and how to show them. */
+  const choice = { shown: 0, base: '', form: undefined, secrets: false, managedFields: false };
+  let latestChoice;
   const firstRevision = async () => {
     const { cluster } = await new Promise((resolve) => follow(resolve));
     const compacted = BigInt(selfOf(cluster).report.compactRevision);
@@ -66,7 +73,12 @@ export async function showKey(root, { parameters, signal, follow }) {
       failure,
     );
     list.querySelectorAll('tbody tr')[choice.shown]?.classList.add('chosen');
-    fill(detail, history.changes.length ? details(key, history.changes, choice, choose) : []);
+    if (!history.changes.length) return fill(detail);
+    // An answer for an earlier choice may arrive after that for a later one.
+    const chosen = (latestChoice = { ...choice });
+    details(key, history.changes, chosen, choose, signal)
+      .catch((error) => notice('bad', error.message))
+      .then((content) => chosen === latestChoice && fill(detail, content));
   }
 
   root.append(h('h1', {}, h('a', { href: href('keys') }, 'Keys'), h('span.faint', {}, ' › '), crumbs('keys', key)));
@@ -86,16 +98,17 @@ export async function showKey(root, { parameters, signal, follow }) {
     if (session.writes) root.append(actions(key, current));
   }
   root.append(h('div.split', {}, list, detail));
-  choose({});
+  // A link to a revision is about that change.
+  choose(upTo && history.changes[1] ? { base: '1' } : {});
   if (!current) await onOlder({ target: list.querySelector('#older') ?? {} });
 }
 
 function summary(pair, signal) {
   const left = h('span');
   if (pair.lease) {
-    callCluster('v3/lease/timetolive', { ID: pair.lease }, signal)
+    leaseTime(pair.lease, false, signal)
       .then(
-        ({ TTL = 0 }) => (Number(TTL) < 0 ? 'has ended' : `ends in ${duration(TTL)}`),
+        (lease) => (lease.left < 0 ? 'has ended' : `ends in ${duration(lease.left)}`),
         () => 'its time is not known',
       )
       .then((text) => fill(left, text));
@@ -105,7 +118,7 @@ function summary(pair, signal) {
     ['Version', count(pair.version)],
     ['Changed at revision', count(pair.mod_revision)],
     ['Created at revision', count(pair.create_revision)],
-    ['Lease', pair.lease ? leaseId(pair.lease) : 'none', pair.lease && left],
+    ['Lease', pair.lease ? leaseLink(pair.lease) : 'none', pair.lease && left],
   ]);
 }
 
@@ -117,10 +130,52 @@ const actions = (key, pair) =>
     pair && h('button.danger', { onclick: () => deleteKey(key, pair) }, 'Delete'),
   );
 
-function details(key, changes, choice, choose) {
+/** What the member makes of two changes: `before` and `after` for those that are objects, and their `changes`. */
+async function decode(key, base, shown, { secrets, managedFields }, signal) {
+  if (![base, shown].some((change) => mayBeObject(valueOf(change)))) return {};
+  const [before, after] = [base, shown].map((change) => (change?.pair ? String(change.readAt) : undefined));
+  return call('api/object', { key: btoa(key), before, after, secrets, managedFields }, signal);
+}
+
+async function details(key, changes, choice, choose, signal) {
   const [shown, base] = [changes[choice.shown], changes[choice.base]];
-  const forms = formsFor([valueOf(shown), valueOf(base)]);
+  const decoded = await decode(key, base, shown, choice, signal);
+  const objects = [decoded.after, decoded.before].filter((it) => it?.yaml);
+  const isSecret = objects.some((it) => it.isSecret);
+  const rawForms = formsFor([valueOf(shown), valueOf(base)]).filter(([it]) => !objects.length || it !== 'json');
+  const forms = [
+    ...(decoded.changes ? [['fields', 'Changed fields']] : []),
+    ...(objects.length ? OBJECT_FORMS : []),
+    ...(isSecret && !choice.secrets ? [] : rawForms),
+  ];
   const [form] = forms.find(([it]) => it === choice.form) ?? forms[0];
+  const lines = (change, object) => {
+    if (!objects.length || !OBJECT_FORMS.some(([it]) => it === form)) return linesOf(valueOf(change), form);
+    return object?.yaml ? linesOfObject(object, form) : linesOf(valueOf(change), formsFor([valueOf(change)])[0][0]);
+  };
+  const toggle = (name, text) =>
+    h(
+      'label',
+      {},
+      h('input', {
+        id: name,
+        type: 'checkbox',
+        checked: choice[name],
+        onchange: () => choose({ [name]: !choice[name] }),
+      }),
+      text,
+    );
+  const named = decoded.after ?? decoded.before;
+  const heading =
+    named &&
+    h(
+      'div.bar',
+      {},
+      objectHeading(named),
+      h('span.end'),
+      objects.some((it) => it.hasManagedFields) && toggle('managedFields', 'Managed fields'),
+      isSecret && toggle('secrets', 'Show the secret data'),
+    );
   const others = changes
     .map((it, index) => [String(index), `revision ${count(it.revision)}`])
     .toSpliced(choice.shown, 1);
@@ -138,11 +193,17 @@ function details(key, changes, choice, choose) {
     ),
     shown.pair && h('button', { onclick: () => download(key, shown) }, 'Download'),
   );
-  if (base) return [bar, diffBox(valueOf(base), valueOf(shown), form)];
-  return [
-    bar,
-    shown.pair ? valueBox(valueOf(shown), form) : h('div.card', {}, h('p.empty', {}, 'The key was deleted.')),
-  ];
+  let content;
+  if (!base) content = shown.pair ? valueBox(lines(shown, decoded.after)) : remark('The key was deleted.');
+  else if (valueOf(base) === valueOf(shown)) content = remark('The values are the same.');
+  else if (form === 'fields') content = changesBox(decoded);
+  else {
+    const same = objects.length
+      ? 'Only hidden data differs.'
+      : 'Only white space differs. Show the values as text to see it.';
+    content = diffBox(lines(base, decoded.before), lines(shown, decoded.after), same);
+  }
+  return [bar, heading, content, choice.secrets && decoded.after?.isSecret && secretTable(decoded.after)];
 }
 
 function download(key, change) {

@@ -1,10 +1,10 @@
 // Keys by prefix, a page at a time. A page skips the keys within its folders, so it stays fast with a million keys.
 
-import { countKeys, range, readableRanges, session } from './api.js';
-import { escaped, prefixEnd, prefixOf, prefixRange, rangeText, unescaped } from './bytes.js';
+import { call, countKeys, readableRanges, session } from './api.js';
+import { escaped, prefixEnd, prefixOf, rangeText, unescaped } from './bytes.js';
 import { form, go, h, href, table, textInput } from './dom.js';
 import { editKey } from './editor.js';
-import { count, leaseId, plural } from './format.js';
+import { count, leaseId, plural, size } from './format.js';
 
 const PAGE_ROWS = 50;
 
@@ -14,6 +14,8 @@ const pageId = (...parts) => JSON.stringify(parts);
 
 export const keyLink = (key, text = escaped(key), revision = undefined) =>
   h('a.key', { href: href('key', { key: escaped(key), revision }) }, text);
+
+export const leaseLink = (id) => h('a.key.whole', { href: href('leases', { id: leaseId(id) }) }, leaseId(id));
 
 /** A link to each folder above a key or prefix, on the page `page`. */
 export function crumbs(page, bytes) {
@@ -80,17 +82,23 @@ export async function showKeys(root, { parameters, signal }) {
   const rows = await Promise.all(
     entries.map(async ({ name, pair }) => {
       const text = escaped(name.slice(prefix.lastIndexOf('/') + 1) || name);
-      const lease = pair.lease && h('code', {}, leaseId(pair.lease));
-      if (pair) return [keyLink(name, text), '', count(pair.version), count(pair.mod_revision), lease];
+      const lease = pair.lease && leaseLink(pair.lease);
+      if (pair)
+        return [keyLink(name, text), '', size(pair.valueBytes), count(pair.version), count(pair.modRevision), lease];
       const link = h('a.key.folder', { href: href('keys', { prefix: escaped(name) }) }, text);
-      return [link, count(await countKeys(name, signal)), '', '', ''];
+      return [link, count(await countKeys(name, signal)), '', '', '', ''];
     }),
   );
   const pageLink = (id, text, first) =>
     h('a', { id, href: href('keys', { ...parameters, from: escaped(first) }) }, text);
   const previous = from && pageBefore.get(pageId(prefix, from, isFlat));
   root.append(
-    table('Keys', ['Name', '#Keys', '#Version', '#Changed at revision', '#Lease'], rows, 'There are no such keys.'),
+    table(
+      'Keys',
+      ['Name', '#Keys', '#Size', '#Version', '#Changed at revision', '#Lease'],
+      rows,
+      'There are no such keys.',
+    ),
     h(
       'div.bar',
       {},
@@ -110,8 +118,8 @@ export async function showKeys(root, { parameters, signal }) {
 async function readPage(prefix, first, isFlat, signal) {
   const entries = [];
   for (let from = first, hasMore = true; hasMore && entries.length <= PAGE_ROWS;) {
-    const { kvs, more } = await range({ ...prefixRange(prefix, from), limit: PAGE_ROWS + 1, keys_only: true }, signal);
-    for (const pair of kvs) {
+    const { heads, next } = await call('api/keys', { prefix: btoa(prefix), from: btoa(from) }, signal);
+    for (const pair of heads) {
       const key = atob(pair.key);
       const slash = isFlat ? -1 : key.indexOf('/', prefix.length);
       const name = slash < 0 ? key : key.slice(0, slash + 1);
@@ -119,7 +127,7 @@ async function readPage(prefix, first, isFlat, signal) {
       // The next read skips the rest of a folder.
       from = slash < 0 ? `${key}\0` : prefixEnd(name);
     }
-    hasMore = more;
+    hasMore = next !== null;
   }
   return { entries: entries.slice(0, PAGE_ROWS), next: entries[PAGE_ROWS]?.name };
 }

@@ -1,7 +1,7 @@
 // The first page: what is wrong, and the state of each member.
 
+import { byName, levelOf, selfOf } from './cluster.js';
 import { badge, h, notice, refresh, table, tiles } from './dom.js';
-import { findings, nameOf, selfOf } from './findings.js';
 import { count, duration, size } from './format.js';
 
 const HEADINGS = [
@@ -19,28 +19,45 @@ const HEADINGS = [
 export function showMembers(root, { follow }) {
   const [problems, figures] = [h('div', { id: 'findings' }), h('div')];
   root.append(h('h1', {}, 'Members'), problems, figures);
-  follow(({ cluster, bookmarks }) => {
-    const found = findings(cluster, bookmarks);
+  follow(({ cluster }) => {
     refresh(
       problems,
-      found.length
-        ? found.map(({ level, title, details }) => notice(level, title, details))
+      cluster.findings.length
+        ? cluster.findings.map(findingNotice)
         : notice('good', 'The cluster is healthy', 'It has a leader, all members answer, and no alarm is active.'),
     );
-    const rows = cluster.members.toSorted((a, b) => nameOf(a).localeCompare(nameOf(b), 'en', { numeric: true }));
     refresh(
       figures,
       summary(cluster),
       table(
         'Members',
         HEADINGS,
-        rows.map((member) => row(cluster, member, found)),
+        byName(cluster.members).map((member) => row(cluster, member)),
         'No member is known yet.',
       ),
-      h('p.faint', {}, 'Cluster id ', h('code', {}, cluster.id)),
+      h(
+        'p.faint',
+        {},
+        'Cluster id ',
+        h('code', {}, cluster.id),
+        '. The findings are those of ',
+        h('code', {}, 'daymark status'),
+        `, as seen from ${selfOf(cluster)?.name ?? 'this member'}.`,
+      ),
     );
   });
 }
+
+/** A text in which commands stand between backticks. */
+const withCommands = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
+
+const findingNotice = (finding) =>
+  notice(
+    levelOf(finding),
+    finding.summary,
+    h('span', {}, withCommands(finding.cause)),
+    h('span', {}, h('strong', {}, 'Remedy: '), withCommands(finding.remedy)),
+  );
 
 function summary(cluster) {
   const report = selfOf(cluster)?.report;
@@ -50,7 +67,7 @@ function summary(cluster) {
   const history =
     BigInt(report.compactRevision) > 0n ? `history from ${count(report.compactRevision)}` : 'never compacted';
   return tiles([
-    ['Leader', leader ? nameOf(leader) : 'none', `term ${count(report.term)}`],
+    ['Leader', leader ? leader.name : 'none', `term ${count(report.term)}`],
     ['Revision', count(report.revision), history],
     ['Keys', report.keys === null ? 'counting' : count(report.keys)],
     ['Data', size(report.dataBytes), report.quotaBytes > 0 ? `of a quota of ${size(report.quotaBytes)}` : 'no quota'],
@@ -58,17 +75,15 @@ function summary(cluster) {
   ]);
 }
 
-function row(cluster, member, found) {
+function row(cluster, member) {
   const { report } = member;
-  const isLeader = member.id === selfOf(cluster)?.report.leader;
   const known = [
-    [h('strong', {}, nameOf(member)), h('small', {}, member.id)],
+    [h('strong', {}, member.name), h('small', {}, member.id)],
     stateBadge(
-      cluster,
       member,
-      found.find((finding) => finding.member === member.id),
+      cluster.findings.find((finding) => finding.member === member.id),
     ),
-    isLeader ? h('strong', {}, 'leader') : member.isLearner ? 'learner' : 'voter',
+    member.role === 'leader' ? h('strong', {}, 'leader') : member.role,
     [h('code', {}, member.clientUrls.join('\n')), h('small', {}, `peer ${member.peerUrls.join(', ')}`)],
   ];
   if (!report) return [...known, '', '', '', '', ''];
@@ -78,10 +93,7 @@ function row(cluster, member, found) {
   return [...known, count(report.revision), size(report.dataBytes), free, certificate, report.version];
 }
 
-function stateBadge(cluster, member, finding) {
-  if (member.isOfOtherCluster) return badge('bad', 'other cluster');
-  if (!member.report)
-    return cluster.isReady || member.unreachable ? badge('bad', 'no answer') : badge('neutral', 'unknown');
-  if (!member.report.leader) return badge('bad', 'no leader');
-  return finding ? badge(finding.level, 'needs attention') : badge('good', 'healthy');
+function stateBadge({ state }, finding) {
+  if (state !== 'ok') return badge(state === 'not asked' ? 'neutral' : 'bad', state);
+  return finding ? badge(levelOf(finding), 'needs attention') : badge('good', 'healthy');
 }

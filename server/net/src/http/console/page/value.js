@@ -1,11 +1,12 @@
 // Shows a value, or the difference between two.
 
-import { formOf, linesOf } from './bytes.js';
+import { escaped, formOf } from './bytes.js';
 import { diff, folded } from './diff.js';
 import { h } from './dom.js';
 import { plural } from './format.js';
 
 const LINES_MAX = 5000;
+const PREVIEW_BYTES = 90;
 const FORMS = [
   ['json', 'JSON'],
   ['text', 'Text'],
@@ -18,26 +19,35 @@ export function formsFor(values) {
   return FORMS.slice(firsts.length ? Math.max(...firsts) : 1);
 }
 
-function box(name, lines, element) {
+/** The beginning of a value, on one line. */
+export const preview = (value) => escaped(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : '');
+
+/** Lets a line that wraps go on below its own indentation. */
+function hangingIndent(line) {
+  line.style.setProperty('--indent', `${/^[-+]? {0,16}/.exec(line.textContent)[0].length + 2}ch`);
+  return line;
+}
+
+/** Lines in a frame. `element` builds the element of a line. */
+export function box(name, lines, element) {
   const hidden = lines.length - LINES_MAX;
   return h(
     'div.card.lines',
     { role: 'region', 'aria-label': name },
-    lines.slice(0, LINES_MAX).map(element),
+    lines.slice(0, LINES_MAX).map(element).map(hangingIndent),
     hidden > 0 && h('div.gap', {}, `${plural(hidden, 'further line')}: download the value to see all`),
   );
 }
 
-const remark = (text) => h('div.card', {}, h('p.empty', {}, text));
+export const remark = (text) => h('div.card', {}, h('p.empty', {}, text));
 
-export const valueBox = (value, form) =>
-  value ? box('Value', linesOf(value, form), (line) => h('div', {}, line)) : remark('The value is empty.');
+export const valueBox = (lines) =>
+  lines.length ? box('Value', lines, (line) => h('div', {}, line)) : remark('The value is empty.');
 
-export function diffBox(before, after, form) {
-  if (before === after) return remark('The values are the same.');
-  const lines = diff(linesOf(before, form), linesOf(after, form));
-  if (lines.every(([mark]) => mark === ' '))
-    return remark('Only white space differs. Show the values as text to see it.');
+/** The difference between two lists of lines. `sameText` stands in its place if there is none. */
+export function diffBox(before, after, sameText) {
+  const lines = diff(before, after);
+  if (lines.every(([mark]) => mark === ' ')) return remark(sameText);
   return box('Difference', folded(lines), ([mark, line]) =>
     mark === '…'
       ? h('div.gap', {}, `  ${plural(line, 'unchanged line')}`)

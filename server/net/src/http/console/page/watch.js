@@ -1,13 +1,16 @@
 // The changes of a prefix as they happen. The page keeps only the latest ones, and draws at its own pace.
 
-import { Refusal, watch } from './api.js';
+import { Refusal, call, watch } from './api.js';
 import { escaped, prefixRange, unescaped } from './bytes.js';
 import { badge, fill, form, go, h, href, refresh, repeat, table, textInput } from './dom.js';
 import { clock, count, plural, size } from './format.js';
 import { keyLink, prefixField, prefixHeading } from './keys.js';
+import { mayBeObject } from './object.js';
+import { preview } from './value.js';
 
 const EVENTS_MAX = 200;
-const PREVIEW_BYTES = 90;
+/** How many Kubernetes objects one call decodes. The member takes no more. */
+const OBJECTS_AT_ONCE = 25;
 const DRAW_MS = 250;
 const RETRY_MS = 1000;
 
@@ -47,6 +50,17 @@ export async function showWatch(root, { parameters, signal }) {
     fill(list, table('Events', headings, events.map(row).reverse(), 'No change yet.'));
   });
 
+  repeat(DRAW_MS, signal, async () => {
+    const undecoded = events.filter((event) => event.object === undefined).slice(-OBJECTS_AT_ONCE);
+    if (!undecoded.length) return;
+    const request = { events: undecoded.map(({ key, revision }) => ({ key: btoa(key), revision })) };
+    // The next round tries again.
+    const answer = await call('api/events', request, signal).catch(() => undefined);
+    if (!answer) return;
+    undecoded.forEach((event, index) => (event.object = answer.objects[index]));
+    drawn = undefined;
+  });
+
   await repeat(RETRY_MS, signal, async () => {
     try {
       for await (const response of watch({ ...prefixRange(prefix), start_revision: next }, signal)) {
@@ -67,14 +81,33 @@ export async function showWatch(root, { parameters, signal }) {
   });
 }
 
+/** What the page keeps of an event. `object` is null for an ordinary value, and undefined until the member has said. */
 function summary({ type, kv }) {
   const value = atob(kv.value ?? '');
-  const preview = escaped(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : '');
   const change = type === 'DELETE' ? 'deleted' : kv.version === '1' ? 'created' : 'changed';
-  return { time: new Date(), revision: kv.mod_revision, change, key: atob(kv.key), preview, bytes: value.length };
+  const [key, object] = [atob(kv.key), mayBeObject(value) ? undefined : null];
+  return {
+    time: new Date(),
+    revision: kv.mod_revision,
+    change,
+    key,
+    text: preview(value),
+    object,
+    bytes: value.length,
+  };
 }
 
-function row({ time, revision, change, key, preview, bytes }) {
+function valueCell(text, object) {
+  if (object === null) return text && h('code', {}, text);
+  if (!object) return h('span.faint', {}, '…');
+  return [
+    h('strong', {}, object.title),
+    object.changes.map((change) => h('div', {}, h('code', {}, change))),
+    object.more > 0 && h('small', {}, `and ${plural(object.more, 'further field')}`),
+  ];
+}
+
+function row({ time, revision, change, key, text, object, bytes }) {
   const link = keyLink(key, escaped(key), revision);
   link.id = `event-${revision}-${btoa(key)}`;
   const level = { created: 'good', changed: 'neutral', deleted: 'bad' }[change];
@@ -83,7 +116,7 @@ function row({ time, revision, change, key, preview, bytes }) {
     count(revision),
     badge(level, change),
     link,
-    h('code', {}, preview),
+    valueCell(text, object),
     change !== 'deleted' && size(bytes),
   ];
 }
