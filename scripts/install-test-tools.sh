@@ -122,6 +122,15 @@ install_judge() {
     stamp "$source"/* >"$dir/built-from"
 }
 
+# The OTLP receiver of the OpenTelemetry Collector.
+install_collector() {
+    local source="$here/tests/tools/collector" dir="$tools_dir/collector"
+    is_built "$dir" "$source"/* && return 0
+    say "building the receiver of traces"
+    build_go "$source" . "$dir/collector" || fail "the receiver of traces could not be built"
+    stamp "$source"/* >"$dir/built-from"
+}
+
 # etcd's suite takes Go's own test harness, so this is a test that was compiled but not run.
 install_robustness() {
     local source="$here/tests/tools/robustness" dir="$tools_dir/robustness"
@@ -325,6 +334,7 @@ install_released
 install_go_client
 install_h2spec
 install_judge
+install_collector
 install_backup_tools
 install_etcd_tests
 install_robustness

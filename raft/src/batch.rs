@@ -68,7 +68,27 @@ pub trait Waiter: Any + Send {
     fn is_given_up(&self) -> bool {
         false
     }
+    /// The observer of the batch, if its stages are to be timed.
+    fn observer(&self) -> Option<Observer> {
+        None
+    }
 }
+
+/// What has happened to a batch, as the member that proposes it sees it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// It is sent to the leader, which is another member.
+    Forwarded,
+    /// Its entry is queued for this member's log.
+    Appended,
+    /// Its entry is durable in this member's log. This may come after `Committed`.
+    Synced,
+    /// This member knows that its entry is committed.
+    Committed,
+}
+
+/// Is told when a batch reaches a [`Stage`]. It may be called on any thread, and must not block.
+pub type Observer = Box<dyn Fn(Stage) + Send>;
 
 /// Commands that are proposed together, encoded by the server.
 pub struct CommandBatch {

@@ -61,7 +61,7 @@ mod handle;
 
 mod driver;
 
-pub use batch::{BATCH_HEADER_BYTES, BatchId, CommandBatch, ProposeError, Waiter};
+pub use batch::{BATCH_HEADER_BYTES, BatchId, CommandBatch, Observer, ProposeError, Stage, Waiter};
 pub use bootstrap::{Bootstrap, StartError};
 pub use driver::{End, Opened, RaftOptions, simulate, start};
 pub use election::reachability::Reachability;

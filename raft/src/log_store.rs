@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use daymark_storage::StorageError;
 use daymark_storage::wal::{Done, LogEntry, Wal};
 
+use crate::batch::{Observer, Stage};
 use crate::entry::{READ_CHUNK_BYTES, raft_entry, wal_entry};
 use crate::membership;
 use crate::runtime;
@@ -58,8 +59,16 @@ impl LogStore {
         Self { wal, shared, voted_for: None }
     }
 
-    fn wal_entries<I: IntoIterator<Item = RaftEntry>>(&self, entries: I) -> Vec<LogEntry> {
+    /// Also returns the observers of the batches in `entries`.
+    fn wal_entries<I: IntoIterator<Item = RaftEntry>>(&self, entries: I) -> (Vec<LogEntry>, Vec<Observer>) {
+        let mut observers = Vec::new();
         let convert = |entry: RaftEntry| {
+            if let EntryPayload::Normal(batch) = &entry.payload
+                && let Some(observer) = self.shared.pending.observer_of(batch)
+            {
+                observer(Stage::Appended);
+                observers.push(observer);
+            }
             if let EntryPayload::Membership(members) = &entry.payload
                 && !membership::is_alone(members, self.shared.member_id)
             {
@@ -68,7 +77,7 @@ impl LogStore {
             }
             wal_entry(entry)
         };
-        entries.into_iter().map(convert).collect()
+        (entries.into_iter().map(convert).collect(), observers)
     }
 }
 
@@ -108,13 +117,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = self.wal_entries(entries);
+        let (entries, observers) = self.wal_entries(entries);
         // A follower cannot refuse what its leader has written, and an error would end the member. While it waits, the
         // others treat it as a member whose disk hangs.
         while self.wal.is_too_full_for(&entries) && !*self.shared.stopping.borrow() {
             runtime::sleep(FULL_DISK_PAUSE).await;
         }
-        let report = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io_error));
+        let report = move |result: Result<(), StorageError>| {
+            if result.is_ok() {
+                observers.iter().for_each(|observer| observer(Stage::Synced));
+            }
+            callback.io_completed(result.map_err(io_error));
+        };
         self.wal.append(entries, Box::new(report)).map_err(io_error)
     }
 

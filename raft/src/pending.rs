@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::batch::{BatchId, Proposal, ProposeError, RefusalHandler, SealedBatch, Waiter};
+use crate::batch::{BatchId, Observer, Proposal, ProposeError, RefusalHandler, SealedBatch, Stage, Waiter};
 use crate::runtime::{self, Instant};
 
 /// Bytes of batches that may wait for their commit. Further batches stay in the queue, and the server proposes no more
@@ -49,6 +50,8 @@ pub(crate) struct Pending {
     member_id: u64,
     timeout: Duration,
     table: Mutex<BatchTable>,
+    /// Whether any batch has had an observer. Until then, appends do not look into the table.
+    is_observed: AtomicBool,
     /// Notified when a batch enters the table.
     admitted: Notify,
     /// Notified when a batch is held.
@@ -88,8 +91,8 @@ impl Pending {
     /// [`BatchId`]. A batch fails if it is not committed within `timeout`.
     pub(crate) fn new(member_id: u64, first: u64, timeout: Duration) -> Self {
         let table = BatchTable { first, slots: VecDeque::new(), held: VecDeque::new(), bytes: 0, is_stopped: false };
-        let (admitted, held, leader_changed) = Default::default();
-        Self { member_id, timeout, table: Mutex::new(table), admitted, held, leader_changed }
+        let (is_observed, admitted, held, leader_changed) = Default::default();
+        Self { member_id, timeout, table: Mutex::new(table), is_observed, admitted, held, leader_changed }
     }
 
     /// Whether a batch of `bytes` fits into the table. An empty table takes a batch of any size.
@@ -113,6 +116,9 @@ impl Pending {
         }
         let sequence = table.first.wrapping_add(table.slots.len() as u64);
         let (batch, waiter) = proposal.seal(BatchId { member_id: self.member_id, sequence });
+        if waiter.observer().is_some() {
+            self.is_observed.store(true, Ordering::Relaxed);
+        }
         let sent_term = if table.held.is_empty() { term } else { 0 };
         let deadline = runtime::now() + self.timeout;
         table.bytes += batch.payload_bytes();
@@ -158,6 +164,9 @@ impl Pending {
                 let Some(pending) = table.get(sequence) else { continue };
                 if !pending.waiter.is_given_up() {
                     (pending.sent_term, pending.sent_on) = (term, connection);
+                    if let Some(observer) = pending.waiter.observer().filter(|_| connection != 0) {
+                        observer(Stage::Forwarded);
+                    }
                     return Some(pending.batch.clone());
                 }
                 sequence
@@ -181,7 +190,19 @@ impl Pending {
         if id.member_id != self.member_id {
             return None;
         }
-        self.table.lock().remove(id.sequence).map(|pending| pending.waiter)
+        let waiter = self.table.lock().remove(id.sequence)?.waiter;
+        if let Some(observer) = waiter.observer() {
+            observer(Stage::Committed);
+        }
+        Some(waiter)
+    }
+
+    /// The observer of `batch`, if that is one of this member and has one.
+    pub(crate) fn observer_of(&self, batch: &SealedBatch) -> Option<Observer> {
+        if !self.is_observed.load(Ordering::Relaxed) || batch.id().member_id != self.member_id {
+            return None;
+        }
+        self.table.lock().get(batch.id().sequence)?.waiter.observer()
     }
 
     fn fail(&self, sequence: u64, why: ProposeError) {

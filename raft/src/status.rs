@@ -101,10 +101,20 @@ fn log_leader(shared: &Shared, before: &ClusterView, view: &ClusterView) {
     if view.leader == before.leader && view.term == before.term {
         return;
     }
-    match view.leader {
-        Some(leader) => tracing::info!(leader = shared.label(leader), term = view.term, "a leader is known"),
-        None if before.leader.is_some() => tracing::warn!(term = view.term, "no leader is known any more"),
-        None => {}
+    // The messages are those of etcd, which runbooks search for.
+    let (id, term, leader) = (shared.member_id, view.term, view.leader.map(|leader| shared.label(leader)));
+    if view.leader == Some(id) {
+        tracing::info!("{id:x} became leader at term {term}");
+    } else if before.leader == Some(id) {
+        tracing::info!("{id:x} became follower at term {term}");
+    }
+    match (before.leader, view.leader) {
+        (Some(old), Some(new)) if old != new => {
+            tracing::info!(leader, term, "raft.node: {id:x} changed leader from {old:x} to {new:x} at term {term}");
+        }
+        (_, Some(new)) => tracing::info!(leader, term, "raft.node: {id:x} elected leader {new:x} at term {term}"),
+        (Some(old), None) => tracing::warn!(term, "raft.node: {id:x} lost leader {old:x} at term {term}"),
+        (None, None) => {}
     }
 }
 

@@ -49,7 +49,7 @@ const LEASE_TTL_SECS: i64 = 10;
 /// All that a store holds, see `contents`.
 const EVERYTHING: &str = "== now\n== leases\n== users\n== roles\n";
 
-fn released_or_skip(test: &str) -> Option<Program> {
+pub(crate) fn released_or_skip(test: &str) -> Option<Program> {
     let binary = etcd::tools_directory().join(RELEASED).join("daymark");
     if !binary.is_file() {
         let remedy = "run ./test.sh in a clone that has that commit; `git fetch --unshallow` gets it";

@@ -18,7 +18,10 @@ pub mod metrics;
 mod replication_errors;
 pub mod request;
 pub mod rpc;
+pub mod subject;
 pub mod text;
 pub mod threads;
+#[allow(clippy::disallowed_methods, reason = "it notes times, for traces only")]
+pub mod timeline;
 pub mod values;
 pub mod version;

@@ -24,6 +24,7 @@ use smallvec::SmallVec;
 use crate::error::Error;
 use crate::limits;
 pub use crate::rpc::{Reply, Request};
+use crate::subject::Client;
 
 /// What the transport knows about the caller, from the connection and from the gRPC metadata.
 #[derive(Clone, Default)]
@@ -148,6 +149,10 @@ struct SinkState {
     on_credit: Option<Rc<dyn Fn()>>,
     /// Whether the credit was used up and has not returned yet. Then `queue` is not empty.
     awaits_credit: bool,
+    /// Who reads the responses, for `daymark top`.
+    client: Client,
+    /// The sum of the sizes of all messages so far.
+    pushed_bytes: usize,
 }
 
 /// An empty queue keeps its memory up to this capacity.
@@ -213,8 +218,25 @@ impl Sink {
                 reader: None,
                 on_credit: None,
                 awaits_credit: false,
+                client: Client::default(),
+                pushed_bytes: 0,
             })),
         }
+    }
+
+    /// Notes who reads the responses.
+    pub fn set_client(&self, client: Client) {
+        self.shared.borrow_mut().client = client;
+    }
+
+    /// What was passed to [`Sink::set_client`].
+    pub fn client(&self) -> Client {
+        self.shared.borrow().client.clone()
+    }
+
+    /// The bytes of all messages that were queued so far.
+    pub fn pushed_bytes(&self) -> usize {
+        self.shared.borrow().pushed_bytes
     }
 
     /// Adds this sink to `backlog`. The backlog's limit then also restricts the sink's credit. The sink must be empty.
@@ -251,7 +273,9 @@ impl Sink {
             if state.closed || state.end.is_some() {
                 return;
             }
-            state.queued_bytes += bytes_of(&parts);
+            let bytes = bytes_of(&parts);
+            state.queued_bytes += bytes;
+            state.pushed_bytes += bytes - message_bytes(&parts);
             if let Some(backlog) = &state.backlog {
                 backlog.bytes.fetch_add(message_bytes(&parts), Ordering::Relaxed);
             }

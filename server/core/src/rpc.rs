@@ -63,6 +63,11 @@ macro_rules! rpcs {
                 match self { $(Self::$unary => $method,)* $(Self::$other => $other_method,)* }
             }
 
+            /// A name that no method of another service has, such as `Put` or `BookmarkList`.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$unary => stringify!($unary),)* $(Self::$other => stringify!($other),)* }
+            }
+
             /// Whether the method is unary or streams.
             pub fn kind(self) -> RpcKind {
                 match self { $(Self::$other => RpcKind::$kind,)* _ => RpcKind::Unary }
@@ -161,6 +166,7 @@ rpcs! {
         BookmarkList "daymark.v1.Bookmarks" "List" (v1::ListRequest) -> v1::ListResponse;
         BookmarkDelete "daymark.v1.Bookmarks" "Delete" (v1::DeleteRequest) -> v1::DeleteResponse;
         BookmarkRewind "daymark.v1.Bookmarks" "Rewind" (v1::RewindRequest) -> v1::RewindResponse;
+        Top "daymark.v1.Load" "Top" (v1::TopRequest) -> Box<v1::TopResponse>;
     }
     others {
         RangeStream ServerStream "etcdserverpb.KV" "RangeStream";

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use daymark_core::command::Identity;
 use daymark_core::error::{Code, Error};
 use daymark_core::request::{Context, Request};
+use daymark_core::subject::{Client, KEY_BYTES_MAX};
 use daymark_state::apply::state::lease;
 use daymark_state::auth::authorize::{self, Streaming};
 use daymark_state::auth::table::AuthTable;
@@ -153,6 +154,19 @@ impl Access {
             Some(_) => authorize::confirm(&self.published.auth.load(), caller),
             None => Ok(()),
         }
+    }
+
+    /// Tells who makes a call, for logs, traces and `daymark top`. While authentication is disabled, the name in the
+    /// client's certificate counts as its user. A long name is cut, as keys are.
+    pub fn client(&self, context: &Context) -> Client {
+        let identified = if self.auth_enabled() { self.identify_now(context) } else { Ok(Identified::Caller(None)) };
+        let mut user = match (identified, &context.certificate_name) {
+            (Ok(Identified::Caller(Some(caller))), _) => caller.user,
+            (Ok(Identified::Caller(None)), Some(name)) => Bytes::copy_from_slice(name.as_bytes()),
+            _ => Bytes::new(),
+        };
+        user.truncate(KEY_BYTES_MAX);
+        Client { peer: context.peer, user }
     }
 
     /// Whether authentication is enabled.

@@ -14,6 +14,8 @@ pub mod bootstrap;
 pub mod config;
 #[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
 pub mod frontend;
+#[allow(clippy::disallowed_methods, reason = "samples are random and have an age")]
+pub mod load;
 #[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
 pub mod logging;
 #[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]

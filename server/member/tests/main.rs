@@ -9,6 +9,7 @@ mod coordination;
 mod frontend;
 mod language;
 mod leases;
+mod load;
 mod maintenance;
 mod member;
 mod members;

@@ -51,7 +51,7 @@ impl Machine {
     fn entry(&self, index: u64, commands: &[Generated]) -> Committed {
         let mut bytes = Vec::new();
         commands.iter().for_each(|command| command.append(&mut bytes));
-        let waiter = Box::new(ReplyTo { mailbox: self.mailbox.clone(), batch: index });
+        let waiter = Box::new(ReplyTo { mailbox: self.mailbox.clone(), batch: index, clock: None });
         let body = EntryBody::Commands { bytes: bytes.into(), waiter: Some(waiter) };
         Committed { id: LogId { term: 1, index }, body }
     }

@@ -111,7 +111,7 @@ impl<D: Handler> Service for ClientStreams<D> {
     ) -> Option<impl Future<Output = Answer> + 'static> {
         let content_type = head.fields().find(|(name, _)| *name == b"content-type");
         if self.caller.is_for_grpc(content_type.map_or(&b""[..], |(_, value)| value)) {
-            return grpc::begin(&self.thread, self.last_head.read(head, &self.caller), body, received_at);
+            return grpc::begin(&self.thread, self.last_head.read(head, &self.caller), head, body, received_at);
         }
         http::http2::begin(&self.thread, &self.caller, head, body);
         None

@@ -3,11 +3,14 @@
 //! is the type `Frontend`. It checks and authorizes the request, and then calls a service such as KV or Watch.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
+use daymark_core::rpc::Rpc;
+use daymark_core::subject::Client;
 
 /// Serves decoded requests. Each net thread (a thread that serves client connections) has its own handler, so neither
 /// the handler nor its futures have to be `Send`. The [`Context`] of a call holds the client's address, credentials and
@@ -56,6 +59,28 @@ pub trait Handler: 'static {
 
     /// Returns the current state of the member.
     fn condition(&self) -> Condition;
+
+    /// Tells who makes a call, for the log and for traces.
+    fn client(&self, context: &Context) -> Client;
+
+    /// Counts a unary call that has ended in any way. It is called for every call, so it must be cheap.
+    fn count(&self, call: &Served<'_>);
+}
+
+/// A unary call that has ended.
+pub struct Served<'a> {
+    pub rpc: Rpc,
+    pub context: &'a Context,
+    /// The key and the range end of the request. Both are empty if it has none.
+    pub range: (&'a [u8], &'a [u8]),
+    pub request_bytes: usize,
+    pub response_bytes: usize,
+    /// Zero for a call that waits for others, as a request for a lock does.
+    pub took: Duration,
+    /// Whether `took` exceeds one of the two durations above which calls are logged.
+    pub is_slow: bool,
+    /// The number of the gRPC status code.
+    pub code: u8,
 }
 
 /// The state of a member, for health checks and `/debug/vars`.

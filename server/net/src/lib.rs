@@ -25,6 +25,7 @@ mod partial_requests;
 pub mod peer_tls;
 mod preemption;
 mod thread;
+pub mod traces;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -77,6 +78,7 @@ pub struct NetThreads {
     stop: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
     distributor: Distributor,
+    tracer: Option<Arc<traces::Tracer>>,
 }
 
 impl NetThreads {
@@ -128,7 +130,7 @@ impl NetThreads {
                 return Err(error);
             }
         }
-        Ok(Self { jobs, stop, threads, distributor })
+        Ok(Self { jobs, stop, threads, distributor, tracer: options.tracer.clone() })
     }
 
     /// Begins to accept and serve connections on these listeners.
@@ -158,7 +160,11 @@ impl NetThreads {
     /// for the threads to end. Returns `false` if one of the threads has panicked.
     pub fn stop(self) -> bool {
         self.stop.send_replace(true);
-        self.threads.into_iter().map(JoinHandle::join).fold(true, |fine, result| fine & result.is_ok())
+        let fine = self.threads.into_iter().map(JoinHandle::join).fold(true, |fine, result| fine & result.is_ok());
+        if let Some(tracer) = self.tracer {
+            tracer.stop();
+        }
+        fine
     }
 }
 

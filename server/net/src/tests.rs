@@ -93,6 +93,7 @@ impl Server {
             console: None,
             grace: Duration::from_millis(500),
             tls: None,
+            tracer: None,
         }
     }
 

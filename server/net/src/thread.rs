@@ -12,6 +12,7 @@ use daymark_core::metrics::{Metrics, NetCounters};
 use tokio::sync::watch;
 
 use super::grpc::compression::Inflater;
+use super::grpc::kept_keys::SpareBuffers;
 use super::http::console::ConsoleOptions;
 use super::http2;
 use super::listen::eviction::EvictionQueue;
@@ -21,6 +22,7 @@ use super::listen::tls::Tls;
 use super::partial_requests::PartialRequests;
 use crate::options::TransportOptions;
 use crate::preemption::Preemption;
+use crate::traces::Tracer;
 
 /// The options of all net threads.
 #[derive(Clone, Debug)]
@@ -53,6 +55,8 @@ pub struct NetOptions {
     pub grace: Duration,
     /// The TLS configuration of the encrypted listeners; `None` if TLS for clients is not configured.
     pub tls: Option<Arc<Tls>>,
+    /// Sends traces of calls; `None` if tracing is off.
+    pub tracer: Option<Arc<Tracer>>,
 }
 
 /// The state that the connections of one net thread share. `D` is the type of the handler, which serves the decoded
@@ -71,6 +75,8 @@ pub(crate) struct NetThread<D> {
     pub partial_requests: Rc<PartialRequests>,
     /// Decompresses gRPC messages that clients send with gzip.
     pub inflater: Inflater,
+    /// Memory in which calls keep their keys.
+    pub key_buffers: SpareBuffers,
     /// The number of streaming calls that are open on this thread.
     pub streams: Cell<usize>,
     /// The connections whose clients have not begun a request yet. All net threads share this queue. When too many
@@ -106,6 +112,7 @@ impl<D> NetThread<D> {
             stopping,
             partial_requests: Rc::default(),
             inflater: Inflater::default(),
+            key_buffers: SpareBuffers::default(),
             streams: Cell::new(0),
             pending,
             handshakes: HandshakeQueue::default(),

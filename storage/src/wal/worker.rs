@@ -30,6 +30,8 @@ use super::{
 
 /// Size at which a batch ends. A larger write would only delay the first operations in it.
 const BATCH_BYTES_MAX: u64 = 8 << 20;
+/// A sync that takes longer is logged, as in etcd.
+const SYNC_SLOW: Duration = Duration::from_secs(1);
 
 /// What one call of [`WalWorker::step`] has done.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -304,7 +306,11 @@ impl WalWorker {
         counters.count_write(written.saturating_sub(started));
         if !self.options.unsafe_no_fsync {
             file.sync_data()?;
-            counters.count_sync(self.disk.now().saturating_sub(written));
+            let took = self.disk.now().saturating_sub(written);
+            counters.count_sync(took);
+            if took > SYNC_SLOW {
+                tracing::warn!(?took, "expected-duration" = ?SYNC_SLOW, "slow fdatasync");
+            }
         }
         let written = self.buffer.len() as u64;
         self.shared.counters.bytes_written.fetch_add(written, Ordering::Relaxed);

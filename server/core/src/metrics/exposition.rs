@@ -88,7 +88,9 @@ impl Family<'_> {
         self.write(format_args!("{name}{suffix}"));
         let mut separator = '{';
         for (label, value) in labels.iter().copied().chain(bound.map(|bound| ("le", bound))) {
-            let value = value.to_string().replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            // The format has no escapes for a terminal's sequences, and people read it with curl.
+            let value =
+                crate::text::lines(value.to_string()).replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
             self.write(format_args!("{separator}{label}=\"{value}\""));
             separator = ',';
         }
@@ -105,6 +107,13 @@ impl Family<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_in_labels_stay_text() {
+        let mut out = Exposition::default();
+        out.gauges("a", "one").row(&[("name", &"\u{1b}[2J\r\u{202e}ü")], 1);
+        assert_eq!(out.finish().lines().last(), Some(r#"a{name="\\x1b[2J\\x0d\\xe2\\x80\\xaeü"} 1"#));
+    }
 
     #[test]
     fn rows_stand_below_the_name_and_labels_are_escaped() {

@@ -37,11 +37,14 @@ pub async fn run(
             if !raft.status().is_leader {
                 continue;
             }
+            let mode = if matches!(plan, Plan::Periodic { .. }) { "periodic" } else { "revision" };
+            tracing::info!(revision, "starting auto {mode} compaction");
             match compact(revision).await {
-                Ok(()) => tracing::info!(revision, "finished scheduled compaction"),
-                Err(Error::Compacted) => {}
+                Ok(()) | Err(Error::Compacted) => {
+                    tracing::info!(revision, took = ?now.elapsed(), "completed auto {mode} compaction");
+                }
                 Err(error) => {
-                    tracing::warn!(revision, %error, "the scheduled compaction failed, to be tried again");
+                    tracing::warn!(revision, %error, "failed auto {mode} compaction, to be tried again");
                     continue;
                 }
             }

@@ -46,6 +46,8 @@ pub struct Upkeep {
     release: LogRelease,
     members: MembersOnDisk,
     merger: Merger,
+    /// The compact revision that was logged last, or that of the start.
+    logged_compaction: i64,
 }
 
 impl Upkeep {
@@ -53,7 +55,9 @@ impl Upkeep {
     /// `members` is the member list as it is stored on the disk at startup.
     pub fn new(published: Arc<Published>, raft: Handle, members: Arc<MemberList>) -> Self {
         let (members, merger) = (MembersOnDisk::new(members), Merger::new(published.clone()));
-        Self { published, raft, replay: DurabilityLag::default(), release: LogRelease::default(), members, merger }
+        let (replay, release) = (DurabilityLag::default(), LogRelease::default());
+        let logged_compaction = published.keyspace.compact_revision();
+        Self { published, raft, replay, release, members, merger, logged_compaction }
     }
 
     /// Runs each job that is due, once. Fails on a storage error, but a disk that is too full for a flush is no error.
@@ -82,12 +86,28 @@ impl Upkeep {
             self.members.written = members;
             self.release.keep_after(due, keyspace.durable_applied()?, bytes);
         }
-        if keyspace.has_history_to_drop() {
-            if_flush_fits(&self.published, || keyspace.drop_history())?;
-        }
+        self.finish_compaction()?;
         self.merger.step()?;
         keyspace.close_replaced();
         self.published.size.measure(&keyspace)
+    }
+
+    /// Drops compacted history, and logs each new compact revision as etcd does.
+    fn finish_compaction(&mut self) -> Result<()> {
+        let (keyspace, size) = (&self.published.keyspace, &self.published.size);
+        let (revision, begun) = (keyspace.compact_revision(), std::time::Instant::now());
+        let is_done = !keyspace.has_history_to_drop() || if_flush_fits(&self.published, || keyspace.drop_history())?;
+        if is_done && revision > self.logged_compaction {
+            self.logged_compaction = revision;
+            tracing::info!(
+                "compact-revision" = revision,
+                took = ?begun.elapsed(),
+                "current-db-size-bytes" = size.data_bytes(),
+                "current-db-size-in-use-bytes" = size.data_bytes(),
+                "finished scheduled compaction"
+            );
+        }
+        Ok(())
     }
 }
 

@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn an_unknown_key_causes_a_warning_with_its_place() {
         let text = "nonsense: 1\ncert-file: a\nsocket-reuse-port: true\npeer-cert-file: b\nversion: true\n\
-                    experimental-enable-distributed-tracing: true\n\
+                    experimental-memory-mlock: true\n\
                     experimental-peer-skip-client-san-verification: true\n";
         let (given, warnings) = parse(text).expect("parsed");
         assert_eq!(given.names().count(), 0);
@@ -427,7 +427,7 @@ mod tests {
             "its place is socket-options: reuse-port",
             "its place is peer-transport-security: cert-file",
             "\"version\" is ignored",
-            "\"experimental-enable-distributed-tracing\" is ignored",
+            "\"experimental-memory-mlock\" is ignored",
             "its place is peer-transport-security: skip-client-san-verification",
         ]) {
             assert!(warning.contains(words), "{warning}");

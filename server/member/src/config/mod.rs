@@ -16,6 +16,7 @@ pub mod log;
 pub mod requests;
 pub mod table;
 pub mod tls;
+pub mod traces;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -144,6 +145,7 @@ pub struct Config {
     pub log: LogOptions,
     /// Whether the metrics include the duration of calls by gRPC method (`--metrics=extensive`).
     pub metrics_extensive: bool,
+    pub tracing: traces::Tracing,
 
     /// How much memory the member should use, mostly for caches. 0: derive the amount from the machine's memory.
     pub memory_budget_bytes: u64,
@@ -297,6 +299,7 @@ impl Config {
             gateway: truth(given, "enable-grpc-gateway"),
             log,
             metrics_extensive: given.text("metrics") == "extensive",
+            tracing: traces::Tracing::from_given(given)?,
             memory_budget_bytes: number(given, "daymark-memory-budget-bytes")?,
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
             shares_core: truth(given, "daymark-share-core"),

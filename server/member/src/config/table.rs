@@ -111,7 +111,6 @@ const BATCHES: &str = "each batch is committed when it is applied";
 const BY_BYTES: &str = "the log is kept by bytes and by what members still need";
 const COMPACTION: &str = "compaction drops whole files and does not pause";
 const NO_DOWNGRADE: &str = "no earlier version could read the data";
-const NO_TRACING: &str = "traces are not sent; nothing else depends on it";
 const OWN_CALL: &str = "the gateway does not connect to its own server";
 const V2_DISCOVERY: &str = "etcd has removed it, too; use --discovery-endpoints and --discovery-token";
 const OLD_GATE: &str = "it is a feature gate now, see --feature-gates";
@@ -231,11 +230,11 @@ const OBSERVATION: &[Flag] = &[
     used   ("metrics", Text, "basic", "basic, or extensive: with the duration of each method's calls"),
     used   ("listen-metrics-urls", Urls, "", "further listeners for metrics and health"),
     ignored("enable-pprof", Bool, "false", "serve /debug/pprof", "pprof is Go's; use perf"),
-    refused("enable-distributed-tracing", Bool, "false", "send traces by OTLP", "traces are not sent; leave it out"),
-    ignored("distributed-tracing-address", Text, "localhost:4317", "where to send traces", NO_TRACING),
-    ignored("distributed-tracing-service-name", Text, "etcd", "service name in traces", NO_TRACING),
-    ignored("distributed-tracing-instance-id", Text, "", "instance id in traces", NO_TRACING),
-    ignored("distributed-tracing-sampling-rate", Signed, "0", "samples per million", NO_TRACING),
+    used   ("enable-distributed-tracing", Bool, "false", "send traces of calls to an OpenTelemetry collector"),
+    used   ("distributed-tracing-address", Text, "localhost:4317", "where the collector receives OTLP over gRPC, without TLS"),
+    used   ("distributed-tracing-service-name", Text, "etcd", "service.name in traces; the same for all members"),
+    used   ("distributed-tracing-instance-id", Text, "", "service.instance.id in traces; different for each member"),
+    used   ("distributed-tracing-sampling-rate", Signed, "0", "how many of a million calls without a parent span are traced"),
 ];
 
 /// The default of `--log-rotation-config-json`.
@@ -280,12 +279,12 @@ const OLDER: &[Flag] = &[
     old_ignored("experimental-compaction-batch-limit", Signed, "0", COMPACTION),
     old_ignored("experimental-compaction-sleep-interval", Duration, "0s", COMPACTION),
     old    ("experimental-corrupt-check-time", Duration, "0s"),
-    old_ignored("experimental-distributed-tracing-address", Text, "localhost:4317", NO_TRACING),
-    old_ignored("experimental-distributed-tracing-instance-id", Text, "", NO_TRACING),
-    old_ignored("experimental-distributed-tracing-sampling-rate", Signed, "0", NO_TRACING),
-    old_ignored("experimental-distributed-tracing-service-name", Text, "etcd", NO_TRACING),
+    old    ("experimental-distributed-tracing-address", Text, "localhost:4317"),
+    old    ("experimental-distributed-tracing-instance-id", Text, ""),
+    old    ("experimental-distributed-tracing-sampling-rate", Signed, "0"),
+    old    ("experimental-distributed-tracing-service-name", Text, "etcd"),
     old_ignored("experimental-downgrade-check-time", Duration, "5s", NO_DOWNGRADE),
-    refused("experimental-enable-distributed-tracing", Bool, "false", "old name", "traces are not sent; leave it out").flag_only(),
+    old    ("experimental-enable-distributed-tracing", Bool, "false"),
     old_gate("experimental-enable-lease-checkpoint", "LeaseCheckpoint"),
     old_ignored("experimental-enable-lease-checkpoint-persist", Bool, "false", OLD_GATE),
     old_gate("experimental-initial-corrupt-check", "InitialCorruptCheck"),

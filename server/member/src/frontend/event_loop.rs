@@ -22,9 +22,9 @@ use super::leaderless::LeaderlessChecks;
 use daymark_core::limits::NET_TICK;
 
 impl Frontend {
-    /// Proposes batches of writes and handles everything that arrives in the mailbox. Also starts two tasks: one tracks
-    /// the leader, and the other fails writes that have timed out. Must be spawned once on the net thread. Never
-    /// returns.
+    /// Proposes batches of writes and handles everything that arrives in the mailbox. Also starts three tasks: they track
+    /// the leader, fail writes that have timed out, and report the thread's load. Must be spawned once on the net
+    /// thread. Never returns.
     pub async fn run(self: Rc<Self>) {
         let mailbox = self.mailbox().clone();
         let batcher = &self.proposer.batcher;
@@ -33,6 +33,7 @@ impl Frontend {
         let following = self.clone();
         tokio::task::spawn_local(async move { following.proposer.follow_leadership().await });
         tokio::task::spawn_local(self.clone().tick());
+        tokio::task::spawn_local(self.clone().answer_about_load());
         let mail = async {
             loop {
                 if mailbox.wait().now_or_never().is_some() {
@@ -59,7 +60,9 @@ impl Frontend {
             if batcher.has_commands() {
                 activity.note();
             }
-            batcher.expire(Instant::now());
+            let now = Instant::now();
+            batcher.expire(now);
+            self.recorder.tick(now);
             batcher.set_keys_max(self.deletes.keys_per_batch());
             self.engine.borrow_mut().on_tick();
             self.serve_watchers();

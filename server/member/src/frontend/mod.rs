@@ -10,6 +10,7 @@
 
 mod event_loop;
 pub mod leaderless;
+mod meter;
 mod peer_requests;
 mod quota;
 mod transport;
@@ -38,6 +39,7 @@ use crate::background::bookmark_ticks;
 use crate::background::formats::Formats;
 use crate::background::lessor::Lessor;
 use crate::config::requests::Settings;
+use crate::load::recorder::Recorder;
 use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
 use crate::propose::Proposer;
@@ -52,6 +54,7 @@ use crate::services::lease::Leases;
 use crate::services::maintenance::Maintenance;
 use crate::services::queue::{Execute, Queues};
 use crate::services::snapshot::Snapshots;
+use crate::services::top::{SharedTop, Top};
 use quota::Quota;
 
 /// What the front ends of all net threads share.
@@ -90,6 +93,8 @@ pub struct SharedWork {
     pub exports: LongWork,
     /// Runs the reads that measure the keys of expired leases before these keys are deleted.
     pub expired_leases: LongWork,
+    /// Collects the load of the net threads.
+    pub top: Arc<SharedTop>,
 }
 
 /// Whether the quota has space for what a request may add.
@@ -117,6 +122,9 @@ pub struct Frontend {
     queues: Rc<Queues>,
     bookmarks: Bookmarks,
     bookmark_watches: BookmarkWatches,
+    top: Top,
+    /// Samples this thread's requests and events.
+    recorder: Rc<Recorder>,
     /// Where long reads run.
     pool: Pool,
     /// The number of the net thread.
@@ -153,6 +161,8 @@ impl Frontend {
             history_pool.clone(),
         );
         engine.borrow_mut().on_fatal(shared.on_fatal.clone());
+        let recorder = Rc::new(Recorder::default());
+        engine.borrow_mut().on_events = meter::count_events(recorder.clone());
 
         let (answers, pool) = (&shared.answers, Pool::default());
         let reader =
@@ -232,6 +242,13 @@ impl Frontend {
                 proposer: proposer.clone(),
             },
             bookmark_watches: BookmarkWatches::new(reader.clone(), published.clone(), engine.clone(), history_pool),
+            top: Top {
+                reader: reader.clone(),
+                published: published.clone(),
+                raft: raft.clone(),
+                shared: shared.work.top.clone(),
+            },
+            recorder,
             leaderless: Notify::new(),
             pool,
             thread,
@@ -359,6 +376,7 @@ impl Frontend {
             Request::BookmarkDelete(request) => self.bookmarks.delete(identity, &request).await,
             Request::BookmarkRewind(request) => self.bookmarks.rewind(request).await.map(Reply::BookmarkRewind),
             Request::BookmarkList(request) => self.bookmarks.list(caller, &request).await.map(Reply::BookmarkList),
+            Request::Top(request) => self.top.answer(identity, request).await.map(|top| Reply::Top(Box::new(top))),
             // As in etcd, these services are clients of the others, and hide the codes of their errors.
             Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),
             Request::Unlock(request) => {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use daymark_core::error::Error;
 use daymark_state::published::DiskSpace;
 use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
+use prost::Message;
 use tokio::sync::mpsc;
 
 use super::Frontend;
@@ -41,6 +42,9 @@ impl Frontend {
             }
             PeerRequest::Format => Ok(PeerReply::Format(FORMAT_VERSION_MAX.into())),
             PeerRequest::Report => Ok(PeerReply::Report(report())),
+            PeerRequest::Load(request) => {
+                self.top.report(request).await.map(|report| PeerReply::Load(report.encode_to_vec().into()))
+            }
         };
         // This member may have lost the leadership. The other member then asks the new leader.
         answer.map_err(|error| if error == Error::NotPrimaryLessor { Error::NotLeader } else { error })

@@ -114,7 +114,8 @@ impl Quota {
             return;
         }
         let quota_bytes = self.settings.quota_bytes;
-        tracing::warn!(quota_bytes, size = self.published.size.data_bytes(), "the data has reached its quota");
+        let size = self.published.size.data_bytes();
+        tracing::warn!("quota-size-bytes" = quota_bytes, size, "message exceeded backend quota; raising alarm");
         let action = AlarmAction::Activate as i32;
         let request = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
         match self.proposer.propose_own(Kind::Alarm, &request).await {

@@ -9,10 +9,13 @@ use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
-use daymark_net::handler::{Condition, Handler, RaftCondition};
+use daymark_core::rpc::Rpc;
+use daymark_core::subject::{Client, Subject};
+use daymark_net::handler::{Condition, Handler, RaftCondition, Served};
 use daymark_state::published::DiskSpace;
 
 use super::Frontend;
+use super::meter::{self, CountedStream};
 use crate::services::watch::{self, Permission};
 
 impl Handler for Frontend {
@@ -28,10 +31,19 @@ impl Handler for Frontend {
         if let Err(error) = self.check_stream_context(&context) {
             return sink.finish(Err(error));
         }
-        let access = self.access.clone();
+        self.note_client(&context, &sink);
+        let requests = self.counted(Rpc::Watch, requests, &sink, meter::watched_keys);
+        let (this, stream) = (self.clone(), sink.clone());
         let permission: Rc<Permission> = Rc::new(move |context, create| {
-            let access = access.clone();
-            Box::pin(async move { access.admit_watch(context, create).await })
+            let (this, stream) = (this.clone(), stream.clone());
+            Box::pin(async move {
+                this.access.admit_watch(context, create).await?;
+                // When the stream began, this member may not have known the token yet.
+                if this.access.auth_enabled() {
+                    this.note_client(context, &stream);
+                }
+                Ok(())
+            })
         });
         watch::serve_permitted(self.engine.clone(), context, requests, sink, permission).await;
     }
@@ -39,6 +51,8 @@ impl Handler for Frontend {
     async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
         let served = async {
             self.check_stream_context(&context)?;
+            self.note_client(&context, &sink);
+            let requests = self.counted(Rpc::BookmarkWatch, requests, &sink, |_| Subject::default());
             let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
             self.access.with_token_in_use(&context, watching).await
         };
@@ -53,17 +67,30 @@ impl Handler for Frontend {
     ) {
         let served = async {
             self.check_stream_context(&context)?;
+            self.note_client(&context, &sink);
+            let requests = self.counted(Rpc::LeaseKeepAlive, requests, &sink, |_| Subject::default());
             self.leases.keep_alive_stream(&context, requests, &sink).await
         };
         self.finish(served, context.requires_leader, &sink).await;
     }
 
     async fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) {
+        self.note_client(&context, &sink);
+        let _counted = CountedStream::begin(&self.recorder, &request, &sink);
         self.serve_stream(context, request, sink).await;
     }
 
     async fn probe(self: &Rc<Self>, serializable: bool) -> Result<(), Error> {
         Frontend::probe(self, serializable).await
+    }
+
+    fn client(&self, context: &Context) -> Client {
+        self.access.client(context)
+    }
+
+    #[inline]
+    fn count(&self, call: &Served<'_>) {
+        self.count_call(call);
     }
 
     fn condition(&self) -> Condition {

@@ -11,6 +11,7 @@ use std::sync::{OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use daymark_core::text;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
@@ -203,13 +204,14 @@ fn console_line(event: &Event<'_>, now: &str) -> String {
     let mut fields = Fields::default();
     event.record(&mut fields);
     let rest = fields.json.strip_prefix(',').map(|json| format!("\t{{{json}}}")).unwrap_or_default();
-    let message = fields.message.replace('\n', " ");
+    let message = text::lines(fields.message.replace(['\n', '\t'], " "));
     format!("{now}\t{}\t{}\t{message}{rest}\n", level_name(*metadata.level()), caller(metadata))
 }
 
-fn push_json(line: &mut String, text: &str) {
+/// Also escapes the characters that JSON allows but a terminal would act on.
+fn push_json(line: &mut String, value: &str) {
     // Every string can be written as JSON.
-    line.push_str(&serde_json::to_string(text).unwrap_or_default());
+    line.push_str(&text::json(&serde_json::to_string(value).unwrap_or_default()));
 }
 
 /// The message of an event, and its other fields as `,"name":value`.
@@ -239,7 +241,7 @@ impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let text = format!("{value:?}");
         match serde_json::from_str::<Vec<String>>(&text) {
-            Ok(list) => self.raw(field, serde_json::Value::from(list)),
+            Ok(list) => self.raw(field, text::json(&serde_json::Value::from(list).to_string())),
             Err(_) => self.text(field, &text),
         }
     }
@@ -315,6 +317,18 @@ mod tests {
         let order: Vec<_> =
             ["level", "ts", "caller", "msg"].iter().map(|key| lines[0].find(&format!("\"{key}\""))).collect();
         assert!(order.is_sorted(), "{}", lines[0]);
+    }
+
+    #[test]
+    fn names_stay_text_in_both_formats() {
+        let name = "a\u{1b}[2J\r\u{9b}\u{202e}\u{7f}";
+        let log = || tracing::warn!(name, shown = %name, "about {name}");
+        for json in [true, false] {
+            let line = lines(json, LogLevel::Info, log).concat();
+            assert!(!line.contains(|character| character != '\t' && text::is_hidden(character)), "{line:?}");
+        }
+        let value: serde_json::Value = serde_json::from_str(&lines(true, LogLevel::Info, log)[0]).expect("JSON");
+        assert_eq!(value["name"], name);
     }
 
     #[test]

@@ -416,9 +416,12 @@ fn hand_over(raft: &Handle) {
             () = all_have_gone => Err(daymark_raft::TransferError::NoTarget),
         }
     };
+    tracing::info!("local-member-id" = format!("{:x}", status.member_id), "leadership transfer starting");
     let handed = current_thread_runtime().map(|runtime| runtime.block_on(transfer));
     match handed {
-        Ok(Ok(leader)) => tracing::info!(leader = format!("{leader:x}"), "handed leadership over"),
+        Ok(Ok(leader)) => {
+            tracing::info!("new-leader-member-id" = format!("{leader:x}"), "leadership transfer finished")
+        }
         Ok(Err(error)) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
         Err(error) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
     }

@@ -18,6 +18,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::machine;
 use daymark_core::metrics::Metrics;
+use daymark_net::traces::Tracer;
 use daymark_net::{NetOptions, NetThreads};
 use daymark_raft::Handle;
 use daymark_state::auth::password::Passwords;
@@ -152,6 +153,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         console: console.as_ref().map(|console| console.options(config)),
         grace: if parts.drains { shared.settings.request_timeout() } else { Duration::ZERO },
         tls: certificates.clients.clone(),
+        tracer: config.tracing.is_enabled.then(|| Tracer::start(&config.tracing.options, &config.name)).transpose()?,
     };
     let auto_compaction = config.auto_compaction;
     let of_records = config.corrupt_check_interval.map(|interval| (interval, HashSource::Records));

@@ -17,6 +17,11 @@ pub mod offers;
 pub mod serve;
 mod wire;
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use daymark_api::daymark::v1::TopRequest;
+use daymark_api::daymark::v1::top_member::State;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::limits;
@@ -45,6 +50,8 @@ pub enum PeerRequest {
     /// Asks for a report on the member's state. The web console shows the report. Members older than Daymark 0.2.0 do
     /// not answer.
     Report,
+    /// Asks for the load that this request selects. Members older than Daymark 0.3.0 do not answer.
+    Load(TopRequest),
 }
 
 /// A membership change that an operator has requested.
@@ -97,6 +104,8 @@ pub enum PeerReply {
     Format(u64),
     /// Answers [`PeerRequest::Report`] with a JSON object.
     Report(String),
+    /// Answers [`PeerRequest::Load`] with an encoded `load::report::Report`.
+    Load(Bytes),
 }
 
 /// The result of a [`Change`].
@@ -155,6 +164,21 @@ pub async fn ask_member(
             tracing::error!(member = format!("{member_id:x}"), why, "a member's answer cannot be read");
             Err(Error::TimedOut)
         }
+    }
+}
+
+/// Sends [`PeerRequest::Load`] to the member `member_id`. Returns its report, or why there is none.
+pub async fn ask_for_load(
+    raft: &Handle,
+    member_id: u64,
+    request: &TopRequest,
+    timeout: Duration,
+) -> Result<Bytes, State> {
+    let question = wire::encode_request(&PeerRequest::Load(request.clone()));
+    match raft.call(member_id, question, timeout).await.map(wire::decode_reply) {
+        Ok(Ok(PeerReply::Load(report))) => Ok(report),
+        Err(CallError::NotServed) => Err(State::Unsupported),
+        _ => Err(State::Unreachable),
     }
 }
 

@@ -16,6 +16,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::{Change, Changed, HashSource, MemberHash, PeerReply, PeerRequest};
@@ -35,6 +36,7 @@ const DISK_SPACE: u8 = 7;
 const MEMBER_CHANGE_FOR: u8 = 8;
 const KEYSPACE_FORMAT: u8 = 9;
 const REPORT: u8 = 10;
+const LOAD: u8 = 11;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -45,6 +47,7 @@ const HASHED: u8 = 5;
 const DISK_SPACE_REPLY: u8 = 6;
 const KEYSPACE_FORMAT_REPLY: u8 = 7;
 const REPORT_REPLY: u8 = 8;
+const LOAD_REPLY: u8 = 9;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -74,6 +77,10 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
         PeerRequest::DiskSpace => out.put_u8(DISK_SPACE),
         PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
         PeerRequest::Report => out.put_u8(REPORT),
+        PeerRequest::Load(request) => {
+            out.put_u8(LOAD);
+            put_bytes(&mut out, &request.encode_to_vec());
+        }
     }
     out.freeze()
 }
@@ -103,6 +110,7 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
         DISK_SPACE => PeerRequest::DiskSpace,
         KEYSPACE_FORMAT => PeerRequest::Format,
         REPORT => PeerRequest::Report,
+        LOAD => PeerRequest::Load(Message::decode(take_bytes(from)?).map_err(|_| "its protobuf is malformed")?),
         _ => return Err("an unknown question: a newer version asks"),
     };
     end(from, request)
@@ -154,6 +162,10 @@ pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
             out.put_u8(REPORT_REPLY);
             put_bytes(&mut out, text.as_bytes());
         }
+        PeerReply::Load(report) => {
+            out.put_u8(LOAD_REPLY);
+            put_bytes(&mut out, report);
+        }
     }
     out.freeze()
 }
@@ -183,6 +195,7 @@ pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
         DISK_SPACE_REPLY => PeerReply::DiskSpace { is_ok: take(from)? != 0 },
         KEYSPACE_FORMAT_REPLY => PeerReply::Format(take(from)?),
         REPORT_REPLY => PeerReply::Report(take_text(from)?),
+        LOAD_REPLY => PeerReply::Load(take_bytes(from)?),
         _ => return Err("an unknown answer: a newer version answers"),
     };
     end(from, reply)
@@ -297,6 +310,8 @@ fn end<T>(from: &Bytes, read: T) -> Result<T, Unreadable> {
 
 #[cfg(test)]
 mod tests {
+    use daymark_api::daymark::v1::TopRequest;
+
     use super::*;
 
     fn member(id: u64, is_learner: bool) -> pb::Member {
@@ -321,6 +336,7 @@ mod tests {
             (PeerRequest::Hash { revision: 300, source: HashSource::Records }, &[1, 6, 0xac, 2, 1]),
             (PeerRequest::DiskSpace, &[1, 7]),
             (PeerRequest::Report, &[1, 10]),
+            (PeerRequest::Load(TopRequest { seconds: 9, ..Default::default() }), &[1, 11, 2, 0x10, 9]),
         ] {
             assert_eq!(encode_request(&request), bytes);
             assert_eq!(decode_request(Bytes::copy_from_slice(bytes)), Ok(request.clone()));
@@ -344,6 +360,7 @@ mod tests {
             PeerReply::Hash(MemberHash { revision: 3, current_revision: 9, compact_revision: -1, sum: u128::MAX - 7 }),
             PeerReply::DiskSpace { is_ok: true },
             PeerReply::Report("{}".into()),
+            PeerReply::Load("any".into()),
         ] {
             assert_eq!(decode_reply(encode_reply(&reply)), Ok(reply));
         }

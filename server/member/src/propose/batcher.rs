@@ -25,6 +25,7 @@ use std::time::Duration;
 use daymark_core::command::{self, Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::timeline::{BatchClock, Timeline};
 use daymark_raft::{BATCH_HEADER_BYTES, CommandBatch};
 use daymark_state::published::mailbox::{Answer, BatchReplies, CommandResult, Mailbox, ReplyTo};
 use prost::Message;
@@ -88,6 +89,8 @@ struct Batch {
     keys: usize,
     /// When the first command arrived.
     since: Option<Instant>,
+    /// Set if a command is traced.
+    clock: Option<Arc<BatchClock>>,
 }
 
 /// A proposed batch without an answer.
@@ -125,7 +128,7 @@ impl Batch {
     fn take(&mut self) -> Self {
         let bytes = Vec::with_capacity(self.bytes.len().min(COMMAND_BATCH_RESERVED_BYTES_MAX));
         let callers = Vec::with_capacity(self.callers.len());
-        std::mem::replace(self, Self { bytes, callers, keys: 0, since: None })
+        std::mem::replace(self, Self { bytes, callers, keys: 0, since: None, clock: None })
     }
 
     /// Removes commands whose callers have gone.
@@ -234,6 +237,9 @@ impl Batcher {
             command::begin(&mut open.bytes);
         }
         command::append(&mut open.bytes, kind, identity, message);
+        if let Some(timeline) = Timeline::current() {
+            timeline.write(open.clock.get_or_insert_default());
+        }
         let (answer, result) = oneshot::channel();
         open.callers.push(Caller { answer, _reserved: reserved });
         open.keys += keys;
@@ -318,10 +324,10 @@ impl Batcher {
     fn seal(&self, ends_turn: bool) {
         loop {
             let sealed = self.state.borrow_mut().seal(ends_turn);
-            let Some((batch, payload)) = sealed else { return };
+            let Some((batch, payload, clock)) = sealed else { return };
             (self.propose)(CommandBatch {
                 payload,
-                waiter: Box::new(ReplyTo { mailbox: self.mailbox.clone(), batch }),
+                waiter: Box::new(ReplyTo { mailbox: self.mailbox.clone(), batch, clock }),
             });
         }
     }
@@ -333,12 +339,12 @@ impl Batches {
         self.full.push_back(batch);
     }
 
-    /// The number and the bytes of the next batch that may be proposed.
-    fn seal(&mut self, ends_turn: bool) -> Option<(u64, Vec<u8>)> {
+    /// The number, the bytes and the clock of the next batch that may be proposed.
+    fn seal(&mut self, ends_turn: bool) -> Option<(u64, Vec<u8>, Option<Arc<BatchClock>>)> {
         if self.is_leaderless || self.in_flight.len() >= COMMAND_BATCHES_IN_FLIGHT_MAX {
             return None;
         }
-        let Batch { bytes, callers, since, .. } = match self.full.pop_front() {
+        let Batch { bytes, callers, since, clock, .. } = match self.full.pop_front() {
             Some(batch) => batch,
             None if ends_turn && !self.open.callers.is_empty() => self.open.take(),
             None => return None,
@@ -347,7 +353,7 @@ impl Batches {
         let number = self.next_number;
         self.next_number += 1;
         self.in_flight.push_back(InFlight { number, callers, since });
-        Some((number, bytes))
+        Some((number, bytes, clock))
     }
 
     fn remove_abandoned(&mut self) {

@@ -22,6 +22,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_storage::mvcc::{Keyspace, ReadTxn};
@@ -100,6 +101,7 @@ impl Reader {
     }
 
     async fn wait_for_read_index(&self) -> Result<(), Error> {
+        let _step = Timeline::step("read_index");
         let confirmed = async {
             let index = self.raft.read_barrier().await?;
             self.wait_applied(index).await;

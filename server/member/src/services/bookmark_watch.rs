@@ -66,6 +66,7 @@ pub struct BookmarkWatches {
 struct Position {
     /// The start request, with the id of the bookmark.
     start: pb::WatchStart,
+    range: KeyRange,
     /// The first revision that has not been sent.
     next_revision: i64,
 }
@@ -107,7 +108,8 @@ impl BookmarkWatches {
             revision => revision.max(1),
         };
         let is_peek = start.peek;
-        let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, next_revision };
+        let range = KeyRange::from_wire(&bookmark.key, &bookmark.range_end);
+        let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, range, next_revision };
         let (acknowledge, acknowledged) = watch::channel(0);
         tokio::select! {
             biased;
@@ -118,7 +120,7 @@ impl BookmarkWatches {
     }
 
     async fn send_events(&self, bookmark: &pb::Bookmark, mut position: Position, sink: &Sink) -> Result<(), Error> {
-        let (keyspace, range) = (&*self.published.keyspace, KeyRange::from_wire(&bookmark.key, &bookmark.range_end));
+        let (keyspace, range) = (&*self.published.keyspace, position.range.clone());
         let backlog = share_backlog(&self.engine.borrow(), sink);
         let mut ended = self.published.bookmark_ended.subscribe();
         // A bookmark that cannot be resumed gets no first response.
@@ -189,6 +191,7 @@ impl BookmarkWatches {
             return;
         }
         let (mut response, events) = (encode::message(&self.progress(page.last_revision)), backlog.count(page.events));
+        (self.engine.borrow().on_events)(sink, events.len(), &|| position.range.clone());
         let fragment_bytes = self.engine.borrow().options.fragment_bytes;
         if position.start.fragment && response[0].len() + events.len() >= fragment_bytes {
             return each_event(events).fragments(response.remove(0), fragment_bytes, |parts| sink.push(parts));

@@ -16,6 +16,7 @@ use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Reply, Request};
+use daymark_core::timeline::Timeline;
 use daymark_state::published::Published;
 use daymark_state::query;
 use daymark_storage::StorageError;
@@ -56,6 +57,7 @@ impl Kv {
     /// (ReadIndex). Fails with [`Error::OldAuthRevision`] if users or permissions have changed since `caller` was
     /// authorized, because the data may then be newer than the permissions that allowed the read.
     pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
+        let _step = Timeline::step("read");
         let response = self.reader.range(request).await?;
         self.access.confirm(caller.as_ref())?;
         Ok(Reply::Range(response))
@@ -63,6 +65,7 @@ impl Kv {
 
     /// Answers a transaction that only reads. The read barrier and `caller` are handled as in [`Kv::range`].
     pub async fn read_only_txn(&self, caller: Option<Identity>, request: pb::TxnRequest) -> Result<Reply, Error> {
+        let _step = Timeline::step("read");
         let response = self.reader.txn(request).await?;
         self.access.confirm(caller.as_ref())?;
         Ok(Reply::Txn(response))

@@ -142,7 +142,10 @@ impl Maintenance {
             return Err(Error::NotLeader);
         }
         if request.target_id != raft.member_id {
+            let (begun, target) = (Instant::now(), format!("{:x}", request.target_id));
+            tracing::info!("transferee-member-id" = target, "leadership transfer starting");
             handle.transfer_leader(Some(request.target_id)).await?;
+            tracing::info!("new-leader-member-id" = target, took = ?begun.elapsed(), "leadership transfer finished");
         }
         Ok(pb::MoveLeaderResponse { header: None })
     }

@@ -23,6 +23,7 @@ pub mod queue;
 mod range_stream;
 pub mod reconfigure;
 pub mod snapshot;
+pub mod top;
 pub mod watch;
 
 use std::time::Duration;

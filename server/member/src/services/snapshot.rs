@@ -107,7 +107,7 @@ impl Maintenance {
             total_bytes,
             revision,
             took_ms = begun.elapsed().as_millis() as u64,
-            "sending database snapshot"
+            "sending database snapshot to client"
         );
         // This does not wait for other exports, which may have slow clients.
         let making = aside(move || maker.make(&exported));
@@ -125,7 +125,7 @@ impl Maintenance {
         made?;
         let took = begun.elapsed();
         self.published.durations.snapshot.lock().observe_duration(took);
-        tracing::info!(total_bytes, took_ms = took.as_millis() as u64, "sent database snapshot");
+        tracing::info!(total_bytes, took_ms = took.as_millis() as u64, "successfully sent database snapshot to client");
         Ok(())
     }
 

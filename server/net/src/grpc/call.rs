@@ -4,6 +4,7 @@
 //! responses, and the transport sends them. The call also enforces the deadline, updates the metrics, and logs slow
 //! requests.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,18 +18,23 @@ use daymark_core::limits;
 use daymark_core::messages;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
 use daymark_core::rpc::{Rpc, RpcKind};
+use daymark_core::subject::{self, Subject, address_text};
+use daymark_core::text;
+use daymark_core::timeline::Timeline;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep_until, timeout_at};
 
 use super::framing::PREFIX_BYTES;
+use super::kept_keys::KeptKeys;
 use super::status::Status;
 use super::{health, methods, txn_size};
 use crate::STREAMS_OF_THREAD_MAX;
-use crate::handler::Handler;
+use crate::handler::{Handler, Served};
 use crate::partial_requests::Received;
 use crate::thread::NetThread;
+use crate::traces::{EndedCall, Trace};
 
 /// A longer timeout is ignored, because it could exceed what a timer can hold.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -52,6 +58,12 @@ pub(crate) struct Call<D: Handler> {
     is_read_only_txn: bool,
     /// The call may wait indefinitely for other clients, as a request for a lock does.
     waits_for_others: bool,
+    /// The key range and the size of the request of a unary call, once it is decoded.
+    keys: KeptKeys,
+    request_bytes: u32,
+    /// How many keys a range has found or deleted.
+    response_count: u32,
+    trace: Option<Box<Trace>>,
 }
 
 impl<D: Handler> Drop for Call<D> {
@@ -69,13 +81,14 @@ impl<D: Handler> Drop for Call<D> {
 impl<D: Handler> Call<D> {
     /// Creates a call of the method `rpc` and counts it as started. `context` describes the client. `timeout` is the
     /// timeout that the client has set, if any. The call's deadline is `started` plus `timeout`. `thread` is the state
-    /// of the thread that serves the connection.
+    /// of the thread that serves the connection. `trace` is set if the call is traced.
     pub fn open(
         thread: &Rc<NetThread<D>>,
         rpc: Rpc,
         context: Rc<Context>,
         timeout: Option<Duration>,
         started: Instant,
+        trace: Option<Box<Trace>>,
     ) -> Self {
         thread.counters.rpc(rpc).started.add(1);
         if let Some(preemption) = &thread.preemption {
@@ -92,6 +105,10 @@ impl<D: Handler> Call<D> {
             is_counted: false,
             is_read_only_txn: false,
             waits_for_others: false,
+            keys: KeptKeys::default(),
+            request_bytes: 0,
+            response_count: 0,
+            trace,
         }
     }
 
@@ -107,7 +124,36 @@ impl<D: Handler> Call<D> {
         if counters.times_calls() {
             counters.call(self.rpc, self.started.elapsed());
         }
+        if let Some(trace) = self.trace.take() {
+            self.end_trace(&trace, code);
+        }
+        self.keys.release(&self.thread.key_buffers);
         self.is_counted = true;
+    }
+
+    #[cold]
+    fn end_trace(&self, trace: &Trace, code: u8) {
+        let Some(tracer) = &self.thread.options.tracer else { return };
+        tracer.send(EndedCall {
+            parent: trace.parent.clone(),
+            rpc: self.rpc,
+            client: self.thread.handler.client(&self.context),
+            subject: self.subject(),
+            started: self.started,
+            ended: Instant::now(),
+            code,
+            steps: trace.timeline.take(),
+        });
+    }
+
+    fn subject(&self) -> Subject {
+        let (key, range_end) = self.keys.range();
+        Subject::copy_of(key, range_end)
+    }
+
+    /// The timeline of a call that is traced. It must be the current one while the handler works on the call.
+    fn timeline(&self) -> Option<Rc<Timeline>> {
+        self.trace.as_ref().map(|trace| trace.timeline.clone())
     }
 
     fn count_sent(&self, bytes: usize) {
@@ -143,7 +189,12 @@ impl<D: Handler> Call<D> {
         async move {
             let deadline = self.deadline;
             let result = {
-                let answer = pin!(self.answer(message));
+                let timeline = self.timeline();
+                let mut answer = pin!(self.answer(message));
+                let answer = poll_fn(move |cx| {
+                    let _current = timeline.as_ref().map(Timeline::enter);
+                    answer.as_mut().poll(cx)
+                });
                 match deadline {
                     Some(deadline) => timeout_at(deadline.into(), answer).await,
                     None => Ok(answer.await),
@@ -159,11 +210,27 @@ impl<D: Handler> Call<D> {
         let (took, failure) = (self.started.elapsed(), result.as_ref().err());
         self.time_request(failure, took);
         let answer_bytes = result.as_ref().map_or(0, |message| message.len() - PREFIX_BYTES);
-        self.warn_of_slow(took, answer_bytes, failure);
+        let (options, code) = (&self.thread.options, failure.map_or(0, |status| status.code));
+        // `Top` waits for members that may not answer.
+        let took = if self.waits_for_others || self.rpc == Rpc::Top { Duration::ZERO } else { took };
+        let is_slow = took > options.warning_apply || took > options.warning_unary_request;
+        if is_slow {
+            self.warn_of_slow(took, answer_bytes, failure);
+        }
+        self.thread.handler.count(&Served {
+            rpc: self.rpc,
+            context: &self.context,
+            range: self.keys.range(),
+            request_bytes: self.request_bytes as usize,
+            response_bytes: answer_bytes,
+            took,
+            is_slow,
+            code,
+        });
         if result.is_ok() {
             self.count_sent(answer_bytes);
         }
-        self.count_end(failure.map_or(0, |status| status.code));
+        self.count_end(code);
     }
 
     /// Counts the duration of a request, unless it was refused before it began. As in etcd, a write that was proposed
@@ -178,21 +245,34 @@ impl<D: Handler> Call<D> {
         self.thread.counters.request(self.rpc, self.is_read_only_txn, succeeded, took);
     }
 
-    /// Logs a slow request, without its content, which may be secret.
+    /// Logs a slow request with its client and its key range, in etcd's fields. Values are left out, because they may
+    /// be secret.
+    #[cold]
     fn warn_of_slow(&self, took: Duration, answer_bytes: usize, failure: Option<&Status>) {
         let (options, rpc) = (&self.thread.options, self.rpc);
         let error = failure.map_or("", |status| &*status.text);
+        // These run only if their line is logged.
+        let remote = || address_text(self.context.peer);
+        let user = || text::name(self.thread.handler.client(&self.context).user);
         if self.only_reads() && took > options.warning_apply {
             self.thread.counters.slow_reads.add(1);
-            let (prefix, request) = ("read-only range ", rpc.method());
+            let (prefix, response) = match rpc {
+                Rpc::Range => ("read-only range ", format!("range_response_count:{} ", self.response_count)),
+                _ => ("read-only txn ", String::new()),
+            };
             tracing::warn!(
-                ?took, "expected-duration" = ?options.warning_apply, prefix, request, answer_bytes, error,
-                "apply request took too long"
+                ?took, "expected-duration" = ?options.warning_apply, prefix, request = %self.subject(),
+                response = format!("{response}size:{answer_bytes}"), answer_bytes, remote = remote(), user = user(),
+                error, "apply request took too long"
             );
         }
-        if took > options.warning_unary_request && !self.waits_for_others {
-            let method = format!("/{}/{}", rpc.service(), rpc.method());
-            tracing::warn!("time spent" = ?took, "response type" = method, "response size" = answer_bytes, error, "request stats");
+        if took > options.warning_unary_request {
+            tracing::warn!(
+                "time spent" = ?took, remote = remote(), user = user(),
+                "response type" = format!("/{}/{}", rpc.service(), rpc.method()), "request size" = self.request_bytes,
+                "response count" = self.response_count, "response size" = answer_bytes,
+                "request content" = %self.subject(), error, "request stats"
+            );
         }
     }
 
@@ -200,6 +280,7 @@ impl<D: Handler> Call<D> {
         let Received { message, memory } = message.await?;
         self.thread.counters.rpc(self.rpc).received.add(1);
         self.thread.counters.received_bytes.add(message.len() as u64);
+        self.request_bytes = message.len() as u32;
         if self.is_late() {
             return Err(Error::DeadlineExceeded.into());
         }
@@ -217,8 +298,11 @@ impl<D: Handler> Call<D> {
         let call = self.thread.handler.call(&self.context, request);
         let reply =
             if self.waits_for_others { until_stopped(&self.thread, Box::pin(call)).await? } else { call.await? };
-        if let (true, Reply::Txn(txn)) = (self.is_read_only_txn, &reply) {
-            self.thread.counters.read_only_txn(txn.responses.len());
+        match &reply {
+            Reply::Txn(txn) if self.is_read_only_txn => self.thread.counters.read_only_txn(txn.responses.len()),
+            Reply::Range(range) => self.response_count = range.count as u32,
+            Reply::DeleteRange(delete) => self.response_count = delete.deleted as u32,
+            _ => {}
         }
         let message = methods::encode(reply, self.reply_budget()).await?;
         check_sendable(message.len() - PREFIX_BYTES, limits::RESPONSE_BYTES_MAX)?;
@@ -230,6 +314,7 @@ impl<D: Handler> Call<D> {
             txn_size::check_size(&message, self.thread.options.txn_ops_max)?;
         }
         let request = methods::decode(self.rpc, message)?;
+        self.keys.keep(subject::range_of(&request), &self.thread.key_buffers);
         self.waits_for_others = request.waits_for_others();
         self.is_read_only_txn = matches!(&request, Request::Txn(txn) if !messages::contains_write(txn));
         Ok(request)
@@ -313,6 +398,7 @@ impl<D: Handler> StreamingCall<D> {
     /// Lets the service run, so that it reads requests and queues responses. This also ends the call when its deadline
     /// passes or the member stops.
     pub fn poll_service(&mut self, cx: &mut task::Context<'_>) {
+        let _current = self.call.timeline().as_ref().map(Timeline::enter);
         if self.service.as_mut().is_some_and(|service| service.poll_unpin(cx).is_ready()) {
             self.service = None;
         }

@@ -11,6 +11,7 @@ pub(crate) mod compression;
 pub(crate) mod framing;
 pub(crate) mod headers;
 mod health;
+pub(crate) mod kept_keys;
 pub(crate) mod methods;
 mod reflection;
 pub(crate) mod schema;
@@ -46,13 +47,14 @@ const REFLECTION_REQUEST_BYTES_MAX: usize = 1024;
 type UnaryMessage = Either<Ready<Result<Received, Error>>, LocalBoxFuture<'static, Result<Received, Error>>>;
 
 /// Begins the gRPC call that a new HTTP/2 stream carries. `head` is what its headers say. The call's timeout starts
-/// at `received_at`.
+/// at `received_at`. `fields` are the headers themselves.
 ///
 /// For a unary call, returns the future of the response, which the connection polls. Returns `None` if the connection
 /// has nothing to poll: the request was refused, or it is a streaming call, which runs as a task of its own.
 pub(crate) fn begin<D: Handler>(
     thread: &Rc<NetThread<D>>,
     head: Result<CallHead, Refusal>,
+    fields: &crate::http2::Head,
     body: Body<'_>,
     received_at: Instant,
 ) -> Option<impl Future<Output = Answer> + use<D>> {
@@ -63,7 +65,9 @@ pub(crate) fn begin<D: Handler>(
             return None;
         }
     };
-    let call = Call::open(thread, rpc, context, timeout, received_at);
+    let header = |name: &str| fields.fields().find(|field| field.0 == name.as_bytes()).map(|field| field.1);
+    let trace = thread.options.tracer.as_ref().and_then(|tracer| tracer.sample(header));
+    let call = Call::open(thread, rpc, context, timeout, received_at, trace);
     let message_bytes_max = thread.options.transport.message_bytes_max;
     let inflater = is_gzip.then(|| thread.inflater.clone());
     let reader = |body| MessageReader::new(body, message_bytes_max, inflater, thread.partial_requests.clone());

@@ -59,6 +59,12 @@ impl Drop for Ended {
 }
 
 impl Handler for FakeHandler {
+    fn client(&self, context: &Context) -> daymark_core::subject::Client {
+        daymark_core::subject::Client { peer: context.peer, user: Bytes::new() }
+    }
+
+    fn count(&self, _: &crate::handler::Served<'_>) {}
+
     async fn call(self: &Rc<Self>, context: &Context, request: Request) -> Result<Reply, Error> {
         self.seen.calls.fetch_add(1, Ordering::SeqCst);
         let _ended = Ended(self.seen.clone());

@@ -7,6 +7,7 @@
 //! proposes a command and never waits for a client.
 
 mod counts;
+mod log_lines;
 mod quick;
 mod reply_memory;
 #[deny(clippy::disallowed_methods, reason = "all members must get the same state")]
@@ -37,6 +38,7 @@ use crate::published::Published;
 use crate::published::leases::LeaseChange;
 use crate::published::mailbox::{Answer, AppliedBatch, BatchReplies, Mailbox, ReplyTo};
 
+use log_lines::AuthLine;
 use state::ReplicatedState;
 use state::auth::TokenChange;
 pub use thread::{ApplyQueue, start};
@@ -179,6 +181,8 @@ impl Applier {
         self.published.publish_auth(Arc::new(auth.clone()));
         self.writer = self.published.size.replace_and_measure(&keyspace, || keyspace.replace(live))?;
         (self.last, self.log_end) = (keyspace.applied(), Some(0));
+        log_lines::alarms(&self.published, &self.state.alarms().list());
+        log_lines::members(&self.published, &self.state.members().list().members);
         self.publish_tables();
         let revision = keyspace.current_revision();
         self.base_revision = revision;
@@ -188,7 +192,7 @@ impl Applier {
         }
         self.published.activity.note();
         let took_ms = begun.elapsed().as_millis() as u64;
-        tracing::info!(before, revision, took_ms, "the state was replaced by a snapshot");
+        tracing::info!(before, revision, took_ms, "applied snapshot");
         Ok(())
     }
 
@@ -277,8 +281,11 @@ impl Applier {
         let mut results = Vec::with_capacity(if waiter.is_some() { commands.len() } else { 0 });
         let mut last = Instant::now();
         for (identity, command) in commands.drain(..) {
-            let operation = counts::operation(&command);
+            let (operation, line) = (counts::operation(&command), AuthLine::of(&command));
             let result = self.state.apply(&mut self.writer, identity.as_ref(), command)?;
+            if let Some(line) = line.filter(|_| result.is_ok()) {
+                line.log();
+            }
             let now = Instant::now();
             self.commands += 1;
             let counters = &self.published.counters;
@@ -338,9 +345,11 @@ impl Applier {
         self.measure(committing, effects.put_bytes);
         self.published.counters.deletes.add(effects.keys_revoked);
         if let Some(alarms) = effects.alarms {
+            log_lines::alarms(&self.published, &alarms);
             self.published.alarms.store(alarms);
         }
         if let Some(members) = effects.members {
+            log_lines::members(&self.published, &members.members);
             self.published.publish_members(members);
         }
         if let Some(journals) = effects.journals {
@@ -448,6 +457,9 @@ impl Applier {
     /// Sends the replies, and wakes the net threads.
     fn send_replies(&mut self) {
         for (to, replies) in self.replies.drain(..) {
+            if let Some(clock) = &to.clock {
+                clock.stamp(|times| &mut times.applied);
+            }
             to.mailbox.push_replies(replies);
             match self.published.mailboxes.iter().position(|mailbox| Arc::ptr_eq(mailbox, &to.mailbox)) {
                 Some(thread) => self.wakes[thread] = true,

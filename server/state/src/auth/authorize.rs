@@ -65,6 +65,8 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         Request::BookmarkCreate(create) => rules.read(&create.key, &create.range_end),
         Request::BookmarkAdvance(_) | Request::BookmarkDelete(_) | Request::BookmarkList(_) => rules.any_user(),
         Request::MemberList(_) | Request::Status(_) => rules.any_user(),
+        // The service leaves out what the caller may not read.
+        Request::Top(_) => rules.user().map(|_| ()),
         Request::Alarm(alarm) if alarm.action == AlarmAction::Get as i32 => rules.any_user(),
         Request::Alarm(_) | Request::Compact(_) | Request::Defragment(_) => rules.root(),
         Request::Hash(_) | Request::HashKv(_) | Request::MoveLeader(_) | Request::Downgrade(_) => rules.root(),

@@ -12,7 +12,8 @@ use crossbeam_queue::SegQueue;
 use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
-use daymark_raft::{ProposeError, Waiter};
+use daymark_core::timeline::BatchClock;
+use daymark_raft::{Observer, ProposeError, Stage, Waiter};
 use daymark_storage::mvcc::{Event, KeyRange};
 use tokio::sync::Notify;
 
@@ -67,6 +68,8 @@ pub struct ReplyTo {
     pub mailbox: Arc<Mailbox>,
     /// The sequence number that the net thread gave the batch.
     pub batch: u64,
+    /// Set if a command of the batch is traced.
+    pub clock: Option<Arc<BatchClock>>,
 }
 
 impl Waiter for ReplyTo {
@@ -78,6 +81,18 @@ impl Waiter for ReplyTo {
 
     fn is_given_up(&self) -> bool {
         self.batch < self.mailbox.first_awaited.load(Ordering::Relaxed)
+    }
+
+    fn observer(&self) -> Option<Observer> {
+        let clock = self.clock.clone()?;
+        Some(Box::new(move |stage| {
+            clock.stamp(|times| match stage {
+                Stage::Forwarded => &mut times.forwarded,
+                Stage::Appended => &mut times.appended,
+                Stage::Synced => &mut times.synced,
+                Stage::Committed => &mut times.committed,
+            });
+        }))
     }
 }
 

@@ -14,6 +14,7 @@ pub mod chunk;
 pub mod deliver;
 pub mod encode;
 pub mod gauges;
+pub mod load;
 mod payload_cache;
 pub mod progress;
 pub mod ring;
@@ -44,6 +45,7 @@ use crate::published::mailbox::{AppliedBatch, Mailbox, UNWANTED_REVISIONS_MAX};
 
 use catch_up::{BlockingPool, CatchUp};
 use encode::Headers;
+use load::OnEvents;
 use progress::Readers;
 use ring::Ring;
 use watcher::{Flags, Groups, Interest, Watcher, WatcherState};
@@ -159,6 +161,8 @@ pub struct Engine {
     backlog: Arc<Backlog>,
     /// Stops the member and reports the reason.
     on_fatal: Arc<dyn Fn(&str) + Send + Sync>,
+    /// Counts the events that are sent. The owner sets it before the first stream.
+    pub on_events: OnEvents,
     // The net thread changes these fields.
     cursor: i64,
     ring: Ring,
@@ -260,6 +264,7 @@ impl Engine {
             mailbox,
             backlog: Backlog::new(options.backlog_bytes_max),
             on_fatal: Arc::new(|_| {}),
+            on_events: Rc::new(|_, _, _| {}),
             options,
         };
         Rc::new(RefCell::new(engine))

@@ -18,6 +18,7 @@ mod mirror;
 pub mod output;
 mod restart;
 mod status;
+mod top;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -45,6 +46,8 @@ pub enum Command {
     Status(status::StatusArgs),
     /// Exit with 0 if a member serves, and with 1 if not. Needs no password.
     Health(health::HealthArgs),
+    /// Show who and what loads the cluster: prefixes, clients, users, slow requests and slow watchers.
+    Top(top::TopArgs),
     /// List, add, remove, promote or update members.
     Member(members::MemberArgs),
     /// List or disarm alarms.
@@ -86,6 +89,7 @@ impl Command {
         let outcome = match self {
             Self::Status(arguments) => arguments.run(),
             Self::Health(arguments) => arguments.run(),
+            Self::Top(arguments) => arguments.run(),
             Self::Member(arguments) => arguments.run(),
             Self::Alarm(arguments) => arguments.run(),
             Self::Compact(arguments) => arguments.run(),

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
 use daymark_core::request::{Context, MessageParts, NextMessage};
-use daymark_core::rpc::{Rpc, RpcKind};
+use daymark_core::rpc::RpcKind;
 use futures_util::{StreamExt, stream};
 use prost_reflect::MessageDescriptor;
 use serde_json::json;
@@ -98,20 +98,25 @@ pub(crate) async fn serve<D: Handler>(
     let response = method.output();
     let (bytes_max, all) = (thread.options.transport.message_bytes_max, thread.partial_requests.clone());
     let reader = Reader::new(body, method.input(), bytes_max, all, !request.is_duplex);
-    let open =
-        |metadata: Metadata| Call::open(thread, rpc, Rc::new(metadata.context), metadata.timeout, Instant::now());
+    let open = || {
+        let (headers, Metadata { context, timeout }) = (request.headers, metadata);
+        let header = |name: &str| headers.get(name).or_else(|| headers.get(format!("grpc-metadata-{name}")));
+        let tracer = thread.options.tracer.as_ref();
+        let trace = tracer.and_then(|tracer| tracer.sample(|name| header(name).map(HeaderValue::as_bytes)));
+        Call::open(thread, rpc, Rc::new(context), timeout, Instant::now(), trace)
+    };
     match rpc.kind() {
-        RpcKind::Unary => unary(thread, rpc, metadata, reader, response).await,
+        RpcKind::Unary => unary(open, reader, response).await,
         RpcKind::ServerStream => match reader.only().await {
             Ok(received) => {
                 let messages = stream::once(ready(Ok(received.message))).boxed_local();
-                begin(open(metadata).stream(messages), response).await
+                begin(open().stream(messages), response).await
             }
             Err(status) => failure(&status),
         },
         RpcKind::BidiStream => {
             let messages = reader.messages().boxed_local();
-            begin(open(metadata).stream(messages), response).await
+            begin(open().stream(messages), response).await
         }
     }
 }
@@ -124,9 +129,7 @@ fn overriding_method<'a>(request: &GatewayRequest<'a>) -> Option<&'a str> {
 }
 
 async fn unary<D: Handler>(
-    thread: &Rc<NetThread<D>>,
-    rpc: Rpc,
-    metadata: Metadata,
+    open: impl FnOnce() -> Call<D>,
     reader: Reader,
     response: MessageDescriptor,
 ) -> Response<ResponseBody> {
@@ -134,7 +137,7 @@ async fn unary<D: Handler>(
         Ok(received) => received,
         Err(status) => return failure(&status),
     };
-    let mut call = Call::open(thread, rpc, Rc::new(metadata.context), metadata.timeout, Instant::now());
+    let mut call = open();
     // The connection drops this call when the client disconnects.
     let framed = match call.unary(ready(Ok(received))).await {
         Ok(framed) => framed,

@@ -52,22 +52,25 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let mut present = Vec::new();
+        let (mut named, mut present) = (Vec::new(), Vec::new());
         while let Some(name) = object.next_key::<String>()? {
             let by_json_name = self.message.get_field_by_json_name(&name);
             let Some(field) = by_json_name.or_else(|| self.message.get_field_by_name(&name)) else {
                 object.next_value::<IgnoredAny>()?;
                 continue;
             };
+            // A name counts even if its value does not, such as `null`.
+            let twice = || A::Error::custom(format!("field {} is set twice", field.json_name()));
+            if named.contains(&field.number()) {
+                return Err(twice());
+            }
+            named.push(field.number());
             if !object.next_value_seed(FieldWriter { field: &field, is_element: false, out: self.out })? {
                 continue;
             }
-            let is_twice = match field.containing_oneof() {
-                Some(oneof) => oneof.fields().any(|field| present.contains(&field.number())),
-                None => present.contains(&field.number()),
-            };
-            if is_twice {
-                return Err(A::Error::custom(format!("field {} is set twice", field.json_name())));
+            let Some(oneof) = field.containing_oneof() else { continue };
+            if oneof.fields().any(|field| present.contains(&field.number())) {
+                return Err(twice());
             }
             present.push(field.number());
         }
@@ -281,6 +284,10 @@ mod tests {
             r#"{"compare":[null]}"#,
             r#"{"compare":[[]]}"#,
             r#"{"compare":[],"compare":[]}"#,
+            r#"{"compare":[{"range_end":"YQ==","rangeEnd":"YQ=="}]}"#,
+            r#"{"compare":[{"range_end":null,"rangeEnd":"YQ=="}]}"#,
+            r#"{"compare":[{"range_end":"YQ==","rangeEnd":null}]}"#,
+            r#"{"compare":[{"target":"NONSENSE","target":1}]}"#,
             r#"{"compare":[{"key":5}]}"#,
             r#"{"compare":[{"key":"!"}]}"#,
             r#"{"compare":[{"key":"\ud800"}]}"#,

@@ -78,6 +78,7 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("bookmark/delete", Rpc::BookmarkDelete),
     ("bookmark/rewind", Rpc::BookmarkRewind),
     ("bookmark/watch", Rpc::BookmarkWatch),
+    ("load/top", Rpc::Top),
 ];
 
 #[cfg(test)]

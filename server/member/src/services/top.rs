@@ -1,0 +1,145 @@
+//! Daymark's Load service, whose method `Top` tells who and what loads the cluster. The member that is called asks
+//! every member for its [`Report`], removes what the caller may not see, and adds up the rest. See [`crate::load`].
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use daymark_api::daymark::v1;
+use daymark_api::daymark::v1::top_member::State;
+use daymark_core::command::Identity;
+use daymark_core::error::Error;
+use daymark_core::subject::KEY_BYTES_MAX;
+use daymark_raft::Handle;
+use daymark_state::auth::authorize;
+use daymark_state::auth::table::AuthTable;
+use daymark_state::published::{Published, members};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use crate::load::report::{self, Report, ThreadLoad};
+use crate::load::summary;
+use crate::peers::ask_for_load;
+use crate::pool::long_work::LongWork;
+use crate::read::Reader;
+
+/// How long another member may take for its report.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Calls that a member works on at a time. Further ones wait, so that the reports in memory are bounded.
+const CALLS_MAX: usize = 8;
+
+/// Asks a net thread for its load of this much time.
+pub type ThreadQuestion = (Duration, oneshot::Sender<ThreadLoad>);
+
+/// What the net threads share for this service.
+pub struct SharedTop {
+    /// A queue to each net thread.
+    threads: Mutex<Vec<mpsc::Sender<ThreadQuestion>>>,
+    calls: Semaphore,
+    /// Sorts and adds up. The pool is of no use here, because long reads fill it during an overload.
+    work: LongWork,
+}
+
+impl Default for SharedTop {
+    fn default() -> Self {
+        Self { threads: Mutex::default(), calls: Semaphore::new(CALLS_MAX), work: LongWork::default() }
+    }
+}
+
+impl SharedTop {
+    /// Adds a net thread, which has to answer the questions in the returned queue.
+    pub fn add_thread(&self) -> mpsc::Receiver<ThreadQuestion> {
+        let (questions, asked) = mpsc::channel(1);
+        self.threads.lock().push(questions);
+        asked
+    }
+}
+
+/// The Load service of one net thread.
+pub struct Top {
+    pub reader: Rc<Reader>,
+    pub published: Arc<Published>,
+    pub raft: Handle,
+    pub shared: Arc<SharedTop>,
+}
+
+impl Top {
+    /// Answers `Top`. `caller` is `None` while authentication is disabled.
+    pub async fn answer(
+        &self,
+        caller: Option<Identity>,
+        mut request: v1::TopRequest,
+    ) -> Result<v1::TopResponse, Error> {
+        // Samples have no longer names, and the filters go to every member.
+        request.prefix.truncate(KEY_BYTES_MAX);
+        for name in [&mut request.client, &mut request.user] {
+            name.truncate(name.floor_char_boundary(KEY_BYTES_MAX));
+        }
+        let _turn = self.shared.calls.acquire().await.map_err(|_| Error::Stopped)?;
+        let mut asked = self.published.known_members();
+        asked.retain(|member| !request.local || member.id == self.published.member_id);
+        asked.sort_by_key(members::name);
+        let reports = join_all(asked.iter().map(|member| self.report_of(member.id, &request))).await;
+        let (mut all, mut listed) = (Report::default(), Vec::new());
+        for (member, report) in asked.iter().zip(reports) {
+            let state = report.as_ref().err().copied().unwrap_or(State::Counted).into();
+            listed.push(v1::TopMember { id: member.id, name: members::name(member), state, usage: None });
+            let Report { records, slow_requests, slow_watchers } = report.unwrap_or_default();
+            all.records.extend(records);
+            all.slow_requests.extend(slow_requests);
+            all.slow_watchers.extend(slow_watchers);
+        }
+        // The rights are read after the reports, so they are at least as new.
+        let table = self.published.auth.load_full();
+        let restricted = !authorize::is_root(&table, caller.as_ref());
+        let summarize = move || {
+            if restricted {
+                // The filters apply again, because they would otherwise reveal the names that were removed.
+                all.retain(|origin| restrict(origin, &table, caller.as_ref()) && report::selects(&request, origin));
+            }
+            Ok(summary::summarize(all, listed, &request))
+        };
+        let response = self.shared.work.run(summarize).await?;
+        Ok(v1::TopResponse { header: self.reader.current_header(), restricted, ..response })
+    }
+
+    /// The load of this member, with what `request` selects.
+    pub async fn report(&self, request: v1::TopRequest) -> Result<Report, Error> {
+        let (queues, mut threads) = (self.shared.threads.lock().clone(), Vec::new());
+        for queue in queues {
+            let (answer, answered) = oneshot::channel();
+            queue.send((report::window(&request), answer)).await.map_err(|_| Error::Stopped)?;
+            threads.push(answered.await.map_err(|_| Error::Stopped)?);
+        }
+        let member_id = self.published.member_id;
+        self.shared.work.run(move || Ok(Report::of(threads, member_id, &request))).await
+    }
+
+    async fn report_of(&self, member_id: u64, request: &v1::TopRequest) -> Result<Report, State> {
+        if member_id == self.published.member_id {
+            return self.report(request.clone()).await.map_err(|_| State::Unreachable);
+        }
+        let report = ask_for_load(&self.raft, member_id, request, REPORT_TIMEOUT).await?;
+        Report::decode(report).map_err(|_| State::Unreachable)
+    }
+}
+
+/// Whether a caller other than root may see what has this origin. Removes the names of other users from it.
+fn restrict(origin: &mut v1::Origin, table: &AuthTable, caller: Option<&Identity>) -> bool {
+    let Some((name, user)) = caller.and_then(|caller| Some((&caller.user, table.user(&caller.user)?))) else {
+        return false;
+    };
+    // A name that was cut may be that of another user.
+    let is_own = origin.user.as_bytes() == &name[..] && name.len() < KEY_BYTES_MAX;
+    if !is_own {
+        (origin.client, origin.user) = Default::default();
+    }
+    match origin.key.len().max(origin.range_end.len()) {
+        0 => is_own,
+        // The rights to a range that was cut are unknown.
+        KEY_BYTES_MAX.. => user.may_read_everything(),
+        _ => user.may_read(&origin.key, &origin.range_end),
+    }
+}

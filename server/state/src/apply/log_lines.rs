@@ -1,0 +1,91 @@
+//! Logs changes of the replicated state in etcd's words, which runbooks and alerts on logs search for: alarms, members,
+//! users and roles. Every member logs them when it applies them, also when it replays its log after a crash.
+
+use daymark_api::etcdserverpb as pb;
+use daymark_core::command::{AuthCommand, Command};
+
+use crate::published::Published;
+
+/// Logs how the `active` alarms differ from the published ones.
+pub(super) fn alarms(published: &Published, active: &[pb::AlarmMember]) {
+    let before = published.alarms.load();
+    for raised in active.iter().filter(|alarm| !before.contains(alarm)) {
+        tracing::warn!(alarm = raised.alarm().as_str_name(), from = hex(raised.member_id), "alarm raised");
+    }
+    for ended in before.iter().filter(|alarm| !active.contains(alarm)) {
+        tracing::warn!(alarm = ended.alarm().as_str_name(), from = hex(ended.member_id), "alarm disarmed");
+    }
+}
+
+/// Logs how `members` differ from the published ones.
+pub(super) fn members(published: &Published, members: &[pb::Member]) {
+    let (before, cluster, local) = (published.members.load(), hex(published.cluster_id), hex(published.member_id));
+    for member in members {
+        let (id, urls) = (hex(member.id), &member.peer_ur_ls);
+        match before.get(member.id) {
+            None => tracing::info!(
+                "cluster-id" = cluster, "local-member-id" = local, "added-peer-id" = id,
+                "added-peer-peer-urls" = ?urls, "added-peer-is-learner" = member.is_learner, "added member"
+            ),
+            Some(old) if old.is_learner && !member.is_learner => tracing::info!(
+                "cluster-id" = cluster,
+                "local-member-id" = local,
+                "promoted-member-id" = id,
+                "promote member"
+            ),
+            Some(old) if old.peer_ur_ls != *urls => tracing::info!(
+                "cluster-id" = cluster, "local-member-id" = local, "updated-remote-peer-id" = id,
+                "updated-remote-peer-urls" = ?urls, "updated member"
+            ),
+            Some(_) => {}
+        }
+    }
+    for gone in before.members.iter().filter(|old| members.iter().all(|member| member.id != old.id)) {
+        tracing::info!(
+            "cluster-id" = cluster, "local-member-id" = local, "removed-remote-peer-id" = hex(gone.id),
+            "removed-remote-peer-urls" = ?gone.peer_ur_ls, "removed member"
+        );
+    }
+}
+
+/// The line about a change of users or roles. It is made before the command is applied, and logged if that succeeds.
+pub(super) struct AuthLine {
+    message: &'static str,
+    user: Option<String>,
+    role: Option<String>,
+}
+
+impl AuthLine {
+    /// Returns `None` for any other command.
+    #[inline]
+    pub(super) fn of(command: &Command) -> Option<Box<Self>> {
+        if let Command::Auth(command) = command { Self::of_auth(command) } else { None }
+    }
+
+    fn of_auth(command: &AuthCommand) -> Option<Box<Self>> {
+        let (message, user, role) = match command {
+            AuthCommand::AssignToken(_) => return None,
+            AuthCommand::Enable => ("enabled authentication", None, None),
+            AuthCommand::Disable => ("disabled authentication", None, None),
+            AuthCommand::UserAdd(it) => ("added a user", Some(&it.name), None),
+            AuthCommand::UserDelete(it) => ("deleted a user", Some(&it.name), None),
+            AuthCommand::UserChangePassword(it) => ("changed a password of a user", Some(&it.name), None),
+            AuthCommand::UserGrantRole(it) => ("granted a role to a user", Some(&it.user), Some(&it.role)),
+            AuthCommand::UserRevokeRole(it) => ("revoked a role from a user", Some(&it.name), Some(&it.role)),
+            AuthCommand::RoleAdd(it) => ("created a role", None, Some(&it.name)),
+            AuthCommand::RoleDelete(it) => ("deleted a role", None, Some(&it.role)),
+            // etcd says "user" here, too.
+            AuthCommand::RoleGrantPermission(it) => ("granted/updated a permission to a user", None, Some(&it.name)),
+            AuthCommand::RoleRevokePermission(it) => ("revoked a permission on range", None, Some(&it.role)),
+        };
+        Some(Box::new(Self { message, user: user.cloned(), role: role.cloned() }))
+    }
+
+    pub(super) fn log(&self) {
+        tracing::info!("user-name" = self.user, "role-name" = self.role, "{}", self.message);
+    }
+}
+
+fn hex(id: u64) -> String {
+    format!("{id:x}")
+}
