@@ -10,6 +10,7 @@ mod frontend;
 mod health;
 mod language;
 mod leases;
+mod load;
 mod maintenance;
 mod member;
 mod members;
