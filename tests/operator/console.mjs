@@ -252,6 +252,8 @@ group('one member', () => {
     const endWatcher = await m.floodWatcher('large', 40);
     await page.getByRole('link', { name: 'Lag' }).click();
     await showsRows(page, 'Members', [3, 4], [['1', '1']]);
+    await page.getByRole('link', { name: 'Top' }).click();
+    await showsRows(page, 'Slow watchers', [0, 2, 3], [['large', 'm', 'its client']]);
     endWatcher();
   });
 

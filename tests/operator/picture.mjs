@@ -17,7 +17,7 @@ group('the picture', () => {
     await createShop(api);
     await api(DEPLOYMENT, 'PATCH', { metadata: { labels: { team: 'shop' } } });
     const revision = await rollOut(api);
-    const viewport = { width: 1120, height: 690 };
+    const viewport = { width: 1120, height: 620 };
     const page = await open(t, `${a.console}/#key?key=/registry/deployments/shop/web`, { viewport });
     await page.locator(`#revision-${revision}`).click();
     await shows(page, /healthy[^]*web:1.9.4/);

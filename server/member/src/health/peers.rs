@@ -225,6 +225,9 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
 /// Returns the finding for an endpoint that has not answered. `more` is appended to the cause.
 fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
     let endpoint = &report.endpoint;
+    // The console asks through a member, so that member's reason is the failure itself.
+    let is_repeated = matches!(&report.failure, Some(Failure::Down(why)) if more.ends_with(&format!(": {why}.")));
+    let more = if is_repeated { "" } else { more };
     Some(match report.failure.as_ref()? {
         Failure::Down(why) => Problem.of(
             "member-down",

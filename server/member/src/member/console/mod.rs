@@ -99,7 +99,10 @@ impl Console {
         }
         let down = || {
             let unreachable = shared.raft.unreachable().into_iter().find(|other| other.member_id == member_id);
-            unreachable.map(|other| Failure::Down(other.why))
+            let why = unreachable?.why;
+            // The finding names the URL.
+            let reason = why.strip_prefix("connecting failed: ").and_then(|rest| rest.split_once(": "));
+            Some(Failure::Down(reason.map_or(&*why, |(_, reason)| reason).to_owned()))
         };
         // A member that joins does not know yet whether the cluster has users.
         if !self.is_ready() {

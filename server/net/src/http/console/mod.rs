@@ -61,6 +61,7 @@ const READS: &[Rpc] = &[
     Rpc::UserGet,
     Rpc::RoleList,
     Rpc::RoleGet,
+    Rpc::Top,
 ];
 const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
 /// Time between two progress responses of a watch.

@@ -4,7 +4,7 @@
 // `follow(listener)` calls the listener with the state of the cluster, now and after each refresh.
 
 import { call, session, setUser } from './api.js';
-import { levelOf, selfOf } from './cluster.js';
+import { isComplete, levelOf, selfOf } from './cluster.js';
 import { badge, fill, h, href, notice, refresh, repeat } from './dom.js';
 import { clock, plural } from './format.js';
 import { showKey } from './key.js';
@@ -88,7 +88,8 @@ async function refreshState(signal) {
     fill(connection);
     const [worst] = cluster.findings;
     const alike = cluster.findings.filter(({ severity }) => severity === worst.severity);
-    showCorner(worst ? badge(levelOf(worst), plural(alike.length, worst.severity)) : badge('good', 'healthy'));
+    const calm = isComplete(cluster) ? badge('good', 'healthy') : badge('neutral', 'partly known');
+    showCorner(worst ? badge(levelOf(worst), plural(alike.length, worst.severity)) : calm);
     listener?.(state);
   } catch (error) {
     if (signal.aborted) return;

@@ -6,3 +6,6 @@ export const byName = (members) => members.toSorted((a, b) => a.name.localeCompa
 
 /** The level of a badge or a notice for a finding. */
 export const levelOf = ({ severity }) => (severity === 'problem' ? 'bad' : 'warning');
+
+/** Whether all members have answered. Otherwise a lack of findings proves nothing. */
+export const isComplete = ({ members }) => members.length > 0 && members.every(({ report }) => report);

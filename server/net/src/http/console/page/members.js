@@ -1,6 +1,6 @@
 // The first page: what is wrong, and the state of each member.
 
-import { byName, levelOf, selfOf } from './cluster.js';
+import { byName, isComplete, levelOf, selfOf } from './cluster.js';
 import { badge, h, notice, refresh, table, tiles } from './dom.js';
 import { count, duration, size } from './format.js';
 
@@ -20,12 +20,7 @@ export function showMembers(root, { follow }) {
   const [problems, figures] = [h('div', { id: 'findings' }), h('div')];
   root.append(h('h1', {}, 'Members'), problems, figures);
   follow(({ cluster }) => {
-    refresh(
-      problems,
-      cluster.findings.length
-        ? cluster.findings.map(findingNotice)
-        : notice('good', 'The cluster is healthy', 'It has a leader, all members answer, and no alarm is active.'),
-    );
+    refresh(problems, cluster.findings.length ? cluster.findings.map(findingNotice) : calmNotice(cluster));
     refresh(
       figures,
       summary(cluster),
@@ -58,6 +53,11 @@ const findingNotice = (finding) =>
     h('span', {}, withCommands(finding.cause)),
     h('span', {}, h('strong', {}, 'Remedy: '), withCommands(finding.remedy)),
   );
+
+const calmNotice = (cluster) =>
+  isComplete(cluster)
+    ? notice('good', 'The cluster is healthy', 'It has a leader, all members answer, and no alarm is active.')
+    : notice('warning', 'No problem was found, but not all members have reported their state');
 
 function summary(cluster) {
   const report = selfOf(cluster)?.report;
