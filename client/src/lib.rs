@@ -66,7 +66,7 @@ pub use high_level::{
 #[doc(hidden)]
 pub use low_level::channel;
 pub use low_level::{
-    auth, bookmark, cluster, config, dial, election, error, history, key_range, kv, lease, lock, maintenance, txn,
+    auth, bookmark, cluster, config, dial, election, error, history, key_range, kv, lease, lock, maintenance, raw, txn,
     watch,
 };
 pub use {
@@ -193,6 +193,11 @@ impl Client {
     /// The client of etcd's Maintenance service: status, alarms, snapshots, defragmentation and leader transfer.
     pub fn maintenance(&self) -> maintenance::Maintenance {
         maintenance::Maintenance::new(self.pool.clone())
+    }
+
+    /// Calls any unary method with encoded messages. See [`raw::Raw`] for an example.
+    pub fn raw(&self) -> raw::Raw {
+        raw::Raw::new(self.pool.clone())
     }
 }
 

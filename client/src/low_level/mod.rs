@@ -19,6 +19,7 @@ pub mod lock;
 pub(crate) mod login;
 pub mod maintenance;
 pub(crate) mod member;
+pub mod raw;
 pub(crate) mod retry;
 pub mod txn;
 pub mod watch;

@@ -14,8 +14,9 @@ use std::{
 
 use daymark_api::{
     etcdserverpb::{
-        RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        kv_client::KvClient, watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
+        RangeRequest, ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+        WatchResponse, kv_client::KvClient, watch_client::WatchClient, watch_create_request::FilterType,
+        watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
@@ -121,6 +122,8 @@ pub struct Watcher {
     opening: JoinSet<Result<(Open, i64)>>,
     /// Events of a fragmented response whose last fragment has not arrived yet.
     fragments: Vec<Event>,
+    /// The header of the last response after the creation.
+    header: Option<ResponseHeader>,
     /// Whether the caller has requested progress. Only then does the watcher return the answers to progress requests.
     returns_progress: AtomicBool,
     /// Attempts to open a stream since the last response, or since a stream that lasted longer than `backoff_max`.
@@ -153,6 +156,19 @@ impl Watch {
         Self { pool }
     }
 
+    /// Makes watches leave a member that has no leader, whatever the configuration says. Such a member may be cut off,
+    /// and would send no more events.
+    ///
+    /// ```no_run
+    /// # async fn example(client: daymark_client::Client) -> daymark_client::Result<()> {
+    /// let watcher = client.watch().requiring_leader().start("jobs/1", Default::default()).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn requiring_leader(self) -> Self {
+        Self { pool: self.pool.requiring_leader() }
+    }
+
     /// Starts a watch. The server has created it when this returns.
     ///
     /// # Errors
@@ -178,6 +194,7 @@ impl Watcher {
             open: None,
             opening: JoinSet::new(),
             fragments: Vec::new(),
+            header: None,
             returns_progress: AtomicBool::new(false),
             attempts: 0,
             epoch: 0,
@@ -273,6 +290,17 @@ impl Watcher {
         self.next_revision
     }
 
+    /// The header of the response that brought the last update, or the end. Its revision may be ahead of the events.
+    ///
+    /// ```no_run
+    /// # fn example(watcher: daymark_client::watch::Watcher) {
+    /// let sender = watcher.header().map(|header| header.member_id);
+    /// # }
+    /// ```
+    pub fn header(&self) -> Option<ResponseHeader> {
+        self.header
+    }
+
     /// A number that rises whenever a stream opens or breaks. The next stream may come from a cluster whose history was
     /// replaced meanwhile. See [`Fingerprint`](crate::history::Fingerprint) for an example.
     pub fn epoch(&self) -> u64 {
@@ -358,6 +386,7 @@ impl Watcher {
 
     fn handle_answer(&mut self, answer: WatchResponse) -> Result<Received> {
         self.attempts = 0;
+        self.header = answer.header;
         if answer.canceled {
             return match refusal(&answer) {
                 Some(error) => Err(error),
