@@ -355,7 +355,7 @@ fn a_member_that_would_found_another_cluster_beside_a_running_one_is_refused() {
     let joiner = cluster.prepare_joiner(&[0, 1]);
     cluster.found_anew(joiner, &cluster.initial_cluster(&[0, 1, 2]), "new");
     let refused = quickly(|| cluster.refuse(joiner));
-    assert_refused("not added", &refused, &["the cluster runs already", "etcdctl member add m2 --peer-urls="]);
+    assert_refused("not added", &refused, &["the cluster runs already", "daymark member add m2 --peer-urls="]);
     assert!(!cluster.data_dir(joiner).exists(), "correcting the flags is enough");
 }
 

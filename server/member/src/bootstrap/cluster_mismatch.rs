@@ -7,6 +7,7 @@
 //! the remedy. In the parameters, `ours` is the cluster of the local member and `theirs` is that of the peer.
 
 use daymark_api::etcdserverpb as pb;
+use daymark_core::text::shell_word;
 
 use super::start_error::StartError;
 
@@ -52,13 +53,13 @@ pub fn explain(ours: &ClusterInfo, theirs: &ClusterInfo, them: &str, me: &LocalM
         (false, true) => format!("stop this member, remove its data directory {}, and {}", me.data_dir, join(theirs, me)),
         (true, false) => format!(
             "stop {them}, remove its data directory, and start it with --initial-cluster-state=existing --initial-cluster={}",
-            flag(&ours.members, &me.name)
+            shell_word(flag(&ours.members, &me.name))
         ),
         (false, false) => "stop the member whose flags are wrong, remove its data directory, and start it with the same \
                            --initial-cluster and --initial-cluster-token as the others; where members are restored from a \
                            snapshot, restore all of them from the same file"
             .into(),
-        (true, true) => "both clusters serve: correct the peer URL with `etcdctl member update`; if one was restored from a \
+        (true, true) => "both clusters serve: correct the peer URL with `daymark member update`; if one was restored from a \
                          snapshot, restore all of its members from the same file"
             .into(),
     };
@@ -105,17 +106,18 @@ fn join(theirs: &ClusterInfo, me: &LocalMember) -> String {
     let is_me = |member: &pb::Member| sorted(&member.peer_ur_ls) == sorted(peer_urls);
     match theirs.members.iter().find(|member| is_me(member)) {
         Some(me) if me.client_ur_ls.is_empty() => {
-            let members = flag(&theirs.members, name);
+            let members = shell_word(flag(&theirs.members, name));
             format!("start it with --initial-cluster-state=existing --initial-cluster={members}")
         }
         Some(me) => format!(
-            "give it back the data directory with which it has served there, or remove it from the cluster (`etcdctl member remove \
+            "give it back the data directory with which it has served there, or remove it from the cluster (`daymark member remove \
              {:x}`), add it again and start it with the flags that the answer shows",
             me.id
         ),
         None => format!(
-            "add it with `etcdctl member add {name} --peer-urls={}` and start it with the flags that the answer shows",
-            peer_urls.join(",")
+            "add it with `daymark member add {} --peer-urls={}` and start it with the flags that the answer shows",
+            shell_word(name),
+            shell_word(peer_urls.join(","))
         ),
     }
 }
@@ -238,7 +240,7 @@ mod tests {
             error.remedy.starts_with("start it with --initial-cluster-state=existing") && error.remedy.contains(all)
         );
         let error = refuse(&ours, &cluster(2 << 40, &FOUNDERS[..2], true), "http://h:1", &c());
-        assert!(error.remedy.starts_with("add it with `etcdctl member add c --peer-urls=http://h:3`"), "{error}");
+        assert!(error.remedy.starts_with("add it with `daymark member add c --peer-urls=http://h:3`"), "{error}");
         let a = LocalMember { name: "a".into(), peer_urls: vec!["http://h:1".into()], ..c() };
         let error = refuse(&ours, &added, "http://h:2", &a);
         assert!(error.remedy.starts_with("give it back the data directory"), "{error}");

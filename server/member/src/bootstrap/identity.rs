@@ -81,7 +81,7 @@ pub fn discover(
     if !config.cluster_is_new && matches!(discovery, Discovery::Service(_)) {
         return Err(StartError::new(
             "discovery URL should not be set when joining existing initial cluster",
-            "name the members in --initial-cluster instead of --discovery-endpoints, as `etcdctl member add` shows it",
+            "name the members in --initial-cluster instead of --discovery-endpoints, as `daymark member add` shows it",
         ));
     }
     with_founders(config, discovery, find_founders).map(Some)
@@ -135,7 +135,7 @@ pub fn join_again(
 pub fn removed(member_id: u64) -> StartError {
     let error = StartError::new(
         format!("the member has been permanently removed from the cluster: its id {member_id:x} never comes back"),
-        "to take part again, delete its data directory, add it with `etcdctl member add` and start it with \
+        "to take part again, delete its data directory, add it with `daymark member add` and start it with \
          --initial-cluster-state=existing",
     );
     StartError { is_removal: true, ..error }
@@ -384,7 +384,7 @@ fn join(
                 cluster.cluster_id,
                 running.join(" ")
             ),
-            "add this member with `etcdctl member add` first, then start it with the --initial-cluster that the answer shows",
+            "add this member with `daymark member add` first, then start it with the --initial-cluster that the answer shows",
         )
     };
     if cluster.members.len() != founders.len() {

@@ -93,8 +93,8 @@ pub fn remedy_of_stop(facts: &str) -> String {
 
 /// The remedy for a member whose data is lost or damaged: replace the member. The new member gets the data from the
 /// rest of the cluster.
-pub(crate) const REPLACE: &str = "replace this member: find its id with `etcdctl member list`, remove it with `etcdctl member \
-                                  remove`, delete its data directory, add it with `etcdctl member add` and start it with the \
+pub(crate) const REPLACE: &str = "replace this member: find its id with `daymark member list`, remove it with `daymark member \
+                                  remove`, delete its data directory, add it with `daymark member add` and start it with the \
                                   flags that the answer shows; a member that was alone is restored from a snapshot";
 
 impl From<daymark_raft::StartError> for StartError {

@@ -153,7 +153,8 @@ impl RegistryClient {
 
 /// The size of the new cluster, from the response for `key`.
 fn size(pairs: &[KeyValue], key: &str) -> Result<usize, StartError> {
-    let remedy = format!("write there how many members the new cluster is to have, as with `etcdctl put {key} 3`");
+    let word = daymark_core::text::shell_word(key);
+    let remedy = format!("write there how many members the new cluster is to have, as with `daymark put {word} 3`");
     let Some(pair) = pairs.first() else {
         return Err(StartError::new(format!("discovery: size key not found: {key}"), remedy));
     };
@@ -210,7 +211,7 @@ impl Registry {
             let founders: Vec<_> = founders.iter().map(|member| member.urls.as_str()).collect();
             return Err(StartError::new(
                 format!("discovery: cluster is full: it has its {} members, {}", self.size, founders.join(",")),
-                "for another cluster use a new --discovery-token; to join this one, add the member with `etcdctl member add` \
+                "for another cluster use a new --discovery-token; to join this one, add the member with `daymark member add` \
                  and start it with the flags that the answer shows",
             ));
         }

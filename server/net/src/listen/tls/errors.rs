@@ -88,7 +88,7 @@ fn refused_here(why: &CertificateError) -> String {
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             "it does not name the host of the peer URL that was dialed: issue it for that host, or correct the URL by \
-             `etcdctl member update`"
+             `daymark member update`"
         }
         CertificateError::Revoked => "it is in --peer-crl-file: issue another one",
         _ => "issue it for servers and clients alike, by an authority in --peer-trusted-ca-file",
