@@ -1,8 +1,11 @@
 //! The commands for operators, as processes against real members. `cargo test -- --nocapture` shows what they print.
 
 mod check;
+mod data;
+mod demo;
 mod fleet;
 mod maintenance;
 mod manual;
 mod restart;
 mod status;
+mod text;

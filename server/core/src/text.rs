@@ -4,6 +4,7 @@
 //! | for | use |
 //! |---|---|
 //! | a name or a key inside a line | [`name`] |
+//! | a cell of a table, which may hold escaped names | [`line()`] |
 //! | a value, a message or a whole page of output | [`lines`] |
 //! | a JSON document | [`json`] |
 //! | an argument of a command that somebody may paste | [`shell_word`] |
@@ -37,6 +38,11 @@ pub fn name(bytes: impl AsRef<[u8]>) -> String {
 /// Like [`name`], but keeps line feeds, tabs, spaces and backslashes. It changes nothing that is already escaped.
 pub fn lines(bytes: impl AsRef<[u8]>) -> String {
     escape(bytes.as_ref(), |character| !matches!(character, '\n' | '\t') && is_hidden(character), r"\")
+}
+
+/// Like [`lines`], but also escapes line feeds and tabs.
+pub fn line(bytes: impl AsRef<[u8]>) -> String {
+    escape(bytes.as_ref(), is_hidden, r"\")
 }
 
 fn escape(bytes: &[u8], is_escaped: impl Fn(char) -> bool, backslash: &str) -> String {

@@ -98,6 +98,11 @@ impl ClientFlags {
         self.command_timeout
     }
 
+    /// Whether `--hex` is given. Only the commands for keys and leases obey it.
+    pub fn is_hex(&self) -> bool {
+        self.hex == Some(true)
+    }
+
     /// Awaits `work`, and fails if `--command-timeout` passes first. Without that flag there is no limit. The timeout
     /// takes effect only while `work` awaits something, so blocking work needs a thread of its own.
     pub async fn within_timeout<T>(&self, work: impl Future<Output = T>) -> anyhow::Result<T> {
@@ -311,15 +316,16 @@ pub fn with_environment(
         let Some(known) = command.get_arguments().find(|known| known.get_long() == Some(flag.as_str())) else {
             // `ETCDCTL_API` selected the version of etcdctl.
             if variable != "ETCDCTL_API" {
-                eprintln!("{} is ignored: there is no --{flag}", variable.display());
+                errln!("{} is ignored: there is no --{flag}", variable.display());
             }
             continue;
         };
         if value.is_empty() {
             continue;
         }
-        if arguments.iter().any(|argument| gives(argument, &flag, known.get_short())) {
-            eprintln!("{} is ignored: --{flag} is given", variable.display());
+        let mut flags = arguments.iter().take_while(|argument| *argument != "--");
+        if flags.any(|argument| gives(argument, &flag, known.get_short())) {
+            errln!("{} is ignored: --{flag} is given", variable.display());
             continue;
         }
         let mut argument = OsString::from(format!("--{flag}="));

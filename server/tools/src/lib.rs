@@ -2,6 +2,10 @@
 //! [`backup`], etcd's snapshot files ([`etcd_snapshot`]) and the live migration ([`migrate`]).
 
 #![deny(clippy::unwrap_used)]
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+#[macro_use]
+mod terminal;
 
 #[allow(clippy::disallowed_methods, reason = "backups have times, and are files")]
 pub mod backup;

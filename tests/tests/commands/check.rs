@@ -89,3 +89,27 @@ fn check_finds_what_keeps_a_member_from_serving() {
     fleet.stop(0, Signal::TERM);
     check(&fleet, &[], &[]).expect(0, &["the --initial flags do not count", "ignored --initial-cluster: it counts"]);
 }
+
+#[test]
+fn check_reads_a_file_of_variables_as_systemd_does() {
+    let fleet = Fleet::plan(&Program::daymark(), 1, "http");
+    let file = fleet.home().join("daymark.env");
+    let with = |text: &str| {
+        fs::write(&file, text).expect("a file");
+        check(&fleet, &["--env-file", file.to_str().expect("UTF-8")], &[("ETCD_MAX_TXN_OPS", "5")])
+    };
+    with("ETCD_MAX_TXN_OPS = '7'\r\n").expect(0, &["max-txn-ops variable 7"]);
+    with("\nexport ETCD_MAX_TXN_OPS=7\n").expect(0, &["max-txn-ops variable 5", "line 2: systemd ignores it"]);
+    with("ETCD_AUTO_COMPACTION_RETENTION=1h  # one hour\n").expect(1, &["FAILED", "a part of the value"]);
+    check(&fleet, &["--env-file=/nowhere"], &[]).expect(1, &["cannot read /nowhere"]);
+}
+
+#[test]
+fn check_fails_if_most_founders_are_of_another_cluster() {
+    let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");
+    (1..3).for_each(|place| fleet.spawn(place));
+    fleet.block_until_healthy(1);
+    fleet.block_until_healthy(2);
+    check(&fleet, &[], &[]).expect(0, &["would found cluster"]);
+    check(&fleet, &["--initial-cluster-token=other"], &[]).expect(1, &["no quorum, because another cluster has b, c"]);
+}

@@ -197,3 +197,13 @@ impl DerefMut for Fleet {
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
+
+/// Waits for a condition. `what` is formatted only when the deadline has passed.
+#[track_caller]
+pub fn eventually(what: impl std::fmt::Display, mut holds: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !holds() {
+        assert!(begun.elapsed() < DEADLINE, "waited in vain for {what}");
+        sleep(Duration::from_millis(20));
+    }
+}

@@ -46,7 +46,7 @@ impl Time {
             (Ok(zone), _) => zone,
             (Err(_), Some(name)) => return Err(format!("this machine does not know the zone TZ={name:?}: {REMEDY}")),
             (Err(_), None) => {
-                eprintln!("warning: this machine has no time zone, so {text} is read as UTC");
+                errln!("warning: this machine has no time zone, so {text} is read as UTC");
                 TimeZone::UTC
             }
         };

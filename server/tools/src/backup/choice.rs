@@ -72,9 +72,9 @@ impl Choice {
                 let newest = catalog.newest(self.series)?.with_context(|| format!("{place} has no backups"))?;
                 let later = catalog.series_in_order().pop().filter(|last| *last != newest.series);
                 if let (Some(later), None) = (later, self.series) {
-                    eprintln!("warning: the later series {later:08x} has no full backup, so it cannot be restored");
+                    errln!("warning: the later series {later:08x} has no full backup, so it cannot be restored");
                 }
-                eprintln!("the newest backup is of {}, revision {}", newest.to_time, newest.to_revision);
+                errln!("the newest backup is of {}, revision {}", newest.to_time, newest.to_revision);
                 (newest.series, newest.to_revision)
             }
         };
@@ -116,7 +116,7 @@ fn at_time(place: &Place, catalog: &Catalog, spans: &[Span], time: Time) -> anyh
         bail!("no backup was running at {time}; give {}", refusals.join(", or "));
     };
     only_series(&known.iter().map(|(span, ..)| *span).collect::<Vec<_>>(), &time.to_string())?;
-    eprintln!("the last state that is known at {time} is of {at}, revision {revision}");
+    errln!("the last state that is known at {time} is of {at}, revision {revision}");
     Ok((span.series, revision.max(span.from_revision)))
 }
 

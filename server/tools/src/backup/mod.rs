@@ -142,8 +142,8 @@ fn run(args: &RunArgs, runtime: &Background) -> anyhow::Result<()> {
             let _ = stop.send(());
             match tokio::time::timeout(STOP_TIMEOUT, recording).await {
                 Ok(Ok(Ok(()))) => {}
-                Ok(Ok(Err(error))) => eprintln!("{error:#}"),
-                Ok(Err(_)) | Err(_) => eprintln!("{INCOMPLETE}"),
+                Ok(Ok(Err(error))) => errln!("{error:#}"),
+                Ok(Err(_)) | Err(_) => errln!("{INCOMPLETE}"),
             }
         }
         ended
@@ -179,20 +179,15 @@ fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
             let series = format!("{:08x}", span.series);
             json!({ "series": series, "from": from, "to": to, "full_backups": span.full_backups, "bytes": span.bytes })
         });
-        println!("{}", json!({ "spans": spans.collect::<Vec<_>>() }));
+        outln!("{}", json!({ "spans": spans.collect::<Vec<_>>() }));
         return Ok(());
     }
     ensure!(!spans.is_empty(), "{} has no backups", args.from);
-    println!("{:<22}{:<22}{:<28}{:<14}{:<10}SERIES", "FROM", "TO", "REVISIONS", "FULL BACKUPS", "SIZE");
+    outln!("{:<22}{:<22}{:<28}{:<14}{:<10}SERIES", "FROM", "TO", "REVISIONS", "FULL BACKUPS", "SIZE");
     for span in spans {
         let (from, to) = (span.from_time.to_string(), span.to_time.to_string());
         let revisions = format!("{} to {}", span.from_revision, span.to_revision);
-        println!(
-            "{from:<22}{to:<22}{revisions:<28}{:<14}{:<9} {:08x}",
-            span.full_backups,
-            size(span.bytes),
-            span.series
-        );
+        outln!("{from:<22}{to:<22}{revisions:<28}{:<14}{:<9} {:08x}", span.full_backups, size(span.bytes), span.series);
     }
     Ok(())
 }

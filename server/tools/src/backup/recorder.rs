@@ -173,7 +173,7 @@ impl Recorder {
             let fetched = self.fetch_once(&mut series);
             // Write even after a failure: if the cluster is lost, these are its last changes.
             fetched.and(self.write(&mut series))?;
-            println!("backed up to revision {} in {}", series.written_revision, self.place);
+            outln!("backed up to revision {} in {}", series.written_revision, self.place);
             delete_expired(&self.place, self.schedule.keep)
         };
         run().map_err(|error| self.explain(error))
@@ -201,7 +201,7 @@ impl Recorder {
     pub fn run(mut self, stop: mpsc::Sender<()>, stopped: mpsc::Receiver<()>) -> anyhow::Result<()> {
         self.stop = stopped;
         self.watch_signals(stop)?;
-        eprintln!("backing up to {}; stop it with Ctrl-C", self.place);
+        errln!("backing up to {}; stop it with Ctrl-C", self.place);
         self.begin_expiry();
         let mut series = None;
         let outcome = loop {
@@ -210,7 +210,7 @@ impl Recorder {
             if self.is_stopped_within(Duration::ZERO) {
                 break Err(error.context(INCOMPLETE));
             }
-            eprintln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
+            errln!("{} the backup is interrupted, and tries again: {error:#}", Time::now());
             if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
                 let written = series.as_mut().map_or(Ok(()), |series| self.write(series));
                 break written.and(Err(error)).context(INCOMPLETE);
@@ -260,7 +260,7 @@ impl Recorder {
                         false => self.begin_full_if_due(series),
                     };
                     if let Err(error) = upkeep {
-                        eprintln!("{} {:#}", Time::now(), self.explain(error));
+                        errln!("{} {:#}", Time::now(), self.explain(error));
                     }
                     self.write_or_keep(series)?;
                     if has_full_ended || series.failed_at.is_some() {
@@ -313,13 +313,13 @@ impl Recorder {
     fn check_place(&self, series: &mut Series) {
         let catalog = match Catalog::read(&self.place) {
             Ok(catalog) => catalog,
-            Err(error) => return eprintln!("{} {error:#}", Time::now()),
+            Err(error) => return errln!("{} {error:#}", Time::now()),
         };
         if catalog.number_of(series.id).is_none() {
             series.unwritten_number = Some(catalog.next_number());
         }
         if series.full.is_some() && full_leading_to(&catalog, series.id, series.written_revision).is_none() {
-            eprintln!("{} files of the backup have gone from {}, so a full one follows", Time::now(), self.place);
+            errln!("{} files of the backup have gone from {}, so a full one follows", Time::now(), self.place);
             series.full = None;
             self.last_success.store(restorable_secs(&catalog), Ordering::Relaxed);
         }
@@ -329,7 +329,7 @@ impl Recorder {
     fn open_series(&mut self) -> anyhow::Result<Series> {
         let catalog = Catalog::read(&self.place)?;
         if let Some(entry) = catalog.entries().last().filter(|entry| catalog.is_future(entry.time)) {
-            eprintln!("warning: {} is dated in the future: check the clock of this machine", entry.name());
+            errln!("warning: {} is dated in the future: check the clock of this machine", entry.name());
         }
         let mut continued = None;
         if let Some(&id) = catalog.series_in_order().last() {
@@ -342,7 +342,7 @@ impl Recorder {
                 Err(error) => Some(format!("{error:#}")),
             };
             match obstacle {
-                Some(why) => eprintln!("the last backup cannot be continued, so a full one follows: {why}"),
+                Some(why) => errln!("the last backup cannot be continued, so a full one follows: {why}"),
                 None => continued = Some((id, last?)),
             }
         }
@@ -350,7 +350,7 @@ impl Recorder {
             Some(continued) => continued,
             None => {
                 let (id, fingerprint) = (rand::random(), self.runtime.wait(self.history.fingerprint(0))?);
-                eprintln!("the series {id:08x} begins at revision {}", fingerprint.revision);
+                errln!("the series {id:08x} begins at revision {}", fingerprint.revision);
                 (id, (fingerprint, Position::default()))
             }
         };
@@ -439,7 +439,7 @@ impl Recorder {
         if (ends_file || summarized.summary.is_some_and(|it| matches!(it.hash, Some(Hash::Keyspace(_)))))
             && let Err(error) = self.runtime.wait(self.history.summarize(&mut summarized))
         {
-            eprintln!("{} the hash of revision {} is not recorded: {error}", Time::now(), summarized.revision);
+            errln!("{} the hash of revision {} is not recorded: {error}", Time::now(), summarized.revision);
         }
         // Mark and summary are of this history only if the stream has lasted, which even an idle watch must show.
         self.receive(series, Duration::ZERO)?;
@@ -493,7 +493,7 @@ impl Recorder {
             let failure = self.write(series).err();
             series.failed_at = failure.is_some().then(Instant::now);
             if let Some(error) = failure {
-                eprintln!("{} the changes wait in memory: {error:#}", Time::now());
+                errln!("{} the changes wait in memory: {error:#}", Time::now());
             }
         }
         Ok(())
@@ -582,7 +582,7 @@ impl Recorder {
             self.endpoints.rotate_left(1);
         }
         let entry = entry.context("the full backup has failed")?;
-        eprintln!("{} saved the full backup {} ({})", Time::now(), entry.name(), size(entry.bytes));
+        errln!("{} saved the full backup {} ({})", Time::now(), entry.name(), size(entry.bytes));
         if entry.series == series.id {
             let position = &mut series.pending.position;
             position.auth_version = auth_version;
@@ -632,7 +632,7 @@ fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
 /// Like [`delete_expired`], but only prints the error.
 fn try_to_delete_expired(place: &Place, keep: Duration) {
     if let Err(error) = delete_expired(place, keep) {
-        eprintln!("{} {error:#}", Time::now());
+        errln!("{} {error:#}", Time::now());
     }
 }
 

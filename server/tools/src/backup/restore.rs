@@ -69,7 +69,7 @@ pub struct RestoreArgs {
 pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     let directory = args.member.directory()?;
     if args.keep_revision {
-        eprintln!("warning: with --keep-revision, clients that have seen later revisions miss events and are not told");
+        errln!("warning: with --keep-revision, clients that have seen later revisions miss events and are not told");
     }
     let given = args.keep_revision.then_some(Numbering::Keep).or(args.bump_revision.map(Numbering::RaiseBy));
     let path = Path::new(&args.from);
@@ -125,7 +125,7 @@ pub fn fill(
     let mut failure = anyhow::anyhow!("the backups do not have revision {}", wanted.revision);
     for full in catalog.full_backups(wanted.series).iter().rev().filter(covers) {
         let name = full.name();
-        eprintln!("reading {name}");
+        errln!("reading {name}");
         // Each member has to choose the same file, so a failed download ends the restore.
         let usable = place.snapshot(&name, full.bytes, directory.path())?.and_then(|file| {
             let revision = file.revision()?;
@@ -147,7 +147,7 @@ pub fn fill(
         if checks == Checks::Everything && !failure.is::<TooNew>() {
             break;
         }
-        eprintln!("{failure:#}; looking for an older full backup");
+        errln!("{failure:#}; looking for an older full backup");
     }
     Err(failure)
 }

@@ -46,7 +46,7 @@ pub fn verify(args: &VerifyArgs, runtime: &Background) -> anyhow::Result<()> {
         let scratch = Scratch::create(&parent)?;
         let directory = NewMember::scratch(&scratch.0)?;
         let compared = fill(&directory, &place, &catalog, wanted, Numbering::RaiseBy(1), Checks::Everything)?;
-        println!("revision {} of series {:08x} restores; {}", wanted.revision, wanted.series, evidence(&compared));
+        outln!("revision {} of series {:08x} restores; {}", wanted.revision, wanted.series, evidence(&compared));
         anyhow::Ok(compared)
     };
     let compared = restore(wanted)?;
@@ -92,7 +92,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("warning: could not remove {}, which may hold restored keys: {error}", self.0.display());
+            errln!("warning: could not remove {}, which may hold restored keys: {error}", self.0.display());
         }
     }
 }

@@ -17,10 +17,12 @@ use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, Origin, State};
 use daymark_client::watch::Update;
 use daymark_client::{ClientError, KeyRange};
+use daymark_core::text;
 use daymark_core::values::duration_text;
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
+use super::data::printer::Printer;
 use super::output::{self, Form};
 use crate::client_flags::{ClientFlags, duration, new_client};
 
@@ -149,11 +151,8 @@ impl BookmarkArgs {
             Command::List => bookmarks.list().await?,
             Command::Delete { name } => return Ok(bookmarks.delete(name).await?),
         };
-        let text = match self.write_out {
-            Form::Simple => table(&shown),
-            Form::Json => format!("{}\n", json!({ "bookmarks": shown.iter().map(bookmark_json).collect::<Vec<_>>() })),
-        };
-        Ok(io::stdout().write_all(text.as_bytes())?)
+        let json = json!({ "bookmarks": shown.iter().map(bookmark_json).collect::<Vec<_>>() });
+        self.write_out.print(&table(&shown), &json)
     }
 
     async fn watch(
@@ -199,7 +198,7 @@ impl BookmarkArgs {
         let mut text = Vec::new();
         for event in events {
             match self.write_out {
-                Form::Simple => write_event(event, &mut text),
+                Form::Simple => text.extend(Printer::simple().event_text(event)),
                 Form::Json => writeln!(text, "{}", event_json(event))?,
             }
         }
@@ -250,15 +249,6 @@ impl CreateArgs {
     }
 }
 
-/// Writes an event as `etcdctl watch` does.
-fn write_event(event: &Event, text: &mut Vec<u8>) {
-    let pairs = event.prev_kv.iter().chain(&event.kv).flat_map(|pair| [&pair.key[..], &pair.value[..]]);
-    for line in [event.r#type().as_str_name().as_bytes()].into_iter().chain(pairs) {
-        text.extend_from_slice(line);
-        text.push(b'\n');
-    }
-}
-
 fn event_json(event: &Event) -> Value {
     let pair = |pair: &KeyValue| {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = pair;
@@ -288,11 +278,13 @@ fn table(bookmarks: &[Bookmark]) -> String {
     for bookmark in bookmarks {
         let (lag, max) = (bookmark.lag.unwrap_or_default(), bookmark.max_lag.unwrap_or_default());
         let of = |value: i64, max: i64, text: fn(u64) -> String| match max {
+            // A lost bookmark has no lag any more, but it has not caught up.
+            _ if bookmark.state() == State::Lost => "-".to_owned(),
             0 => text(value as u64),
             _ => format!("{} of {}", text(value as u64), text(max as u64)),
         };
         rows.push([
-            bookmark.name.clone(),
+            text::name(&bookmark.name),
             range_text(bookmark),
             bookmark.revision.to_string(),
             of(lag.revisions, max.revisions, |revisions| revisions.to_string()),
@@ -309,12 +301,12 @@ fn table(bookmarks: &[Bookmark]) -> String {
 
 /// Formats the key range of a bookmark: `key`, `prefix*`, `start..`, `start..end`, or `*` for all keys.
 fn range_text(Bookmark { key, range_end, .. }: &Bookmark) -> String {
-    let start = key.escape_ascii();
+    let start = text::name(key);
     match &range_end[..] {
-        [] => start.to_string(),
+        [] => start,
         [0] if key[..] == [0] => "*".to_owned(),
         [0] => format!("{start}.."),
         end if KeyRange::Prefix(key.clone()).into_wire().1 == end => format!("{start}*"),
-        end => format!("{start}..{}", end.escape_ascii()),
+        end => format!("{start}..{}", text::name(end)),
     }
 }

@@ -9,6 +9,7 @@ use anyhow::{anyhow, bail};
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
+use daymark_core::text;
 use daymark_state::published::members::name;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -44,10 +45,10 @@ impl HealthArgs {
                     None => Err(anyhow!("it has never started")),
                 };
                 let (error, took_ms) = (outcome.err().map(|error| format!("{error:#}")), begun.elapsed().as_millis());
-                let label = match (name, endpoint) {
+                let label = text::name(match (name, endpoint) {
                     (Some(name), Some(endpoint)) => format!("{name} ({endpoint})"),
                     _ => name.clone().or(endpoint.clone()).unwrap_or_default(),
-                };
+                });
                 let line = match &error {
                     None => format!("{label} is healthy: it answered in {took_ms} ms\n"),
                     Some(error) => format!("{label} is unhealthy: {error}\n"),

@@ -29,7 +29,7 @@ pub fn usage(tree: &Command) -> String {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         text.push_str(&format!("  daymark {:19}{about}\n", command.get_name()));
     }
-    text + "  etcdctl put | get | ...    Write and read keys, as with any client of etcd\n"
+    text + "  etcdctl ...                Any client of etcd works, too\n"
 }
 
 /// Returns the script that completes sub-commands and flags in `shell`.

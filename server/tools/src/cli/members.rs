@@ -9,6 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
+use daymark_core::text;
 use daymark_core::values::parse_urls;
 use daymark_state::published::members::name;
 use serde_json::{Value, json};
@@ -164,11 +165,21 @@ fn print_added(new_name: &str, answer: pb::MemberAddResponse, form: Form) -> any
         ("ETCD_INITIAL_ADVERTISE_PEER_URLS", added.peer_ur_ls.join(",")),
         ("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()),
     ];
-    let mut text =
-        format!("# Added {new_name} ({:x}). Start it with an empty data directory and these settings:\n", added.id);
-    text.extend(settings.iter().map(|(variable, value)| format!("{variable}=\"{value}\"\n")));
+    let mut text = format!(
+        "# Added {} ({:x}). Start it with an empty data directory and these settings:\n",
+        text::name(new_name),
+        added.id
+    );
+    text.extend(settings.iter().map(|(variable, value)| format!("{variable}={}\n", double_quoted(value))));
     let environment: Value = settings.into_iter().collect();
     form.print(&text, &json!({ "member": member_json(&added), "environment": environment }))
+}
+
+/// Quotes a value in the one way that a shell and systemd read alike.
+fn double_quoted(value: &str) -> String {
+    let escaped =
+        ['\\', '"', '$', '`'].iter().fold(value.to_owned(), |value, sign| value.replace(*sign, &format!("\\{sign}")));
+    format!("\"{}\"", text::line(escaped))
 }
 
 fn table(members: &[pb::Member]) -> String {

@@ -15,6 +15,7 @@ use daymark_client::{Client, ClientError, Error, KeyRange};
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags};
 use crate::source;
+use crate::terminal::EscapedStderr;
 
 #[derive(Args)]
 pub struct MirrorArgs {
@@ -40,7 +41,7 @@ impl MirrorArgs {
         let target = self.target.settings(&config)?;
         let (prefix, namespace) = (self.prefix.as_bytes(), self.to_namespace.as_bytes());
         // The client library logs outages and retries, so show its log lines.
-        tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false).init();
+        tracing_subscriber::fmt().with_writer(|| EscapedStderr).with_target(false).init();
         let mirror = async {
             let target_token = token.filter(|_| target.credentials.is_none());
             let (source, target) = (source::connect(config, token)?, source::connect(target, target_token)?);
@@ -56,7 +57,7 @@ impl MirrorArgs {
                 "the target has {} keys with this prefix, which a mirror would delete: give --overwrite or --to-namespace",
                 copy.count
             );
-            eprintln!("mirroring {} keys and their changes; stop it with Ctrl-C", original.count);
+            errln!("mirroring {} keys and their changes; stop it with Ctrl-C", original.count);
             let Err(error) = match self.overwrite {
                 true => source.mirror_overwriting(prefix, &target).await,
                 false => source.mirror(prefix, &target).await,

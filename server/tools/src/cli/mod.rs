@@ -9,6 +9,8 @@
 mod bookmark;
 mod check;
 mod connection;
+mod data;
+mod demo;
 mod health;
 mod http;
 mod maintenance;
@@ -41,6 +43,10 @@ const LONG_RUNNING: [&[&str]; 3] = [&["backup", "run"], &["migrate"], &["mirror"
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
 pub enum Command {
+    /// Try it out: three members with the console on this machine, until Ctrl-C.
+    Demo(demo::DemoArgs),
+    #[command(flatten)]
+    Data(data::Command),
     /// Show the members, and what is wrong with cause and remedy.
     Status(status::StatusArgs),
     /// Exit with 0 if a member serves, and with 1 if not. Needs no password.
@@ -84,6 +90,8 @@ impl Command {
     pub fn run(self) -> ExitCode {
         let done = |()| ExitCode::SUCCESS;
         let outcome = match self {
+            Self::Demo(arguments) => arguments.run().map(done),
+            Self::Data(command) => command.run().map(done),
             Self::Status(arguments) => arguments.run(),
             Self::Health(arguments) => arguments.run(),
             Self::Member(arguments) => arguments.run(),
@@ -98,7 +106,7 @@ impl Command {
             Self::Migrate(arguments) => arguments.run().map(done),
             Self::Mirror(arguments) => arguments.run().map(done),
             Self::Bench(arguments) => daymark_benches::cli::run(&arguments).map(done).or_else(|error| {
-                eprintln!("daymark bench: {error:#}");
+                errln!("daymark bench: {error:#}");
                 Ok(ExitCode::FAILURE)
             }),
             Self::Completion { shell } => output::print(&manual::completion(tree(), shell)).map(done),
@@ -106,7 +114,7 @@ impl Command {
             Self::Version => output::print(&version::text()).map(done),
         };
         outcome.unwrap_or_else(|error| {
-            eprintln!("Error: {error:#}");
+            errln!("Error: {error:#}");
             ExitCode::FAILURE
         })
     }
@@ -142,7 +150,7 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
             if error.kind() == ErrorKind::InvalidUtf8 {
                 // clap does not name the position. The argument itself may be a password.
                 for (position, _) in (1..).zip(given).filter(|(_, given)| given.to_str().is_none()) {
-                    eprintln!("argument {position} is not UTF-8");
+                    errln!("argument {position} is not UTF-8");
                 }
             }
             // A closed pipe, as after `| head`, is no failure.
@@ -188,11 +196,16 @@ fn command_first(tree: &clap::Command, given: &[OsString]) -> Option<Vec<OsStrin
         let takes_next = match known.get_arguments().find(|known| known.get_long() == name.strip_prefix('-')) {
             Some(known) => !known.is_require_equals_set(),
             None if name == "w" || name == "-write-out" => true,
+            None if ["wsimple", "wjson", "wfields", "wprotobuf", "wtable"].contains(&name) => false,
             None => return None,
         };
         at += if takes_next && name == flag { 2 } else { 1 };
     }
-    (given[at] == "help" || tree.find_subcommand(&given[at]).is_some()).then(|| [&given[at..], &given[..at]].concat())
+    // The flags go right behind the names, so that later flags override them, and a `--` does not make them values.
+    let mut command = tree;
+    let is_name = |word: &&OsString| command.find_subcommand(word).map(|inner| command = inner).is_some();
+    let end = at + given[at..].iter().take_while(is_name).count().max(usize::from(given[at] == "help"));
+    (end > at).then(|| [&given[at..end], &given[..at], &given[end..]].concat())
 }
 
 /// Turns `ETCDCTL_*` variables into flags of the outermost sub-command in `arguments` that connects to a cluster.
@@ -210,7 +223,10 @@ fn with_environment(
                 !is_long_running || client_flags::flag_of(variable).as_deref() != Some("command-timeout")
             });
             let rest = arguments.split_off(depth);
-            arguments.extend(client_flags::with_environment(inner, rest, variables));
+            arguments.extend(match depth == 0 && data::Command::has_subcommand(inner.get_name()) {
+                true => data::arguments::as_etcdctl_reads(inner, rest, variables),
+                false => client_flags::with_environment(inner, rest, variables),
+            });
             break;
         }
         command = inner;
@@ -229,17 +245,21 @@ fn member(given: &[OsString]) -> Invocation {
         Ok(Parsed::Help) => help(),
         Ok(Parsed::Version) => Invocation::Command(Box::new(Command::Version)),
         Err(ParseError::Flag(message)) => {
-            eprintln!("{message}; see daymark --help for the flags\n{}", manual::usage(&tree()));
+            errln!("{message}; see daymark --help for the flags\n{}", manual::usage(&tree()));
             Invocation::Exit(ExitCode::from(2))
         }
         Err(ParseError::Positional(argument)) => {
             let is_first = given.first().is_some_and(|first| *first == *argument);
             let form = match (argument.chars().next().and_then(lookalike), similar_command(&argument)) {
                 (Some(name), _) => format!("it begins with {name}: type --"),
+                _ if is_first && argument == "endpoint" => "see `daymark status` and `daymark health`".into(),
+                _ if is_first && ["lock", "elect", "move-leader"].contains(&argument.as_str()) => {
+                    format!("`etcdctl {argument}` works with Daymark")
+                }
                 (None, Some(command)) if is_first => format!("did you mean `daymark {command}`?"),
                 _ => "flags begin with dashes and take values as --name=value".into(),
             };
-            eprintln!("'{argument}' is not a valid flag; {form}\n{}", manual::usage(&tree()));
+            errln!("'{argument}' is not a valid flag; {form}\n{}", manual::usage(&tree()));
             // etcd returns the same exit code.
             Invocation::Exit(ExitCode::FAILURE)
         }
@@ -278,6 +298,7 @@ mod tests {
         let first = |line| command_first(&tree(), &words(line));
         assert_eq!(first("--endpoints h:1 -w json health"), Some(words("health --endpoints h:1 -w json")));
         assert_eq!(first("--user=a --debug bookmark list"), Some(words("bookmark list --user=a --debug")));
+        assert_eq!(first("-wjson put -wfields -- -a -b"), Some(words("put -wjson -wfields -- -a -b")));
         for of_a_member in ["", "--name health", "--discovery-srv health", "--max-request-bytes 5 --name man"] {
             assert_eq!(first(of_a_member), None, "{of_a_member}");
         }

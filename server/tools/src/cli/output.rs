@@ -1,10 +1,12 @@
 //! Output helpers for the sub-commands. A command prints its result either as text for people or as JSON for programs,
-//! depending on `--write-out`. This file also lays out tables and wraps paragraphs.
+//! depending on `--write-out`. This file also lays out tables and wraps paragraphs. Everything passes through
+//! `daymark_core::text`, so that a name from the cluster cannot act on the terminal.
 
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use daymark_core::text;
 
 /// The value of `--write-out`.
 #[derive(ValueEnum, Copy, Clone, Debug, PartialEq)]
@@ -19,14 +21,14 @@ impl Form {
     pub fn print(self, text: &str, json: &serde_json::Value) -> anyhow::Result<()> {
         match self {
             Self::Simple => print(text),
-            Self::Json => print(&format!("{json}\n")),
+            Self::Json => print(&text::json(&format!("{json}\n"))),
         }
     }
 }
 
-/// Writes to stdout. A closed pipe, as after `| head`, is not an error.
+/// Writes to stdout. A closed pipe, as after `| head`, is not an error. Hidden characters are escaped.
 pub fn print(text: &str) -> anyhow::Result<()> {
-    match std::io::stdout().write_all(text.as_bytes()) {
+    match std::io::stdout().write_all(text::lines(text).as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
     }
@@ -34,6 +36,7 @@ pub fn print(text: &str) -> anyhow::Result<()> {
 
 /// Formats `rows` as lines with aligned columns. The caller passes the headings as the first row.
 pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(text::line)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..COLUMNS).map(width).collect();
     let line = |row: &[String; COLUMNS]| {
@@ -44,10 +47,16 @@ pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
 }
 
 /// Wraps `text` into lines. The first line begins with `label`, and the others are indented by the width of `label`.
+/// A command between backticks stays on one line, so that it can be pasted.
 pub fn paragraph(label: &str, text: &str) -> String {
     const COLUMNS: usize = 110;
     let (mut lines, mut column) = (label.to_owned(), label.len());
-    for word in text.split_whitespace() {
+    let mut is_in_command = false;
+    let is_break = |letter: char| {
+        is_in_command ^= letter == '`';
+        letter.is_ascii_whitespace() && !is_in_command
+    };
+    for word in text.split(is_break).filter(|word| !word.is_empty()).map(text::line) {
         if column > label.len() && column + 1 + word.len() > COLUMNS {
             lines.push_str(&format!("\n{:1$}", "", label.len()));
             column = label.len();

@@ -247,7 +247,7 @@ impl Rollout<'_> {
         match self.arguments.connection.write_out {
             // A closed stdout does not stop the restart.
             Form::Simple => drop(output::print(&format!("{line}\n"))),
-            Form::Json => eprintln!("{line}"),
+            Form::Json => errln!("{line}"),
         }
     }
 }

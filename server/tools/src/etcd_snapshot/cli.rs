@@ -88,7 +88,7 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 Form::Json => status.json(),
                 Form::Fields => status.fields(),
             };
-            println!("{text}");
+            outln!("{text}");
             Ok(())
         }
     }

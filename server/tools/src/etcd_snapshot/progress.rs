@@ -33,7 +33,7 @@ impl Progress {
                     let (done, all) = (bar.position(), bar.length().unwrap_or(0));
                     let of = if all > done { format!(" of {}", size(all)) } else { String::new() };
                     let amount = if done > 0 { format!("{}{of}", size(done)) } else { "still running".to_owned() };
-                    eprintln!("{what}: {amount} after {} s", begun.elapsed().as_secs());
+                    errln!("{what}: {amount} after {} s", begun.elapsed().as_secs());
                 }
             });
         }

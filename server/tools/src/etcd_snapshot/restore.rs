@@ -97,7 +97,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let directory = args.member.directory()?;
     let file = directory.open(&args.file, args.skips_checksum())?;
     if !bumps {
-        eprintln!("{GOES_BACK}");
+        errln!("{GOES_BACK}");
     }
     directory.fill(&file, None, numbering)
 }
@@ -133,7 +133,7 @@ impl NewDirectory {
         let checksum = if skips_checksum { Checksum::Ignored } else { Checksum::Required };
         let (file, integrity) = input::open(path, self.path(), checksum)?;
         if integrity == Integrity::Unknown {
-            eprintln!("the file's checksum is not looked at; its pages and records are");
+            errln!("the file's checksum is not looked at; its pages and records are");
         }
         Ok(file)
     }
@@ -179,10 +179,10 @@ impl NewDirectory {
             return Ok(());
         }
         let (cluster, me) = (identity.cluster_id, identity.member_id);
-        eprintln!("restored revision {revision} into {}", config.data_dir.display());
-        eprintln!(
+        errln!("restored revision {revision} into {}", config.data_dir.display());
+        errln!(
             "start the member with --name {} and this data directory; it is {me:x} of cluster {cluster:x}",
-            config.name
+            daymark_core::text::shell_word(&config.name)
         );
         Ok(())
     }
@@ -256,7 +256,7 @@ fn warn_of_low_disk_space(disk: &dyn Disk, dir: &Path, file_bytes: u64) {
         && free < wanted
     {
         let (free, wanted) = (size(free), size(wanted));
-        eprintln!("warning: {free} are free in {}; the restore may take up to {wanted}", dir.display());
+        errln!("warning: {free} are free in {}; the restore may take up to {wanted}", dir.display());
     }
 }
 

@@ -72,7 +72,7 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
             Err(error) => error,
         })
     })?;
-    let tell = |line: String| if is_file { println!("{line}") } else { eprintln!("{line}") };
+    let tell = |line: String| if is_file { outln!("{line}") } else { errln!("{line}") };
     tell(format!("Snapshot saved at {}", args.file.display()));
     if !version.is_empty() {
         tell(format!("Server version {version}"));

@@ -28,7 +28,7 @@ pub struct Status {
 pub fn status(path: &Path) -> anyhow::Result<Status> {
     let (file, integrity) = input::open(path, &std::env::temp_dir(), Checksum::IfPresent)?;
     if integrity == Integrity::Unknown {
-        eprintln!(
+        errln!(
             "the file has no checksum, so that a damaged value would not be noticed; a saved snapshot has one unless it was cut \
              short, a copy out of a data directory has none"
         );

@@ -78,7 +78,7 @@ impl Copier {
             Err(error) if is_unknown_call(&error) => {
                 if !originals.is_empty() && !self.is_final {
                     let count = originals.len();
-                    eprintln!("{count} bookmarks stay behind, because the new cluster is not Daymark 0.3.0 or later");
+                    errln!("{count} bookmarks stay behind, because the new cluster is not Daymark 0.3.0 or later");
                 }
                 return Ok(0);
             }
@@ -100,7 +100,7 @@ impl Copier {
         stream::iter(&originals).map(copy).buffer_unordered(COPIES_MAX).try_collect::<()>().await?;
         if self.is_final && !originals.is_empty() {
             self.compare(&originals).await?;
-            eprintln!("copied {} bookmarks", originals.len());
+            errln!("copied {} bookmarks", originals.len());
         }
         Ok(originals.len())
     }

@@ -37,11 +37,11 @@ pub async fn all_keys(old: &Client, new: &Client, revision: i64) -> anyhow::Resu
         }
         keys += original.len();
         let Some(end) = end else {
-            eprintln!("compared: all {keys} keys are equal at revision {revision}");
+            errln!("compared: all {keys} keys are equal at revision {revision}");
             return Ok(());
         };
         if reported_at.elapsed() >= REPORT_INTERVAL {
-            eprintln!("comparing: {keys} of {} keys", keys as i64 + copy.count - original.len() as i64);
+            errln!("comparing: {keys} of {} keys", keys as i64 + copy.count - original.len() as i64);
             reported_at = Instant::now();
         }
         let bytes: usize = original.iter().map(Message::encoded_len).sum();

@@ -136,7 +136,7 @@ impl MigrateArgs {
             let file = clusters.save(path).await?;
             users = Users::copied(file.auth()?);
             saved = Some((backlog, file.revision()?));
-            eprintln!("{}", next_steps(path));
+            errln!("{}", next_steps(path));
         }
         let found = clusters.wait_for_new(saved.is_some()).await?;
         ensure!(found.cluster_id != begun.cluster_id, "--to and --endpoints lead to the same cluster");
@@ -144,7 +144,7 @@ impl MigrateArgs {
         let alarms = clusters.new.maintenance().alarm_list().await?.alarms;
         ensure!(alarms.is_empty(), "the new cluster has an alarm: see daymark alarm list");
         if clusters.is_stopped().await? {
-            eprintln!("the old cluster refuses writes already; that ends only with daymark alarm disarm");
+            errln!("the old cluster refuses writes already; that ends only with daymark alarm disarm");
         }
         // Nothing is written before it is sure that this cluster is a copy.
         let (backlog, compared) = match saved {
@@ -186,7 +186,7 @@ impl MigrateArgs {
             }
         };
         let (revision, pause) = (*applied.borrow(), paused_at.elapsed().as_secs_f64());
-        println!(
+        outln!(
             "switched at revision {revision} after {pause:.2} s: lead the clients to the new cluster, and stop the old one"
         );
         self.then.as_deref().map_or(Ok(()), run_command)
@@ -210,9 +210,9 @@ impl MigrateArgs {
                 clusters.compare_if_due(&mut applied, history, &mut compared).await?;
                 // One order is enough, also if the switch is postponed.
                 if let Some(mut orders) = orders.take() {
-                    eprintln!("ready: type switch to stop the writes of the old cluster and end the migration");
+                    errln!("ready: type switch to stop the writes of the old cluster and end the migration");
                     if orders.recv().await.is_none() {
-                        eprintln!("standard input has ended; to switch, start again with --switch and no --snapshot");
+                        errln!("standard input has ended; to switch, start again with --switch and no --snapshot");
                         std::future::pending::<()>().await;
                     }
                     clusters.compare_if_due(&mut applied, history, &mut compared).await?;
@@ -224,7 +224,7 @@ impl MigrateArgs {
             };
             match attempt.await {
                 Ok(stopped) => return Ok(stopped),
-                Err(error) if is_transient(&error) || error.is::<Postponed>() => eprintln!("not switched: {error:#}"),
+                Err(error) if is_transient(&error) || error.is::<Postponed>() => errln!("not switched: {error:#}"),
                 Err(error) => return Err(error),
             }
             clusters.release().await?;
@@ -274,7 +274,7 @@ impl Clusters {
             match source::header(&self.new).await.context("the new cluster") {
                 Err(error) if may_wait && is_transient(&error) => {
                     if reported_at.elapsed() >= 6 * REPORT_INTERVAL {
-                        eprintln!("still waiting for {error:#}");
+                        errln!("still waiting for {error:#}");
                         reported_at = Instant::now();
                     }
                     sleep(POLL_INTERVAL).await;
@@ -290,7 +290,7 @@ impl Clusters {
             let Err(error) = compare::all_keys(&self.old, &self.new, revision).await else { return Ok(true) };
             match error.downcast_ref::<ClientError>() {
                 Some(cause) if source::is_compacted(cause) => return Ok(false),
-                Some(_) if is_transient(&error) => eprintln!("comparing again: {error:#}"),
+                Some(_) if is_transient(&error) => errln!("comparing again: {error:#}"),
                 Some(cause) if !source::says(cause, "future revision") => return Err(error),
                 _ => return Err(error.context(START_AGAIN)),
             }
@@ -341,7 +341,7 @@ impl Clusters {
         let is_stopped = self.is_stopped().await?;
         let paused_at = Instant::now();
         if !is_stopped {
-            eprintln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
+            errln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
             self.fence.set(Some(fence));
             self.old.maintenance().alarm_activate(fence).await?;
         }
@@ -360,7 +360,7 @@ impl Clusters {
             }
             sleep(POLL_INTERVAL).await;
         }
-        eprintln!("the old cluster takes writes again");
+        errln!("the old cluster takes writes again");
         self.fence.set(None);
         Ok(())
     }
@@ -371,9 +371,9 @@ impl Clusters {
             let revision = *applied.borrow();
             match source::header(&self.old).await {
                 Ok(old) => {
-                    eprintln!("following: revision {revision} of {}, {} behind", old.revision, old.revision - revision)
+                    errln!("following: revision {revision} of {}, {} behind", old.revision, old.revision - revision)
                 }
-                Err(error) => eprintln!("following: revision {revision}; the old cluster does not answer: {error}"),
+                Err(error) => errln!("following: revision {revision}; the old cluster does not answer: {error}"),
             }
             sleep(REPORT_INTERVAL).await;
         }
@@ -401,7 +401,7 @@ fn next_steps(snapshot: &Path) -> String {
         "saved {0}. Leave this running. For each new member, run\n\n  daymark snapshot restore {0} --data-dir DIR --name NAME \
          --initial-advertise-peer-urls URL --initial-cluster MEMBERS\n\nor the same with etcdutl, and start it. Keep clients \
          away from it. Waiting for the new cluster.",
-        snapshot.display()
+        daymark_core::text::shell_word(snapshot.as_os_str().as_encoded_bytes())
     )
 }
 

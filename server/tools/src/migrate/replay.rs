@@ -97,7 +97,7 @@ impl Replay {
                 Err(error) if is_transient(&error) => {
                     let failure = format!("{error:#}");
                     if failure != last_failure {
-                        eprintln!("trying again: {failure}");
+                        errln!("trying again: {failure}");
                     }
                     (last_failure, self.is_in_doubt) = (failure, true);
                     self.members.rotate_left(1);

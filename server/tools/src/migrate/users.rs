@@ -56,7 +56,7 @@ impl Users {
             self.version = version;
             return Ok(());
         }
-        eprintln!("reading users and roles from another snapshot");
+        errln!("reading users and roles from another snapshot");
         let wanted = read_auth(clusters, &clusters.old, &clusters.old_endpoints).await?;
         // It is taken out, because a copy that fails halfway leaves the new cluster with unknown users.
         let present = match self.copied.take() {

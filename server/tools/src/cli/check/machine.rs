@@ -249,9 +249,24 @@ impl<'a> Inspection<'a> {
             ));
         }
         let mut ask = |urls: &[String], members| peers::ask::cluster_info(urls, members, config);
-        let mut ask_founders = |urls: &[String], cluster_id| peers::ask::founders(urls, cluster_id, config);
+        let mut foreign_urls = Vec::new();
+        let mut ask_founders = |urls: &[String], cluster_id| {
+            let answers = peers::ask::founders(urls, cluster_id, config);
+            let foreign = answers.iter().filter(|(_, theirs)| theirs.cluster_id != cluster_id);
+            foreign_urls.extend(foreign.map(|(url, _)| url.clone()));
+            answers
+        };
         let start =
             identity::bootstrap(config, &self.disk, &wal_dir(config), &mut ask, &mut ask_founders, &mut resolve)?;
+        let founders = config.initial_cluster.iter();
+        let foreign = founders.filter(|(_, urls)| urls.iter().any(|url| foreign_urls.contains(&url.to_string())));
+        let foreign: Vec<_> = foreign.map(|(name, _)| name.as_str()).collect();
+        if 2 * foreign.len() >= config.initial_cluster.len() {
+            return Err(StartError::new(
+                format!("the member would find no quorum, because another cluster has {}", foreign.join(", ")),
+                "give all founders the same --initial-cluster and --initial-cluster-token",
+            ));
+        }
         let verb = if config.cluster_is_new { "found" } else { "join" };
         let names: Vec<_> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
         Ok(Some(format!("the member would {verb} cluster {:x} of {}", start.identity.cluster_id, names.join(", "))))

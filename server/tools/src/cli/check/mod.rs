@@ -2,11 +2,16 @@
 //! says whether the member would start.
 //!
 //! The module `settings` lists the effective value of each setting and where that value comes from. It also lists the
-//! settings that are ignored. The module `machine` checks certificates, directories, ports and peers.
+//! settings that are ignored. The module `machine` checks certificates, directories, ports and peers. The module
+//! `env_file` reads a file of variables.
 
+mod env_file;
 mod machine;
 mod settings;
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Parser};
@@ -17,6 +22,11 @@ use serde::Serialize;
 use super::output::{self, Form, paragraph};
 use machine::{Check, Inspection, Outcome};
 use settings::{Ignored, Setting, without_passwords};
+
+/// What `packaging/systemd/daymark.service` gives to the member.
+const SERVICE_ENV_FILE: &str = "/etc/daymark/daymark.env";
+const SERVICE_DIRECTORY: &str = "/var/lib/daymark";
+const SERVICE_DATA_DIR: &str = "/var/lib/daymark/data";
 
 #[derive(Args)]
 pub struct CheckArgs {
@@ -36,6 +46,12 @@ struct Options {
     /// The member runs now: its ports and its data directory may be in use.
     #[arg(long)]
     for_restart: bool,
+    /// Check what daymark.service would start: with /etc/daymark/daymark.env, and without the variables of this shell.
+    #[arg(long)]
+    service: bool,
+    /// Read variables from this file, as systemd reads an EnvironmentFile. They override those of this shell.
+    #[arg(long, value_name = "FILE")]
+    env_file: Option<PathBuf>,
 }
 
 /// The result of the command. Its fields are those of the JSON output.
@@ -54,14 +70,29 @@ impl CheckArgs {
         let (mut own, mut flags, mut rest) = (vec!["daymark check"], Vec::new(), self.flags.iter());
         while let Some(argument) = rest.next() {
             match argument.as_str() {
-                "-w" | "--write-out" => own.extend([argument].into_iter().chain(rest.next()).map(String::as_str)),
-                text if text == "--for-restart" || text.starts_with("--write-out=") => own.push(text),
+                "-w" | "--write-out" | "--env-file" => {
+                    own.extend([argument].into_iter().chain(rest.next()).map(String::as_str))
+                }
+                text @ ("--for-restart" | "--service") => own.push(text),
+                text if text.starts_with("--write-out=") || text.starts_with("--env-file=") => own.push(text),
                 _ => flags.push(argument.clone()),
             }
         }
         let late = Options::try_parse_from(own).unwrap_or_else(|error| error.exit());
         let mut dry_run = DryRun::default();
-        if let Err(text) = dry_run.inspect(flags, self.options.for_restart || late.for_restart) {
+        let (is_service, env_file) =
+            (self.options.service || late.service, late.env_file.or(self.options.env_file.clone()));
+        let misses_service =
+            !is_service && env_file.is_none() && flags.is_empty() && Path::new(SERVICE_ENV_FILE).exists();
+        let inspected = dry_run
+            .variables(is_service, env_file)
+            .and_then(|variables| dry_run.inspect(flags, variables, self.options.for_restart || late.for_restart));
+        if misses_service {
+            dry_run
+                .ignored
+                .push(Ignored { name: SERVICE_ENV_FILE.into(), why: "it is read only with --service".into() });
+        }
+        if let Err(text) = inspected {
             dry_run.checks.push(Check { outcome: Outcome::Failed, subject: "settings", text });
         }
         dry_run.checks.iter_mut().for_each(|check| check.text = without_passwords(&check.text));
@@ -74,9 +105,40 @@ impl CheckArgs {
 }
 
 impl DryRun {
+    /// Returns the variables that the member would get. For the service, this also enters its working directory, so
+    /// that relative paths name the same files.
+    fn variables(&mut self, is_service: bool, env_file: Option<PathBuf>) -> Result<Vec<(OsString, OsString)>, String> {
+        let mut variables: BTreeMap<OsString, OsString> = match is_service {
+            true => [("ETCD_DATA_DIR".into(), SERVICE_DATA_DIR.into())].into(),
+            false => std::env::vars_os().collect(),
+        };
+        if let Some(path) = env_file.or(is_service.then(|| SERVICE_ENV_FILE.into())) {
+            let bytes = std::fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+            let file = env_file::parse(&bytes).map_err(|why| format!("systemd refuses {}: {why}", path.display()))?;
+            variables.extend(file.variables.into_iter().map(|(name, value)| (name.into(), value.into())));
+            self.checks.extend(file.warnings.into_iter().map(|warning| Check {
+                outcome: Outcome::Warning,
+                subject: "settings",
+                text: format!("{}, {warning}", path.display()),
+            }));
+        }
+        // Before the first start, systemd has not created the directory yet.
+        if is_service && Path::new(SERVICE_DIRECTORY).exists() {
+            std::env::set_current_dir(SERVICE_DIRECTORY).map_err(|error| {
+                format!("cannot enter {SERVICE_DIRECTORY}: {error}; run this check as the user daymark")
+            })?;
+        }
+        Ok(variables.into_iter().collect())
+    }
+
     /// Goes through the steps of a member's start and records the results. Returns an error if the settings are
     /// invalid.
-    fn inspect(&mut self, flags: Vec<String>, for_restart: bool) -> Result<(), String> {
+    fn inspect(
+        &mut self,
+        flags: Vec<String>,
+        variables: Vec<(OsString, OsString)>,
+        for_restart: bool,
+    ) -> Result<(), String> {
         let given = match flags::parse(flags) {
             Ok(Parsed::Start(given)) => given,
             Ok(Parsed::Help | Parsed::Version) => return Err("with --help or --version, no member starts".into()),
@@ -86,7 +148,7 @@ impl DryRun {
                 return Err("an argument is not a valid flag; flags have the form --name=value".into());
             }
         };
-        let (flags, variables): (Vec<_>, Vec<_>) = (given.names().collect(), std::env::vars_os().collect());
+        let flags: Vec<_> = given.names().collect();
         let (given, mut warnings) = config::gather(given, variables.iter().cloned()).map_err(hide_password_of_file)?;
         self.ignored = settings::ignored(&given, &flags, &variables);
         let (config, more) = Config::from_given(&given)?;
@@ -142,5 +204,24 @@ fn hide_password_of_file(error: String) -> String {
     match error.find("auth: password").or(error.find("auth: username")) {
         Some(at) => format!("{}: write the value in quotes", &error[..at + "auth: password".len()]),
         None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_service_is_that_of_the_package() {
+        let unit = std::fs::read_to_string("../../packaging/systemd/daymark.service").unwrap();
+        let is_setting =
+            |line: &&str| ["Environment", "WorkingDirectory", "ExecStart"].iter().any(|key| line.starts_with(key));
+        let expected = [
+            format!("WorkingDirectory={SERVICE_DIRECTORY}"),
+            format!("Environment=ETCD_DATA_DIR={SERVICE_DATA_DIR}"),
+            format!("EnvironmentFile={SERVICE_ENV_FILE}"),
+            "ExecStart=/usr/bin/daymark".to_owned(),
+        ];
+        assert_eq!(unit.lines().filter(is_setting).collect::<Vec<_>>(), expected);
     }
 }

@@ -1,0 +1,124 @@
+//! `daymark txn`: reads a transaction in etcdctl's notation from standard input, and runs it.
+
+use anyhow::{Context, anyhow, bail};
+use clap::{Args, CommandFactory, Parser};
+use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use daymark_api::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
+
+use super::arguments::{lease_id, with_plain_switches};
+use super::go_strings::{unquote, words};
+use super::keys::{DelArgs, GetArgs, PutArgs};
+use super::session::Session;
+
+pub const HELP: &str = r#"Run a transaction from standard input.
+
+It has three parts, and an empty line ends each: the comparisons, the requests that run if all comparisons hold, and
+the requests that run otherwise. A comparison names value, version, create, mod or lease, and one of = != < >. A
+request is put, get or del with its arguments.
+
+    value("jobs/1") = "waiting"
+
+    put jobs/1 running
+
+    get jobs/1
+"#;
+
+#[derive(Args)]
+pub struct TxnArgs {
+    /// Prompt for each part.
+    #[arg(short, long)]
+    interactive: bool,
+}
+
+#[derive(Parser)]
+#[command(name = "txn", no_binary_name = true, args_override_self = true)]
+enum RequestLine {
+    Put(PutArgs),
+    Get(GetArgs),
+    Del(DelArgs),
+}
+
+impl TxnArgs {
+    pub async fn run(&self, session: Session) -> anyhow::Result<()> {
+        let compare = self.read_part(&session, "compares:", comparison)?;
+        let success = self.read_part(&session, "success requests (get, put, del):", request)?;
+        let failure = self.read_part(&session, "failure requests (get, put, del):", request)?;
+        let response: pb::TxnResponse = session.write("KV/Txn", pb::TxnRequest { compare, success, failure }).await?;
+        session.printer.print(&response, |page| {
+            page.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
+            for response in response.responses.iter().flat_map(|operation| &operation.response) {
+                page.line("");
+                match response {
+                    Response::ResponseRange(range) => page.pairs(&range.kvs),
+                    Response::ResponsePut(put) => page.put(put),
+                    Response::ResponseDeleteRange(delete) => page.delete(delete),
+                    // The notation has no nested transactions.
+                    Response::ResponseTxn(_) => {}
+                }
+            }
+        })
+    }
+
+    /// Reads lines up to an empty one. Input that ends earlier may have been cut off, so it is refused.
+    fn read_part<T>(
+        &self,
+        session: &Session,
+        prompt: &str,
+        parse: fn(&str) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Vec<T>> {
+        if self.interactive {
+            // A closed pipe would end the command with success, before the transaction has run.
+            session.printer.print_text(|page| page.line(prompt)).map_err(|error| anyhow!("cannot prompt: {error}"))?;
+        }
+        let mut items = Vec::new();
+        for line in std::io::stdin().lines() {
+            match line.context("cannot read standard input")?.trim() {
+                "" => return Ok(items),
+                line => items.push(parse(line).with_context(|| format!("invalid line `{line}`"))?),
+            }
+        }
+        bail!("the input ends too early, so nothing was done; end each of the three parts with an empty line")
+    }
+}
+
+/// Reads a line such as `mod("key") > "0"`.
+fn comparison(line: &str) -> anyhow::Result<pb::Compare> {
+    let parts = || {
+        let (field, rest) = line.split_once('(')?;
+        let (key, rest) = unquote(rest.trim_start())?;
+        let rest = rest.strip_prefix(')')?;
+        let (operator, operand) = rest.split_at(rest.find(['"', '`'])?);
+        let (operand, _) = unquote(operand).filter(|(_, rest)| rest.is_empty())?;
+        Some((field, key, operator.trim(), operand))
+    };
+    let (field, key, operator, operand) = parts().context(r#"a comparison has the form mod("key") > "0""#)?;
+    let text = String::from_utf8_lossy(&operand).into_owned();
+    let number = || text.parse().with_context(|| format!("{field} is compared with a number"));
+    let (target, operand) = match field {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(operand.into())),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(lease_id(&text).map_err(anyhow::Error::msg)?)),
+        _ => bail!("a comparison begins with value, version, create, mod or lease"),
+    };
+    let result = match operator {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        "<" => CompareResult::Less,
+        ">" => CompareResult::Greater,
+        _ => bail!("the operators are =, !=, < and >"),
+    };
+    let (result, target) = (result.into(), target.into());
+    Ok(pb::Compare { result, target, key: key.into(), target_union: Some(operand), ..Default::default() })
+}
+
+fn request(line: &str) -> anyhow::Result<pb::RequestOp> {
+    let arguments = with_plain_switches(&RequestLine::command(), words(line)?);
+    let request = match RequestLine::try_parse_from(arguments)? {
+        RequestLine::Put(put) => Request::RequestPut(put.request(|| bail!("the value is missing"))?),
+        RequestLine::Get(get) => Request::RequestRange(get.request()?),
+        RequestLine::Del(delete) => Request::RequestDeleteRange(delete.request()),
+    };
+    Ok(pb::RequestOp { request: Some(request) })
+}
