@@ -160,6 +160,8 @@ def change_a_setting(job: Job) -> None:
     with restarted_beside_writes(job, members):
         job.run(1, members[0])
     assert all('"auto-compaction-retention":"1h0m0s"' in member.log() for member in members)
+    members[0].run(f"echo export ETCD_MAX_TXN_OPS=7 >>{SETTINGS}")
+    assert "export" in job.run(0, members[0]), "the block reads the file as systemd does"
     members[0].run(f"echo ETCD_HEARTBEAT_INTERVAL=100ms >>{SETTINGS}")
     assert "ETCD_HEARTBEAT_INTERVAL" in job.run(0, members[0], code=1), "the block finds a mistake"
 

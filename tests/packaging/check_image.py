@@ -10,6 +10,7 @@ from sandbox import (
     attempt,
     bind,
     enter,
+    eventually,
     released,
     run,
     start,
@@ -72,6 +73,12 @@ def archive() -> None:
     succeeds_eventually(*inside, "daymark", "health")
     run("etcdctl", "put", "greeting", "hello")
     stop(member)
+    # The members of the demo need the archive's loader, too.
+    (root / "tmp").mkdir()
+    demo = start("demo", [*inside, "daymark", "demo"])
+    eventually("three members", lambda: "3 of 3 members serve" in (WORK / "demo.log").read_text())
+    demo.terminate()
+    assert demo.wait() == 0
 
 
 image()

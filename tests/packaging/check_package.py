@@ -3,10 +3,12 @@ package asks of it, and this check starts the services as their units say."""
 import re
 import select
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 from sandbox import (
@@ -90,7 +92,7 @@ def first_installation() -> subprocess.Popen[bytes]:
     run(*INSIDE, *INSTALL)
     assert asked() == ["start", "daymark.service"]
     member = start_unit("daymark")
-    run(*INSIDE, "etcdctl", "put", "greeting", "hello")
+    run(*INSIDE, "daymark", "put", "greeting", "hello")
     seconds = time.monotonic() - began
     print(f"from the package to the first put: {seconds:.1f} s")
     assert seconds < 60 and has_the_key()
@@ -103,6 +105,31 @@ def first_installation() -> subprocess.Popen[bytes]:
     assert (verified.returncode, verified.stderr) == (0, ""), verified.stderr
     assert "daymark" in run(*INSIDE, "bash", "-c", ". /usr/share/bash-completion/completions/daymark; complete -p daymark")
     return member
+
+
+def first_steps() -> None:
+    """Runs the README's commands as a user without rights, beside the member that the package has started."""
+    section = (Path(__file__).parents[2] / "README.md").read_text().split("## Try three members")[1]
+    first, second, more = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:3]
+    assert len((first + second).splitlines()) == 3, "three commands lead to the first event"
+    shell = [*enter(ROOT, "65534:65534", VARIABLES), "bash", "-ec"]
+    export, watch = second.splitlines()
+    began = time.monotonic()
+    demo = start("demo", [*shell, f"exec {first}"])
+    eventually("three members", lambda: "3 of 3 members serve" in (WORK / "demo.log").read_text())
+    (console,) = re.findall(r"http://\S+", first)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(console) as page:
+        assert b"<title>" in page.read()
+    watcher = start("watch", [*shell, f"{export}\nexec {watch}"])
+    eventually("an event", lambda: "PUT\ndemo/jobs/" in (WORK / "watch.log").read_text())
+    seconds = time.monotonic() - began
+    print(f"from the installed package to three members, the console and an event: {seconds:.1f} s")
+    assert seconds < 60
+    assert run(*shell, f"{export}\n{more}").endswith("  - waiting\n  + running\n")
+    assert run(*INSIDE, "etcdctl", "get", "jobs/1") == "", "the package's member is not touched"
+    stop(watcher)
+    demo.send_signal(signal.SIGINT)
+    assert demo.wait() == 0 and not list(ROOT.glob("tmp/daymark-demo-*"))
 
 
 def examples_are_settings() -> None:
@@ -168,6 +195,7 @@ def installations_that_start_nothing() -> None:
 
 prepare_machine()
 running = first_installation()
+first_steps()
 examples_are_settings()
 backups()
 upgrade()
