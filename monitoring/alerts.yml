@@ -24,6 +24,7 @@ groups:
               and on (job, instance, Remote) etcd_network_known_peers
               and on (job, instance) daymark_disk_writes_refused
           ) == 0
+            unless on (job, Remote) label_replace(daymark_cluster_member{role="replica"}, "Remote", "$1", "id", "(.*)")
         for: 3m
         labels:
           severity: critical
@@ -33,7 +34,9 @@ groups:
           remedy: Start it, or repair the network to it.
 
       - alert: DaymarkNoLeader
-        expr: etcd_server_has_leader == 0 and on (job, instance) daymark_disk_writes_refused
+        expr: |
+          etcd_server_has_leader == 0 and on (job, instance) daymark_disk_writes_refused
+            unless on (job, instance) daymark_member_is_replica == 1
         for: 1m
         labels:
           severity: critical
@@ -44,6 +47,19 @@ groups:
             Bring back a majority of the voters: start the process, or repair the network to it. Only if they are lost
             for good: restore a backup, or restart one surviving member with --force-new-cluster. Both may lose the
             newest writes.
+
+      # The two critical alerts above leave replicas out, because the cluster does without them.
+      - alert: DaymarkReplicaBehind
+        expr: daymark_replica_lag_seconds > 7
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The replica {{ $labels.instance }} was last current {{ $value | humanizeDuration }} ago.
+          finding: replica-behind
+          remedy: >-
+            Check the network between {{ $labels.instance }} and the voters, and its disk. It catches up by itself, and
+            the other members serve meanwhile.
 
       - alert: DaymarkFrequentElections
         expr: |

@@ -17,6 +17,7 @@ const FILES: &[&str] = &[
     "authpb/auth.proto",
     "daymark/v1/bookmarks.proto",
     "daymark/v1/load.proto",
+    "daymark/v1/replicas.proto",
     "etcdserverpb/rpc.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",

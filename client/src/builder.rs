@@ -34,11 +34,12 @@ pub struct ClientBuilder {
     config: Config,
     pem: Pem,
     token: Option<String>,
+    replicas: Vec<String>,
 }
 
 impl ClientBuilder {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, pem: Pem::default(), token: None }
+        Self { config, pem: Pem::default(), token: None, replicas: Vec::new() }
     }
 
     /// Verifies the servers with these CA certificates.
@@ -70,6 +71,22 @@ impl ClientBuilder {
         self
     }
 
+    /// Sends watches and reads of keys to these endpoints, which lead to replicas. All other calls go to the endpoints of
+    /// the configuration. While none of one kind answers, the other kind takes its calls. A watch that has moved stays
+    /// where it is.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Config, Result};
+    /// # fn example() -> Result<()> {
+    /// let voters = Config::new(["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]);
+    /// let client = Client::builder(voters).replicas(["10.1.0.1:2379"]).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn replicas(mut self, endpoints: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.replicas = endpoints.into_iter().map(Into::into).collect();
+        self
+    }
+
     /// Creates the client, which connects when it is first used.
     ///
     /// # Errors
@@ -82,7 +99,7 @@ impl ClientBuilder {
             Some(token) => Some(Login::with_token(token)?),
             None => self.config.credentials.clone().map(Login::new),
         };
-        Pool::new(self.config, &self.pem, login).map(Client::of)
+        Pool::new(self.config, &self.replicas, &self.pem, login).map(Client::of)
     }
 }
 

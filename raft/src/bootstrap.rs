@@ -163,7 +163,7 @@ pub(crate) async fn begin(raft: &DaymarkRaft, bootstrap: Bootstrap, member_id: u
 async fn write_first_membership(raft: &DaymarkRaft, members: Vec<MemberInfo>) -> Result<(), String> {
     let node = |mut peer_urls: Vec<String>| {
         peer_urls.sort();
-        MemberNode { peer_urls, joins_as_voter: false }
+        MemberNode { peer_urls, ..MemberNode::default() }
     };
     let nodes: BTreeMap<u64, MemberNode> =
         members.into_iter().map(|member| (member.id, node(member.peer_urls))).collect();

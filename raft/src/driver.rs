@@ -28,7 +28,7 @@ use crate::election::reachability;
 use crate::force_new_cluster;
 use crate::handle::{Handle, Queues};
 use crate::host::Host;
-use crate::log_retention::{Laggards, Replicas};
+use crate::log_retention::{Laggards, Positions};
 use crate::log_store::{LogStore, durably};
 use crate::membership_change;
 use crate::proposals;
@@ -305,15 +305,15 @@ async fn purge_log(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc<Peers>, wa
     loop {
         // Cannot fail, because the sender is in `shared`.
         let _ = durable.changed().await;
-        let replicas = Replicas::new(&raft.metrics().borrow_watched(), &wal, shared.member_id);
+        let positions = Positions::new(&raft.metrics().borrow_watched(), &wal, shared.member_id);
         let snapshot = shared.snapshots.as_ref().and_then(|snapshots| snapshots.store.oldest_kept());
-        let cut_off = shared.retention.update(&mut laggards, &replicas, &wal, snapshot, runtime::now());
+        let cut_off = shared.retention.update(&mut laggards, &positions, &wal, snapshot, runtime::now());
         let Some(cut_off) = cut_off else { continue };
         for id in cut_off {
             // openraft keeps the entries that it streams to a member until the stream ends, and then sends a snapshot.
             peers.peer(id).append.close("it does not catch up with the log: it gets a snapshot");
         }
-        let Some(releasable) = shared.releasable().filter(|id| Some(*id) > replicas.released) else { continue };
+        let Some(releasable) = shared.releasable().filter(|id| Some(*id) > positions.released) else { continue };
         // openraft purges when it learns of a new snapshot. It already knows the snapshot of the start, so it also
         // needs the second request.
         let purging = async {

@@ -29,7 +29,7 @@ pub(crate) async fn make(wal: &Wal, applied: &Applied, member_id: u64) -> Result
     let term = voted.max(last.term) + 1;
     let alone = RaftMembership::new(
         vec![[member_id].into()],
-        std::collections::BTreeMap::from([(member_id, MemberNode { joins_as_voter: false, ..node })]),
+        std::collections::BTreeMap::from([(member_id, MemberNode { peer_urls: node.peer_urls, ..Default::default() })]),
     );
     let payload = membership::encode(&alone.map_err(|error| error.to_string())?);
     let id = LogId { term, index: last.index + 1 };

@@ -22,6 +22,7 @@ use crate::batch::{CommandBatch, Proposal, ProposeError};
 use crate::config::leader_lease;
 use crate::election::reachability::{self, Reachability};
 use crate::host::Host;
+use crate::lag::Lag;
 use crate::leader_transfer::{self, TransferError};
 use crate::membership::{self, MemberInfo};
 use crate::membership_change::{self, ChangeError, MEMBERS_INTERVAL, MemberChange};
@@ -183,7 +184,8 @@ impl Handle {
         let (view, answering) = (shared.leadership.view(), shared.leadership.answering.load());
         let time = shared.election + 2 * MEMBERS_INTERVAL;
         let had_time = view.leader_since.is_some_and(|since| runtime::now().saturating_duration_since(since) > time);
-        let mut others = view.voters.iter().chain(view.learners.iter()).filter(|id| **id != shared.member_id);
+        let is_awaited = |id: &&u64| **id != shared.member_id && !view.replicas.contains(id);
+        let mut others = view.voters.iter().chain(view.learners.iter()).filter(is_awaited);
         view.is_leader && (had_time || others.all(|id| answering.contains_key(id)))
     }
 
@@ -203,6 +205,12 @@ impl Handle {
         let acked = metrics.borrow_watched().last_quorum_acked;
         let is_confirmed = view.is_sole_voter || acked.is_some_and(|at| at.elapsed() < leader_lease(shared.election));
         is_confirmed.then_some(view.term)
+    }
+
+    /// How far this member's applied state is behind the leader's commits. It means nothing on a leader.
+    pub fn lag(&self) -> Lag {
+        let shared = &self.inner.shared;
+        shared.lag.lag(shared.applied.next_index(), runtime::now())
     }
 
     /// Whether this member knows no leader, so that a batch would have to wait for one. False once raft has stopped,
@@ -351,6 +359,7 @@ mod tests {
             peer_urls: vec![],
             client_urls: vec![],
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let applied = AppliedProgress::default();

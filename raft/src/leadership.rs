@@ -48,6 +48,8 @@ pub(crate) struct ClusterView {
     pub(crate) voters: Arc<[u64]>,
     /// The ids of the members without a vote, sorted. This includes new voters that have not caught up yet.
     pub(crate) learners: Arc<[u64]>,
+    /// The ids of those `learners` that are replicas, sorted.
+    pub(crate) replicas: Arc<[u64]>,
     /// How often this member has found a leader since the process started. Finding the same leader again after a loss
     /// of contact counts, too.
     pub(crate) leader_changes_seen: u64,

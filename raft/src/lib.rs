@@ -35,6 +35,7 @@ mod config;
 mod types;
 
 mod entry;
+mod lag;
 mod leadership;
 mod log_retention;
 mod membership;
@@ -67,6 +68,7 @@ pub use driver::{End, Opened, RaftOptions, simulate, start};
 pub use election::reachability::Reachability;
 pub use handle::Handle;
 pub use host::{Host, yield_turn};
+pub use lag::Lag;
 pub use leader_transfer::TransferError;
 pub use membership::{MemberInfo, MembershipInfo, encode_members, membership_of};
 pub use membership_change::{ChangeError, MemberChange};
@@ -87,6 +89,7 @@ pub mod limits {
     pub use crate::log_retention::LOG_KEPT_FOR_PEERS_BYTES;
     pub use crate::membership_change::PROMOTION_LAG_MAX;
     pub use crate::state_machine::SUBMIT_AHEAD_BYTES_MAX;
+    pub use crate::transport::peers::REPLICAS_MAX;
 }
 
 /// For openraft's test suite and this crate's own tests. Not for the server, which must not name openraft's types.

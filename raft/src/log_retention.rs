@@ -107,34 +107,34 @@ impl LogRetention {
     pub(crate) fn update(
         &self,
         laggards: &mut Laggards,
-        replicas: &Replicas,
+        positions: &Positions,
         wal: &Wal,
         snapshot_kept: Option<LogId>,
         now: Instant,
     ) -> Option<Vec<u64>> {
         let kept_bytes = self.for_peers_bytes.load(Ordering::Relaxed);
-        let cut_off = laggards.update(replicas, kept_bytes, *self.durable.borrow(), now);
-        let margin_bytes = if replicas.are_unknown { kept_bytes.min(LOG_KEPT_BY_FOLLOWERS_BYTES) } else { 0 };
+        let cut_off = laggards.update(positions, kept_bytes, *self.durable.borrow(), now);
+        let margin_bytes = if positions.are_unknown { kept_bytes.min(LOG_KEPT_BY_FOLLOWERS_BYTES) } else { 0 };
         let before_margin = wal.last_followed_by(margin_bytes)?;
         let snapshot = snapshot_kept.filter(|snapshot| wal.bytes_after(snapshot.index) <= kept_bytes);
-        *self.unneeded_by_peers.lock() = replicas.matched(&cut_off).chain(snapshot).chain([before_margin]).min();
-        Some(cut_off.into_iter().filter(|id| replicas.delays_release(*id)).collect())
+        *self.unneeded_by_peers.lock() = positions.matched(&cut_off).chain(snapshot).chain([before_margin]).min();
+        Some(cut_off.into_iter().filter(|id| positions.delays_release(*id)).collect())
     }
 }
 
 /// The state of replication at one moment: how much of the log this member has released and, on a leader, how much of
 /// the log each other member has.
-pub(crate) struct Replicas {
+pub(crate) struct Positions {
     /// The last entry that openraft has purged from the log.
     pub(crate) released: Option<LogId>,
     /// Up to where openraft wants to release the log.
     to_release: Option<LogId>,
-    others: Vec<Replica>,
+    others: Vec<Position>,
     /// Whether there are other members whose positions are unknown, because this member does not lead.
     are_unknown: bool,
 }
 
-struct Replica {
+struct Position {
     id: u64,
     /// The last entry that it has, once that is known.
     matched: Option<LogId>,
@@ -142,14 +142,14 @@ struct Replica {
     lacks_bytes: u64,
 }
 
-impl Replicas {
+impl Positions {
     /// Reads the positions from openraft's metrics. `own_id` is the id of this member.
     pub(crate) fn new(metrics: &RaftMetrics<TypeConfig>, wal: &Wal, own_id: u64) -> Self {
         let has_others = metrics.membership_config.membership().nodes().any(|(id, _)| *id != own_id);
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != own_id);
         let others = others.map(|(id, matched)| {
             let matched = matched.as_ref().map(log_id);
-            Replica { id: *id, matched, lacks_bytes: wal.bytes_after(matched.unwrap_or_default().index) }
+            Position { id: *id, matched, lacks_bytes: wal.bytes_after(matched.unwrap_or_default().index) }
         });
         Self {
             released: metrics.purged.as_ref().map(log_id),
@@ -160,7 +160,7 @@ impl Replicas {
     }
 
     /// The members that can continue with the present log. The others need a snapshot anyway.
-    fn log_readers(&self) -> impl Iterator<Item = &Replica> {
+    fn log_readers(&self) -> impl Iterator<Item = &Position> {
         self.others.iter().filter(|other| other.matched.is_none() || other.matched >= self.released)
     }
 
@@ -172,7 +172,7 @@ impl Replicas {
 
     /// Whether openraft may be waiting for member `id` before it releases more.
     fn delays_release(&self, id: u64) -> bool {
-        let is_awaited = |other: &Replica| other.id == id && other.matched < self.to_release;
+        let is_awaited = |other: &Position| other.id == id && other.matched < self.to_release;
         self.released < self.to_release && self.log_readers().any(is_awaited)
     }
 }
@@ -190,10 +190,10 @@ struct Progress {
 
 impl Laggards {
     /// Returns the members that have made no progress for too long.
-    fn update(&mut self, replicas: &Replicas, kept_bytes: u64, durable: Option<LogId>, now: Instant) -> Vec<u64> {
+    fn update(&mut self, positions: &Positions, kept_bytes: u64, durable: Option<LogId>, now: Instant) -> Vec<u64> {
         let mut before = mem::take(&mut self.0);
-        let is_laggard = |other: &&Replica| other.matched < durable && other.lacks_bytes > kept_bytes;
-        for other in replicas.log_readers().filter(is_laggard) {
+        let is_laggard = |other: &&Position| other.matched < durable && other.lacks_bytes > kept_bytes;
+        for other in positions.log_readers().filter(is_laggard) {
             // Once its position is known, that counts as progress.
             let lacks_bytes = other.matched.map_or(u64::MAX, |_| other.lacks_bytes);
             let progress = before.remove(&other.id).filter(|progress| progress.lacks_bytes <= lacks_bytes);
@@ -216,12 +216,15 @@ mod tests {
     }
 
     /// A log that begins behind entry 100, with ten bytes an entry, and what the members 2, 3, ... have of it.
-    fn replicas(last: u64, matched: &[Option<LogId>]) -> Replicas {
+    fn positions(last: u64, matched: &[Option<LogId>]) -> Positions {
         let lacks_bytes = |matched: &Option<LogId>| 10 * (last - matched.map_or(100, |id| id.index.max(100)));
-        let other =
-            |(id, matched): (u64, &Option<LogId>)| Replica { id, matched: *matched, lacks_bytes: lacks_bytes(matched) };
+        let other = |(id, matched): (u64, &Option<LogId>)| Position {
+            id,
+            matched: *matched,
+            lacks_bytes: lacks_bytes(matched),
+        };
         let others = (2..).zip(matched).map(other).collect();
-        Replicas { released: id(100), to_release: id(100), others, are_unknown: false }
+        Positions { released: id(100), to_release: id(100), others, are_unknown: false }
     }
 
     #[test]
@@ -234,18 +237,18 @@ mod tests {
             let unknown_and_too_far_behind = [None, id(99)];
             let matched = [&[follows, catches_up, falls_behind][..], &unknown_and_too_far_behind].concat();
             let now = start + Duration::from_secs(second);
-            let cut_off = laggards.update(&replicas(last, &matched), KEPT_BYTES, id(last), now);
+            let cut_off = laggards.update(&positions(last, &matched), KEPT_BYTES, id(last), now);
             assert_eq!(cut_off, if second < timeout { &[][..] } else { &[4, 5] }, "after {second} s");
         }
         let (last, now) = (id(9000), start + 3 * CATCH_UP_TIMEOUT);
-        let known = replicas(9000, &[id(8000); 5]);
+        let known = positions(9000, &[id(8000); 5]);
         assert_eq!(laggards.update(&known, KEPT_BYTES, last, now), [4], "a snapshot has brought the others closer");
         assert_eq!(laggards.update(&known, KEPT_BYTES, id(8000), now), [], "nothing could be released without them");
     }
 
     #[test]
     fn the_log_is_kept_for_members_that_can_continue_with_it() {
-        let matched = |matched: &[Option<LogId>], cut_off: &[u64]| replicas(1000, matched).matched(cut_off).min();
+        let matched = |matched: &[Option<LogId>], cut_off: &[u64]| positions(1000, matched).matched(cut_off).min();
         assert_eq!(matched(&[id(300), id(200)], &[]), id(200));
         assert_eq!(matched(&[id(300), id(200)], &[3]), id(300));
         assert_eq!(matched(&[id(300), id(99)], &[]), id(300), "what it needs is already released");
@@ -255,9 +258,9 @@ mod tests {
 
     #[test]
     fn only_a_member_that_delays_a_release_is_disconnected() {
-        let mut replicas = replicas(1000, &[id(300), id(700), id(99)]);
-        assert!(!replicas.delays_release(2), "everything is released that can be");
-        replicas.to_release = id(500);
-        assert_eq!([2, 3, 4].map(|id| replicas.delays_release(id)), [true, false, false]);
+        let mut positions = positions(1000, &[id(300), id(700), id(99)]);
+        assert!(!positions.delays_release(2), "everything is released that can be");
+        positions.to_release = id(500);
+        assert_eq!([2, 3, 4].map(|id| positions.delays_release(id)), [true, false, false]);
     }
 }

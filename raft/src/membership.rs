@@ -24,8 +24,10 @@ pub struct MemberInfo {
     pub peer_urls: Vec<String>,
     /// The URLs at which clients reach this member; not part of the membership.
     pub client_urls: Vec<String>,
-    /// Whether the member was added as a learner and has not been promoted.
+    /// Whether the member stays without a vote until it is promoted. A replica is a learner, too.
     pub is_learner: bool,
+    /// Whether the member is a replica: a learner that serves all calls.
+    pub is_replica: bool,
     /// Whether the member votes now. False for a learner, and also for a member that was added as a voter but has not
     /// caught up with the log yet.
     pub has_vote: bool,
@@ -37,6 +39,8 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_FLAGS: u8 = 2;
 /// [`MemberNode::joins_as_voter`].
 const FLAG_JOINS_AS_VOTER: u8 = 1;
+/// [`MemberNode::is_replica`]. No member has both flags.
+const FLAG_REPLICA: u8 = 2;
 
 /// Why an encoded membership cannot be decoded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -117,6 +121,7 @@ pub(crate) fn members_in(membership: &RaftMembership) -> Vec<MemberInfo> {
             peer_urls: node.peer_urls.clone(),
             client_urls: Vec::new(),
             is_learner: !has_vote && !node.joins_as_voter,
+            is_replica: !has_vote && node.is_replica,
             has_vote,
         }
     };
@@ -128,7 +133,11 @@ pub(crate) fn members_in(membership: &RaftMembership) -> Vec<MemberInfo> {
 /// learner becomes a voter, whatever its `has_vote` says.
 pub fn encode_members(at: LogId, members: &[MemberInfo]) -> Bytes {
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
-    let node = |member: &MemberInfo| MemberNode { peer_urls: member.peer_urls.clone(), joins_as_voter: false };
+    let node = |member: &MemberInfo| MemberNode {
+        peer_urls: member.peer_urls.clone(),
+        joins_as_voter: false,
+        is_replica: member.is_replica,
+    };
     let nodes: BTreeMap<u64, MemberNode> = members.iter().map(|member| (member.id, node(member))).collect();
     let membership = RaftMembership::new(vec![voters], nodes).expect("every voter is one of the members");
     encode_stored(at, &membership)
@@ -146,13 +155,18 @@ pub(crate) fn is_alone(membership: &RaftMembership, member_id: u64) -> bool {
     is_sole_voter(membership, member_id) && membership.nodes().count() == 1
 }
 
+/// The ids of the replicas, sorted.
+pub(crate) fn replica_ids(membership: &RaftMembership) -> impl Iterator<Item = u64> {
+    membership.learner_ids().filter(|id| membership.get_node(id).is_some_and(|node| node.is_replica))
+}
+
 /// The id of the log entry that contained the membership; `None` before the first membership.
 pub(crate) fn stored_id(stored: &StoredMembership) -> Option<LogId> {
     stored.log_id().as_ref().map(log_id)
 }
 
 fn put_membership(out: &mut BytesMut, membership: &RaftMembership) {
-    let has_flags = membership.nodes().any(|(_, node)| node.joins_as_voter);
+    let has_flags = membership.nodes().any(|(_, node)| flags_of(node) != 0);
     out.put_u8(if has_flags { FORMAT_WITH_FLAGS } else { FORMAT });
     let configs = membership.get_joint_config();
     out.put_u8(u8::try_from(configs.len()).expect("raft has one voter set, or two while it changes"));
@@ -166,13 +180,21 @@ fn put_membership(out: &mut BytesMut, membership: &RaftMembership) {
     for (id, node) in membership.nodes() {
         out.put_u64_le(*id);
         if has_flags {
-            out.put_u8(if node.joins_as_voter { FLAG_JOINS_AS_VOTER } else { 0 });
+            out.put_u8(flags_of(node));
         }
         put_count(out, node.peer_urls.len());
         for url in &node.peer_urls {
             put_count(out, url.len());
             out.put_slice(url.as_bytes());
         }
+    }
+}
+
+fn flags_of(node: &MemberNode) -> u8 {
+    match node {
+        MemberNode { is_replica: true, .. } => FLAG_REPLICA,
+        MemberNode { joins_as_voter: true, .. } => FLAG_JOINS_AS_VOTER,
+        _ => 0,
     }
 }
 
@@ -197,8 +219,11 @@ fn take_membership(rest: &mut &[u8]) -> Result<RaftMembership, DecodeError> {
     for _ in 0..rest.try_get_u16_le()? {
         let id = rest.try_get_u64_le()?;
         let mut node = MemberNode::default();
-        if format == FORMAT_WITH_FLAGS {
-            node.joins_as_voter = take_flags(rest)?;
+        match if format == FORMAT_WITH_FLAGS { rest.try_get_u8()? } else { 0 } {
+            0 => {}
+            FLAG_JOINS_AS_VOTER => node.joins_as_voter = true,
+            FLAG_REPLICA => node.is_replica = true,
+            other => return Err(DecodeError::Flags(other)),
         }
         for _ in 0..rest.try_get_u16_le()? {
             node.peer_urls.push(take_string(rest)?);
@@ -206,14 +231,6 @@ fn take_membership(rest: &mut &[u8]) -> Result<RaftMembership, DecodeError> {
         nodes.insert(id, node);
     }
     RaftMembership::new(configs, nodes).map_err(|_| DecodeError::Unlisted)
-}
-
-fn take_flags(rest: &mut &[u8]) -> Result<bool, DecodeError> {
-    match rest.try_get_u8()? {
-        0 => Ok(false),
-        FLAG_JOINS_AS_VOTER => Ok(true),
-        other => Err(DecodeError::Flags(other)),
-    }
 }
 
 fn take_string(rest: &mut &[u8]) -> Result<String, DecodeError> {
@@ -237,7 +254,7 @@ mod tests {
     }
 
     fn node(url: &str, joins_as_voter: bool) -> MemberNode {
-        MemberNode { peer_urls: vec![url.to_string()], joins_as_voter }
+        MemberNode { peer_urls: vec![url.to_string()], joins_as_voter, is_replica: false }
     }
 
     /// A voter, a member that becomes one, and a learner.
@@ -272,8 +289,15 @@ mod tests {
         expected.extend_from_slice(b"\x07\0\0\0\0\0\0\0\x00\x01\0\x01\0c");
         assert_eq!(encode(&growing()), expected);
         assert_eq!(decode(&expected), Ok(growing()));
-        expected[22] = 2;
-        assert_eq!(decode(&expected), Err(DecodeError::Flags(2)));
+        // The first member has a vote, the last one has none.
+        (expected[22], expected[57]) = (2, 2);
+        let with_replica = decode(&expected).unwrap();
+        assert_eq!(replica_ids(&with_replica).collect::<Vec<_>>(), [7]);
+        assert_eq!(encode(&with_replica), expected);
+        for unknown in [3, 4] {
+            expected[22] = unknown;
+            assert_eq!(decode(&expected), Err(DecodeError::Flags(unknown)));
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Adds, promotes and removes members, one at a time, on the leader. The server decides whether a change is safe and
-//! calls `Handle::change_members`. Each change becomes one log entry, and is refused if the membership has changed
-//! since the caller read it.
+//! Adds, promotes, demotes and removes members, one at a time, on the leader. The server decides whether a change is
+//! safe and calls `Handle::change_members`. Each change takes effect in one log entry, and is refused if the membership
+//! has changed since the caller read it.
 //!
 //! A member that is added as a voter starts without a vote, so that the addition does not make a quorum harder to
 //! reach. The task `watch_members` promotes the member once the member has caught up with the log.
@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::EntryPayload;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
-use openraft::raft::Precondition;
+use openraft::raft::{ClientWriteResponse, Precondition};
+use openraft::{ChangeMembers, Instant as _};
 
 use daymark_storage::LogId;
 
@@ -43,8 +43,12 @@ pub enum MemberChange {
     AddLearner { id: u64, peer_urls: Vec<String> },
     /// Adds a member that gets its vote once it has caught up.
     AddVoter { id: u64, peer_urls: Vec<String> },
+    /// Adds a replica.
+    AddReplica { id: u64, peer_urls: Vec<String> },
     /// Gives a vote to a member that has none.
     Promote { id: u64 },
+    /// Makes a member a replica, and takes its vote away if it has one. The leader cannot demote itself.
+    Demote { id: u64 },
     /// Removes a member. The server remembers the id, which is never used again.
     Remove { id: u64 },
 }
@@ -96,15 +100,38 @@ async fn make(
     raft: &DaymarkRaft,
     shared: &Shared,
     change: &MemberChange,
-    based_on: LogId,
+    mut based_on: LogId,
 ) -> Result<LogId, ChangeError> {
     let (id, membership) = effective(raft);
     if id != Some(based_on) {
         return Err(ChangeError::Stale);
     }
     let next = next_membership(&membership, change).ok_or(ChangeError::Unfit)?;
-    let precondition = Precondition::LastMembershipLogId { last_membership_log_id: Some(raft_log_id(based_on)) };
-    let appending = raft.append_membership(next, EntryPayload::Blank, [precondition]);
+    if let MemberChange::Demote { id } = *change {
+        if id == shared.member_id {
+            return Err(ChangeError::Unfit);
+        }
+        // openraft changes a member's data only in an entry that moves no vote. If the second entry never follows, the
+        // flag of the voter has no effect.
+        let node = next.get_node(&id).cloned().ok_or(ChangeError::Unfit)?;
+        if membership.get_node(&id) != Some(&node) {
+            let marking = ChangeMembers::SetNodes([(id, node)].into());
+            based_on = committed(shared, raft.change_membership_if(marking, true, follows(based_on))).await?;
+        }
+    }
+    committed(shared, raft.append_membership(next, EntryPayload::Blank, follows(based_on))).await
+}
+
+/// The condition that the newest membership is still the one in the log entry `based_on`.
+fn follows(based_on: LogId) -> [Precondition<TypeConfig>; 1] {
+    [Precondition::LastMembershipLogId { last_membership_log_id: Some(raft_log_id(based_on)) }]
+}
+
+/// Waits for the commit of a membership, and returns the id of its log entry.
+async fn committed(
+    shared: &Shared,
+    appending: impl Future<Output = Result<ClientWriteResponse<TypeConfig>, WriteError>>,
+) -> Result<LogId, ChangeError> {
     match runtime::timeout(config::propose_timeout(shared.election), appending).await {
         None => Err(ChangeError::TimedOut),
         Some(Ok(written)) => Ok(log_id(&written.log_id)),
@@ -123,13 +150,21 @@ fn next_membership(membership: &RaftMembership, change: &MemberChange) -> Option
     let [voters] = &membership.get_joint_config()[..] else { return None };
     let mut voters: BTreeSet<u64> = voters.clone();
     let mut nodes: BTreeMap<u64, MemberNode> = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-    let add = |nodes: &mut BTreeMap<u64, MemberNode>, id: u64, peer_urls: &[String], joins_as_voter| {
-        nodes.insert(id, MemberNode { peer_urls: peer_urls.to_vec(), joins_as_voter }).is_none()
+    let mut add = |id: &u64, peer_urls: &[String], flags: MemberNode| {
+        nodes.insert(*id, MemberNode { peer_urls: peer_urls.to_vec(), ..flags }).is_none()
     };
+    let plain = MemberNode::default();
     let fits = match change {
-        MemberChange::AddLearner { id, peer_urls } => add(&mut nodes, *id, peer_urls, false),
-        MemberChange::AddVoter { id, peer_urls } => add(&mut nodes, *id, peer_urls, true),
+        MemberChange::AddLearner { id, peer_urls } => add(id, peer_urls, plain),
+        MemberChange::AddVoter { id, peer_urls } => add(id, peer_urls, MemberNode { joins_as_voter: true, ..plain }),
+        MemberChange::AddReplica { id, peer_urls } => add(id, peer_urls, MemberNode { is_replica: true, ..plain }),
         MemberChange::Promote { id } => nodes.contains_key(id) && voters.insert(*id),
+        MemberChange::Demote { id } => {
+            let node = nodes.get_mut(id)?;
+            (node.joins_as_voter, node.is_replica) = (false, true);
+            voters.remove(id);
+            !voters.is_empty()
+        }
         MemberChange::Remove { id } => {
             voters.remove(id);
             nodes.remove(id).is_some() && !voters.is_empty()
@@ -141,7 +176,9 @@ fn next_membership(membership: &RaftMembership, change: &MemberChange) -> Option
     RaftMembership::new(vec![voters], nodes).ok()
 }
 
-fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
+type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
+
+fn change_error(error: WriteError) -> ChangeError {
     match error {
         RaftError::Fatal(Fatal::Stopped | Fatal::StorageError(_) | Fatal::Panicked) => ChangeError::Stopped,
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
@@ -237,7 +274,7 @@ mod tests {
     use super::*;
 
     fn node(url: &str, joins_as_voter: bool) -> MemberNode {
-        MemberNode { peer_urls: vec![url.into()], joins_as_voter }
+        MemberNode { peer_urls: vec![url.into()], joins_as_voter, is_replica: false }
     }
 
     fn membership(voters: &[u64], nodes: &[(u64, bool)]) -> RaftMembership {
@@ -265,6 +302,21 @@ mod tests {
         ] {
             assert_eq!(next_membership(before, &change), after, "{change:?}");
         }
+    }
+
+    #[test]
+    fn a_demoted_member_does_not_get_its_vote_back_by_itself() {
+        let roles = |membership: &RaftMembership| -> Vec<_> {
+            membership::members_in(membership).iter().map(|member| (member.has_vote, member.is_replica)).collect()
+        };
+        let joined = membership(&[1, 2], &[(1, false), (2, true)]);
+        let demoted = next_membership(&joined, &MemberChange::Demote { id: 2 }).unwrap();
+        assert_eq!(roles(&demoted), [(true, false), (false, true)]);
+        assert!(!demoted.get_node(&2).unwrap().joins_as_voter);
+        let promoted = next_membership(&demoted, &MemberChange::Promote { id: 2 }).unwrap();
+        assert_eq!(roles(&promoted), [(true, false), (true, false)]);
+        assert_eq!(next_membership(&demoted, &MemberChange::Demote { id: 1 }), None, "the last voter");
+        assert_eq!(next_membership(&demoted, &MemberChange::Demote { id: 9 }), None);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::config;
 use crate::election::campaign::Campaign;
 use crate::election::doubt::LeaderDoubt;
 use crate::host::Host;
+use crate::lag::LagMeter;
 use crate::leadership::Leadership;
 use crate::log_retention::LogRetention;
 use crate::pending::Pending;
@@ -83,6 +84,8 @@ pub struct Shared {
     pub(crate) doubt: LeaderDoubt,
     /// Decides how much of the log may be purged.
     pub(crate) retention: LogRetention,
+    /// Measures how far the applied state is behind the leader's commits.
+    pub(crate) lag: LagMeter,
 
     pub(crate) applied: AppliedProgress,
     /// One more than [`Self::committed_index`]; 0 if that is `None`.
@@ -121,6 +124,7 @@ impl Shared {
             campaign: Campaign::default(),
             doubt: LeaderDoubt::default(),
             retention: LogRetention::default(),
+            lag: LagMeter::new(),
             applied,
             committed_next: AtomicU64::new(0),
             is_installing: AtomicBool::new(false),

@@ -17,7 +17,7 @@ use daymark_storage::LogId;
 use crate::config;
 use crate::election::disk_watch::DiskWatch;
 use crate::leadership::{CHECKS_PER_ELECTION, ClusterView};
-use crate::membership::{is_alone, is_sole_voter, stored_id};
+use crate::membership::{is_alone, is_sole_voter, replica_ids, stored_id};
 use crate::runtime;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
@@ -41,7 +41,7 @@ pub struct RaftStatus {
     pub committed_index: Option<u64>,
     /// The ids of the voters, sorted.
     pub voters: Arc<[u64]>,
-    /// The ids of the members without a vote, sorted: learners, and new voters that have not caught up yet.
+    /// The ids of the members without a vote, sorted: learners, replicas, and new voters that have not caught up yet.
     pub learners: Arc<[u64]>,
     /// How long `leader` has had its current value; `None` without a leader.
     pub leader_for: Option<Duration>,
@@ -63,12 +63,16 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
         server.borrow_and_update();
         let view = view(&raft.metrics().borrow_watched(), &before, shared);
         update_readiness(shared, &view, leadership.last_blank());
+        if before.is_leader {
+            shared.lag.note_leading();
+        }
         if !view.is_elected {
             leadership.set_transferring(false);
         }
         if view != *before {
-            if view.voters != before.voters || view.learners != before.learners {
+            if (&view.voters, &view.learners, &view.replicas) != (&before.voters, &before.learners, &before.replicas) {
                 peers.keep_only(&[&view.voters[..], &view.learners[..]].concat());
+                peers.set_replicas(&view.replicas);
             }
             log_leader(shared, &before, &view);
             // openraft's ticks time elections and heartbeats. A lone leader needs neither.
@@ -168,6 +172,7 @@ fn view(metrics: &RaftMetrics<TypeConfig>, before: &ClusterView, shared: &Shared
         membership_id: stored_id(&metrics.membership_config),
         voters: membership.voter_ids().collect(),
         learners: membership.learner_ids().collect(),
+        replicas: replica_ids(membership).collect(),
         leader_changes_seen: before.leader_changes_seen + u64::from(is_found),
     }
 }

@@ -66,6 +66,9 @@ pub struct MemberNode {
     /// promoted as soon as it has caught up. The flag stays set after that, because openraft does not allow a member's
     /// data to change.
     pub joins_as_voter: bool,
+    /// Whether the member is a replica whenever it has no vote. A promotion leaves the flag set, and a demotion sets it
+    /// before it takes the vote away. So each of them moves the vote in one log entry.
+    pub is_replica: bool,
 }
 
 /// Receives openraft's result for one command batch, that is, for commands that were proposed as one log entry. If

@@ -51,6 +51,23 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: a replica is cut off, another keeps up
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x9 }
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:3"}', values: 0x9 }
+      - { series: 'daymark_member_is_replica{job="j", instance="m:1"}', values: 1x9 }
+      - { series: 'etcd_server_has_leader{job="j", instance="m:1"}', values: 1 0x9 }
+      - { series: 'daymark_replica_lag_seconds{job="j", instance="m:1"}', values: 0+60x9 }
+      - { series: 'daymark_replica_lag_seconds{job="j", instance="m:2"}', values: 0.1 20 0.1x8 }
+      - { series: 'daymark_cluster_member{job="j", instance="m:3", id="a", role="replica"}', values: 1x9 }
+      - { series: 'etcd_network_active_peers{job="j", instance="m:3", Remote="a"}', values: 1 0x9 }
+      - { series: 'etcd_network_known_peers{job="j", instance="m:3", Remote="a"}', values: 1x9 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{alertname="DaymarkReplicaBehind", instance="m:1"}', value: 1 }]
+
   - name: elections
     interval: 1m
     input_series:

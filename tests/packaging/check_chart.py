@@ -30,20 +30,25 @@ class Release:
         run(HELM, "lint", "--strict", CHART, "--set", settings)
         self.manifests = [each for each in yaml.safe_load_all(run(HELM, "template", name, CHART, "-n", "store", "--set", settings)) if each]
         self.config_maps = {each["metadata"]["name"]: each["data"] for each in self.all("ConfigMap")}
-        (self.stateful_set,) = self.all("StatefulSet")
-        (headless,) = (each for each in self.all("Service") if each["metadata"]["name"] == self.stateful_set["spec"]["serviceName"])
+        self.stateful_set, *self.replica_sets = sorted(self.all("StatefulSet"), key=lambda each: each["metadata"]["name"])
+        self.domain = self.domain_of(self.stateful_set)
+
+    def domain_of(self, stateful_set: Manifest) -> str:
+        (headless,) = (each for each in self.all("Service") if each["metadata"]["name"] == stateful_set["spec"]["serviceName"])
         assert headless["spec"]["clusterIP"] == "None" and headless["spec"]["publishNotReadyAddresses"]
-        self.domain = f"{headless['metadata']['name']}.store.svc.cluster.local"
+        assert headless["spec"]["selector"].items() <= stateful_set["spec"]["template"]["metadata"]["labels"].items()
+        return f"{headless['metadata']['name']}.store.svc.cluster.local"
 
     def all(self, kind: str) -> list[Manifest]:
         return [each for each in self.manifests if each["kind"] == kind]
 
-    def member(self, index: int) -> Pod:
-        name, spec = f"{self.stateful_set['metadata']['name']}-{index}", self.stateful_set["spec"]
+    def member(self, index: int, is_replica: bool = False) -> Pod:
+        stateful_set = self.replica_sets[0] if is_replica else self.stateful_set
+        name, spec = f"{stateful_set['metadata']['name']}-{index}", stateful_set["spec"]
         claims = [{"name": claim["metadata"]["name"], "persistentVolumeClaim": {"claimName": f"{claim['metadata']['name']}-{name}"}}
                   for claim in spec["volumeClaimTemplates"]]
         pod = spec["template"]["spec"]
-        return Pod(name, pod | {"volumes": pod.get("volumes", []) + claims}, self.config_maps, self.domain)
+        return Pod(name, pod | {"volumes": pod.get("volumes", []) + claims}, self.config_maps, self.domain_of(stateful_set))
 
     def members(self) -> list[Pod]:
         return ready([self.member(index) for index in range(self.stateful_set["spec"]["replicas"])])
@@ -79,7 +84,7 @@ def etcdctl(release: Release, pod: Pod, *arguments: str) -> str:
     if release.all("Certificate"):
         secret = SECRETS / "daymark-client-tls"
         tls = ["--cacert", secret / "ca.crt", "--cert", secret / "tls.crt", "--key", secret / "tls.key"]
-    endpoint = f"{'https' if tls else 'http'}://{pod.name}.{release.domain}:2379"
+    endpoint = f"{'https' if tls else 'http'}://{pod.name}.{pod.domain}:2379"
     return run("etcdctl", "--endpoints", endpoint, "--dial-timeout=60s", "--command-timeout=60s", *tls, *arguments).strip()
 
 
@@ -125,6 +130,32 @@ def lose_a_pod_and_a_volume(release: Release, pods: list[Pod]) -> None:
     holds(release, ready(pods), "hello")
 
 
+def scale_replicas(voters: Release, pods: list[Pod]) -> None:
+    def replicas() -> dict[str, str]:
+        members = json.loads(run(*pods[0].inside, "daymark", "member", "list", "-w", "json"))["members"]
+        return {member["name"]: member["id"] for member in members if member["role"] == "replica"}
+
+    release = Release("daymark", *SECURE, "readReplicas.count=2")
+    assert release.stateful_set["spec"] == voters.stateful_set["spec"], "replicas would restart the voters"
+    first, second = ready([release.member(index, is_replica=True) for index in range(2)])
+    holds(release, [first, second], "hello")
+    before = replicas()
+    assert list(before) == ["daymark-read-0", "daymark-read-1"], before
+
+    for pod in [first, second]:
+        pod.kill()
+    shutil.rmtree(VOLUMES / "data-daymark-read-1")
+    first, second = ready([release.member(index, is_replica=True) for index in range(2)])
+    holds(release, [first, second], "hello")
+    assert [replicas()[name] == id for name, id in before.items()] == [True, False], "only one has lost its volume"
+
+    for count, pod in [(1, second), (0, first)]:
+        pod.kill()
+        (prune,) = Release("daymark", *SECURE, f"readReplicas.count={count}").pods("Job")
+        assert prune.process.wait(DEADLINE_SECONDS) == 0, (WORK / f"{prune.name}.log").read_text()
+        assert list(replicas()) == list(before)[:count]
+
+
 def back_up_and_restore(release: Release, pods: list[Pod]) -> None:
     revision = json.loads(etcdctl(release, pods[0], "put", "greeting", "right", "-w", "json"))["header"]["revision"]
     (backup,) = release.pods("Deployment")
@@ -151,5 +182,6 @@ members = secure.members()
 etcdctl(secure, members[0], "put", "greeting", "hello")
 holds(secure, members, "hello")
 succeeds_eventually(*members[0].inside, "daymark", "status")
+scale_replicas(secure, members)
 lose_a_pod_and_a_volume(secure, members)
 back_up_and_restore(secure, members)

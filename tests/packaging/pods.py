@@ -17,6 +17,7 @@ from sandbox import (
     run,
     start_container,
     stop,
+    succeeds_eventually,
     unpack_image,
 )
 
@@ -43,10 +44,15 @@ def prepare_network() -> None:
     publish("localhost", "127.0.0.1")
 
 
+def expand(text: str, variables: dict[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], text)
+
+
 class Pod:
     def __init__(self, name: str, spec: Manifest, config_maps: dict[str, dict[str, str]], domain: str | None = None) -> None:
         number = next(numbers)
         self.name, self.address, network = name, f"10.0.0.{number}", f"pod{number}"
+        self.domain = domain
         (self.container,) = spec["containers"]
         run("ip", "netns", "add", network)
         run("ip", "link", "add", network, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", network)
@@ -59,7 +65,19 @@ class Pod:
         user = f"{security['runAsUser']}:{security['runAsGroup']}"
         assert user == IMAGE["User"]
         root = self.mount(WORK / network, spec)
-        self.inside = ["nsenter", f"--net=/run/netns/{network}", *enter(root, user, self.variables(config_maps), IMAGE["WorkingDir"])]
+
+        def inside(variables: dict[str, str]) -> list[str | Path]:
+            return ["nsenter", f"--net=/run/netns/{network}", *enter(root, user, variables, IMAGE["WorkingDir"])]
+
+        for container in spec.get("initContainers", []):
+            # They run in the files of the main container, so they must not rely on a volume that they do not mount.
+            variables = self.variables(container, config_maps)
+            arguments = [expand(argument, variables) for argument in container["args"]]
+            mounted = tuple(mount["mountPath"] for mount in container["volumeMounts"])
+            paths = [text.split("=")[-1] for text in [*arguments, *variables.values()]]
+            assert all(path.startswith(mounted) for path in paths if path.startswith(("/etc/", "/var/"))), paths
+            succeeds_eventually(*inside(variables), *IMAGE["Entrypoint"], *arguments)
+        self.inside = inside(self.variables(self.container, config_maps))
         self.process: subprocess.Popen[bytes] = start_container(name, [*self.inside, *IMAGE["Entrypoint"], *self.container.get("args", [])])
 
     def mount(self, root: Path, spec: Manifest) -> Path:
@@ -81,15 +99,15 @@ class Pod:
         run("mount", "-o", "remount,bind,ro", root)
         return root
 
-    def variables(self, config_maps: dict[str, dict[str, str]]) -> dict[str, str]:
+    def variables(self, container: Manifest, config_maps: dict[str, dict[str, str]]) -> dict[str, str]:
         found = dict(pair.split("=", 1) for pair in IMAGE["Env"])
-        for source in self.container.get("envFrom", []):
+        for source in container.get("envFrom", []):
             found |= config_maps[source["configMapRef"]["name"]]
-        for variable in self.container.get("env", []):
+        for variable in container.get("env", []):
             if "valueFrom" in variable:
                 found[variable["name"]] = {"metadata.name": self.name}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             else:
-                found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], variable["value"])
+                found[variable["name"]] = expand(variable["value"], found)
         return found
 
     def get(self, port_name: str, path: str) -> str | None:

@@ -109,6 +109,25 @@ impl Cluster {
         self.restart(place);
     }
 
+    /// Adds a replica, starts it and waits until it is healthy; its place. Its flags name only the first member.
+    ///
+    /// # Panics
+    /// When the others refuse for too long.
+    pub async fn add_replica(&mut self, flags: &[&str]) -> usize {
+        let (place, peer_port, relay_port) = (self.size(), ports::free(), ports::free());
+        self.links.relay(relay_port, place, peer_port);
+        let member = self.members.add(&format!("m{place}"), free_url("http"), url("http", peer_port));
+        (member.relay, member.state) = (Some(url("http", relay_port)), Some("existing".into()));
+        member.flags = flags.iter().map(ToString::to_string).collect();
+        self.members[place].initial_cluster = Some(self.initial_cluster(&[0, place]));
+        let request = format!("{{\"peer_urls\":[\"{}\"]}}", self.peer_url(place));
+        change(self.client_port(0), "/v3/replica/add", &request).await;
+        self.spawn(place);
+        self.wait_healthy(place, WAIT_MAX).await;
+        self.links.know(self.wait_status(place).await.id, place);
+        place
+    }
+
     /// Cuts a member off from all others, in both directions.
     pub fn isolate(&self, place: usize, how: crate::links::Cut) {
         for other in (0..self.size()).filter(|other| *other != place) {

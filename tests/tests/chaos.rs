@@ -38,13 +38,16 @@ async fn settle(cluster: &mut Cluster, registers: Registers, what: &str) {
     assert!(verdict.checked >= 500, "{what}: only {} calls were checked", verdict.checked);
 }
 
-async fn random_faults(members: usize, seconds: u64) {
+async fn random_faults(members: usize, replicas: usize, seconds: u64) {
     let seed = seed();
-    println!("seed {seed}, {seconds} s, {members} members");
+    println!("seed {seed}, {seconds} s, {members} members, {replicas} replicas");
     let mut cluster = Cluster::start(&Program::daymark(), members, &["--daymark-net-threads=3"]).await;
+    for _ in 0..replicas {
+        cluster.add_replica(&[]).await;
+    }
     let registers = Registers::start(&cluster.endpoints(), REGISTERS).await;
     let mut nemesis = Nemesis::new(seed);
-    let (faults_min, calls_min) = (seconds / 4, seconds * 300 / members as u64);
+    let (faults_min, calls_min) = (seconds / 4, seconds * 300 / cluster.size() as u64);
     for _ in 0..RUNS_MAX {
         nemesis.run(&mut cluster, Duration::from_secs(seconds), || registers.is_wrong()).await;
         let is_enough = nemesis.seen.len() as u64 >= faults_min && registers.checked() >= calls_min;
@@ -65,13 +68,19 @@ async fn random_faults(members: usize, seconds: u64) {
 /// `DAYMARK_CHAOS_SECONDS` (40) sets how long, `DAYMARK_CHAOS_MEMBERS` (3) how many, `DAYMARK_SEED` repeats the faults.
 #[tokio::test]
 async fn nothing_acknowledged_is_lost_and_nothing_read_is_stale() {
-    random_faults(setting("DAYMARK_CHAOS_MEMBERS", 3) as usize, setting("DAYMARK_CHAOS_SECONDS", 40)).await;
+    random_faults(setting("DAYMARK_CHAOS_MEMBERS", 3) as usize, 0, setting("DAYMARK_CHAOS_SECONDS", 40)).await;
 }
 
 /// The same with five, for half as long: two of them may be gone at a time.
 #[tokio::test]
 async fn five_members_lose_nothing_either() {
-    random_faults(5, setting("DAYMARK_CHAOS_SECONDS", 40) / 2).await;
+    random_faults(5, 0, setting("DAYMARK_CHAOS_SECONDS", 40) / 2).await;
+}
+
+/// The same with two replicas, which have clients and faults as the voters do.
+#[tokio::test]
+async fn replicas_lose_nothing_either() {
+    random_faults(3, 2, setting("DAYMARK_CHAOS_SECONDS", 40) / 2).await;
 }
 
 /// As in an upgrade: one after the other is stopped in order and started again.

@@ -3,7 +3,7 @@
 mod check;
 mod data;
 mod demo;
-mod fleet;
+pub mod fleet;
 mod maintenance;
 mod manual;
 mod restart;

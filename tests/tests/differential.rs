@@ -57,6 +57,20 @@ fn generated_requests_get_the_same_answers() {
     );
 }
 
+#[test]
+fn generated_requests_get_the_same_answers_from_a_replica() {
+    let Some(oracle) = etcd::oracle_or_skip("generated_requests_get_the_same_answers_from_a_replica") else { return };
+    let seed = seed();
+    let count = usize::try_from(setting("DAYMARK_DIFF_REQUESTS", 20_000) / 8).expect("fits");
+    let binary = daymark_tests::package().join("tools/through-replica.sh");
+    let mut requests = generate(seed, count, Repertoire::Full);
+    // These describe the cluster, which has two members here.
+    let is_about_members = |path: &str| path.ends_with("/Status") || path.ends_with("/MemberList");
+    requests.retain(|request| !matches!(request, Request::Call(call) if is_about_members(call.path)));
+    let difference = run(&oracle, &Program { binary, ..Program::daymark() }, &requests);
+    assert_eq!(difference.map(|first| format!("seed {seed}, request {}: {}", first.at, first.what)), None);
+}
+
 /// Sends the sequence to two fresh servers; the first difference.
 fn run(oracle: &Program, ours: &Program, requests: &[Request]) -> Option<Difference> {
     let old = oracle.dialect == Dialect::Etcd35;
@@ -228,6 +242,18 @@ const NOT_ASKED: &[(&str, &str)] = &[
     (
         "etcdserver: request timed out, possibly due to connection lost",
         "needs several members: server/member/src/services/mod.rs",
+    ),
+    (
+        "daymark: the cluster has 32 replicas, which is the most: remove one first",
+        "Daymark's own: server/member/src/services/reconfigure.rs",
+    ),
+    (
+        "daymark: the first replica needs all members to run, in version 0.3.0 or later",
+        "Daymark's own: tests/tests/replicas.rs",
+    ),
+    (
+        "daymark: the last voter cannot become a replica: promote another member first",
+        "Daymark's own: tests/tests/replicas.rs",
     ),
     ("etcdserver: unhealthy cluster", "needs several members: server/member/tests/members.rs"),
     ("etcdserver: rpc not supported for learner", "needs several members: tests/tests/cluster.rs"),

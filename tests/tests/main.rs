@@ -34,6 +34,7 @@ mod partitions;
 mod pauses;
 mod peer_tls;
 mod released;
+mod replicas;
 mod restore;
 mod robustness;
 mod shell;

@@ -35,7 +35,7 @@ async fn connect(endpoint: &str) -> Channel {
 }
 
 /// A watch of everything on one member, created.
-async fn watch(endpoint: &str, requires_leader: bool) -> Streaming<WatchResponse> {
+pub async fn watch(endpoint: &str, requires_leader: bool) -> Streaming<WatchResponse> {
     let mut client = WatchClient::new(connect(endpoint).await);
     let create = WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -54,7 +54,7 @@ async fn end_of<T: std::fmt::Debug>(stream: &mut Streaming<T>) -> Status {
     ended.expect_err("it ends with an error")
 }
 
-fn patient(endpoint: &str) -> Client {
+pub fn patient(endpoint: &str) -> Client {
     let config = Config { request_timeout: Some(WAIT_TIMEOUT), ..Config::new([endpoint]) };
     Client::new(config).expect("a valid endpoint")
 }
@@ -68,7 +68,7 @@ async fn wait_other_leader(cluster: &Cluster, place: usize, lost: u64) {
     }
 }
 
-async fn expect_streams_end(cluster: &mut Cluster, place: usize, how: Cut) {
+pub async fn expect_streams_end(cluster: &mut Cluster, place: usize, how: Cut) {
     let endpoint = cluster.endpoint(place);
     let mut wants = watch(&endpoint, true).await;
     let mut does_not = watch(&endpoint, false).await;
@@ -112,6 +112,23 @@ async fn streams_that_want_a_leader_end_on_a_member_that_is_cut_off() {
         let leader = cluster.wait_leader().await;
         expect_streams_end(&mut cluster, leader, how).await;
     }
+}
+
+/// The old leader goes on sending heartbeats by turns, so the follower never misses it for long.
+#[tokio::test]
+async fn streams_end_on_a_follower_that_is_cut_off_with_the_leader() {
+    let cluster = Cluster::start(&Program::daymark(), 5, &[]).await;
+    let leader = cluster.wait_leader().await;
+    let minority = [leader, (leader + 1) % 5];
+    let mut wants = watch(&cluster.endpoint(minority[1]), true).await;
+    for (inside, outside) in
+        minority.into_iter().flat_map(|inside| (2..5).map(move |step| (inside, (leader + step) % 5)))
+    {
+        cluster.links.cut(inside, outside, Cut::Silent);
+        cluster.links.cut(outside, inside, Cut::Silent);
+    }
+    let end = timeout(3 * NOTICED_MAX, wants.message()).await.expect("it ends in time").expect_err("with an error");
+    assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: no leader"));
 }
 
 /// The TTL that a renewal is answered with, on a stream of its own.

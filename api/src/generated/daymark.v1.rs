@@ -827,3 +827,193 @@ pub mod load_client {
         }
     }
 }
+/// The request of Add.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddReplicaRequest {
+    /// The URLs at which the voters reach the replica.
+    #[prost(string, repeated, tag = "1")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The request of Demote.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DemoteRequest {
+    /// The id of the member.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// The request of List.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListReplicasRequest {
+    /// Whether the list has to be up to date. Otherwise the member that is asked answers from its own state.
+    #[prost(bool, tag = "1")]
+    pub linearizable: bool,
+}
+/// The members after the call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicasResponse {
+    /// As in etcd's Cluster service, it has no revision.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The member that was added or demoted.
+    #[prost(message, optional, tag = "2")]
+    pub member: ::core::option::Option<super::super::etcdserverpb::Member>,
+    /// All members, ordered by id.
+    #[prost(message, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<super::super::etcdserverpb::Member>,
+    /// The ids of those that are replicas, in order.
+    #[prost(uint64, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<u64>,
+}
+/// Generated client implementations.
+pub mod replicas_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// A replica is a member without a vote that serves all calls. etcd's Cluster service shows it as a learner, and
+    /// promotes, updates and removes it as one.
+    #[derive(Debug, Clone)]
+    pub struct ReplicasClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> ReplicasClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ReplicasClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ReplicasClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Adds a replica. Start its process after this call. Only root may call it.
+        pub async fn add(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.Replicas/Add");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Replicas", "Add"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes a voter or a learner a replica. It keeps its data. A leader hands over first. Only root may call it.
+        pub async fn demote(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DemoteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Replicas/Demote",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("daymark.v1.Replicas", "Demote"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns all members, and says which of them are replicas.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.Replicas/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Replicas", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}

@@ -39,6 +39,9 @@ pub struct WatchArgs {
     /// Connections for the streams.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub watch_conns: u32,
+    /// Where the watchers connect, such as replicas. Default: --endpoints.
+    #[arg(long, value_delimiter = ',')]
+    pub watch_endpoints: Vec<String>,
     /// Different prefixes that are watched; the puts go round over them.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub prefixes: u32,
@@ -132,9 +135,13 @@ pub fn load(command: &'static str, args: &WatchArgs) -> Result<()> {
     let watches: Vec<_> = watches.collect();
     let (key, range_end) = KeyRange::prefix(args.key_prefix.clone()).into_wire();
     let everything = WatchCreateRequest { key, range_end, ..Default::default() };
-    let _never_reading = watchers::never_read(&args.common, args.never_reading, everything)?;
+    let mut watched = args.common.clone();
+    if !args.watch_endpoints.is_empty() {
+        watched.endpoints.clone_from(&args.watch_endpoints);
+    }
+    let _never_reading = watchers::never_read(&watched, args.never_reading, everything)?;
     let load = Arc::new(WatchedPuts {
-        watchers: Watchers::start(&args.common, args.watch_conns, args.streams, &watches, latency)?,
+        watchers: Watchers::start(&watched, args.watch_conns, args.streams, &watches, latency)?,
         args: args.clone(),
         values,
         acknowledged: (0..args.prefixes).map(|_| AtomicU64::new(0)).collect(),

@@ -52,6 +52,7 @@ pub fn run(args: &WatchLatencyArgs) -> Result<()> {
             watchers: args.streams * args.watchers_per_stream,
             streams: args.streams,
             watch_conns,
+            watch_endpoints: Vec::new(),
             prefixes: 1,
             keys_per_prefix: 1,
             key_prefix: "w".repeat((args.key_size - KEY_SUFFIX_BYTES) as usize),

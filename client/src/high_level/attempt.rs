@@ -102,7 +102,7 @@ impl Caller {
         let ask = |route: Route| answer_of(route.member, send(route.channel, pool.request(message.clone())));
         let attempt = || async {
             match effect {
-                Effect::Read => retry::in_time(pool, read(pool, &ask)).await,
+                Effect::Read => retry::in_time(pool, read(&pool.preferring_replicas(), &ask)).await,
                 Effect::Write => retry::in_time(pool, write(pool, &ask)).await,
             }
         };

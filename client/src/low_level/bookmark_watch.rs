@@ -189,7 +189,7 @@ impl BookmarkWatcher {
                 }
             }
         }
-        let (pool, acknowledged) = (&self.pool, watch::Sender::new(0));
+        let (pool, acknowledged) = (&self.pool.preferring_replicas(), watch::Sender::new(0));
         let open = || retry::reach(pool, |route| open(route.channel, pool, &start, acknowledged.subscribe()));
         let opened = retry::in_time(pool, retry::with_token(pool, open)).await;
         let (responses, created) = opened.map_err(|error| overtaken(error, expected.is_some()))?;

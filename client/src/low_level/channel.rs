@@ -44,6 +44,8 @@ pub(crate) struct Pool {
     shared: Arc<Shared>,
     /// Whether a member without a leader has to refuse the calls.
     requires_leader: bool,
+    /// Whether the calls prefer the replicas. Otherwise they prefer the other endpoints.
+    prefers_replicas: bool,
 }
 
 #[derive(Debug)]
@@ -51,6 +53,8 @@ struct Shared {
     config: Config,
     /// One for each endpoint.
     members: Vec<Arc<Member>>,
+    /// For each endpoint, whether the program has named it as a replica.
+    is_replica: Vec<bool>,
     /// One connection to each member, then the second one to each, and so on. So consecutive calls go to different
     /// members.
     connections: Vec<Channel>,
@@ -61,8 +65,14 @@ struct Shared {
 
 impl Pool {
     /// Creates the pool without connecting. Fails if there is no endpoint, or if an endpoint or its TLS settings are
-    /// invalid. Must be called inside a tokio runtime.
-    pub(crate) fn new(config: Config, pem: &Pem, login: Option<Login>) -> Result<Self> {
+    /// invalid. Must be called inside a tokio runtime. `replicas` are further endpoints, or some of those in `config`.
+    pub(crate) fn new(mut config: Config, replicas: &[String], pem: &Pem, login: Option<Login>) -> Result<Self> {
+        for replica in replicas {
+            if !config.endpoints.contains(replica) {
+                config.endpoints.push(replica.clone());
+            }
+        }
+        let is_replica = config.endpoints.iter().map(|endpoint| replicas.contains(endpoint)).collect();
         if config.endpoints.is_empty() {
             return Err(ClientError::Config("no endpoint given".to_owned()));
         }
@@ -75,12 +85,27 @@ impl Pool {
         let members = endpoints.into_iter().map(|(_, member)| member).collect();
         let (next, login) = (AtomicUsize::new(0), login.map(Arc::new));
         let requires_leader = config.require_leader;
-        Ok(Self { shared: Arc::new(Shared { config, members, connections, next, login }), requires_leader })
+        let shared = Arc::new(Shared { config, members, is_replica, connections, next, login });
+        Ok(Self { shared, requires_leader, prefers_replicas: false })
     }
 
     /// The same connections, for calls that require a leader whatever the configuration says.
     pub(crate) fn requiring_leader(&self) -> Self {
-        Self { shared: self.shared.clone(), requires_leader: true }
+        Self { requires_leader: true, ..self.clone() }
+    }
+
+    /// The same connections, for reads of keys and for watches.
+    pub(crate) fn preferring_replicas(&self) -> Self {
+        Self { prefers_replicas: true, ..self.clone() }
+    }
+
+    /// Avoids a replica that has failed a call, because all further attempts would go there, too. Other members share
+    /// their calls anyway.
+    pub(crate) fn note_unavailable(&self, failed: &Arc<Member>) {
+        let Shared { members, is_replica, .. } = &*self.shared;
+        if members.iter().zip(is_replica).any(|(member, is_replica)| *is_replica && Arc::ptr_eq(member, failed)) {
+            failed.suspect();
+        }
     }
 
     /// Each endpoint of the configuration, and its member.
@@ -89,15 +114,23 @@ impl Pool {
     }
 
     /// Picks the connection for the next attempt, round robin. A member that is unreachable or still connecting is
-    /// skipped if another one is in a better state (see [`Member::rank`]).
+    /// skipped if another one is in a better state (see [`Member::rank`]). Among equals, the preferred kind is taken.
     pub(crate) fn next(&self) -> Route {
-        let Shared { members, connections, .. } = &*self.shared;
+        let Shared { members, is_replica, connections, .. } = &*self.shared;
         let turn = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let (round, mut member) = (turn / members.len(), turn % members.len());
-        let best = members.iter().map(|member| member.rank()).min();
-        if best != Some(members[member].rank()) {
-            members[member].search();
-            let better: Vec<_> = (0..members.len()).filter(|other| Some(members[*other].rank()) == best).collect();
+        let rank = |member: usize| {
+            let (is_preferred, of) = (is_replica[member] == self.prefers_replicas, &members[member]);
+            // Else a watch that opens while the first call connects to the only replica would stay at a voter.
+            let is_replica_ready = is_preferred && is_replica[member] && !of.is_lost();
+            (if is_replica_ready { 0 } else { of.rank() }, !is_preferred)
+        };
+        let best = (0..members.len()).map(rank).min();
+        if best != Some(rank(member)) {
+            if members[member].rank() != 0 {
+                members[member].search();
+            }
+            let better: Vec<_> = (0..members.len()).filter(|other| Some(rank(*other)) == best).collect();
             // Each round takes another one, so that they share the calls. There may be none, because the ranks may just
             // have changed.
             member = better.get(round % better.len().max(1)).copied().unwrap_or(member);
@@ -173,7 +206,7 @@ mod tests {
     use super::*;
 
     fn pool_of(config: Config) -> Result<Pool> {
-        Pool::new(config, &Pem::default(), None)
+        Pool::new(config, &[], &Pem::default(), None)
     }
 
     #[tokio::test]

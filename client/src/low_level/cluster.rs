@@ -1,6 +1,9 @@
-//! The client of etcd's Cluster service, which lists, adds, removes, promotes and updates members. `Client::cluster`
-//! returns it.
+//! The client of etcd's Cluster service, which lists, adds, removes, promotes and updates members, and of
+//! Daymark's Replicas service. `Client::cluster` returns it.
 
+use daymark_api::daymark::v1::{
+    AddReplicaRequest, DemoteRequest, ListReplicasRequest, ReplicasResponse, replicas_client::ReplicasClient,
+};
 use daymark_api::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
@@ -80,7 +83,7 @@ impl Cluster {
         .await
     }
 
-    /// Makes a learner a voter.
+    /// Makes a learner or a replica a voter.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, cluster::Cluster};
@@ -94,6 +97,59 @@ impl Cluster {
         retry::write(&self.pool, |channel| {
             let request = self.pool.request(MemberPromoteRequest { id });
             async move { client(channel).member_promote(request).await }
+        })
+        .await
+    }
+
+    /// Adds a replica: a member without a vote that serves all calls. Start its process after this call. etcd has no
+    /// replicas.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// let added = cluster.replica_add(&["https://10.1.0.1:2380".to_owned()]).await?;
+    /// println!("the replica is {:x}", added.member.unwrap_or_default().id);
+    /// # Ok(()) }
+    /// ```
+    pub async fn replica_add(&self, peer_urls: &[String]) -> Result<ReplicasResponse> {
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(AddReplicaRequest { peer_urls: peer_urls.to_vec() });
+            async move { ReplicasClient::new(channel).add(request).await }
+        })
+        .await
+    }
+
+    /// Makes a voter or a learner a replica. It keeps its data, and [`Self::member_promote`] makes it a voter again.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster, id: u64) -> Result<()> {
+    /// assert!(cluster.member_demote(id).await?.replicas.contains(&id));
+    /// # Ok(()) }
+    /// ```
+    pub async fn member_demote(&self, id: u64) -> Result<ReplicasResponse> {
+        retry::write(&self.pool, |channel| {
+            let request = self.pool.request(DemoteRequest { id });
+            async move { ReplicasClient::new(channel).demote(request).await }
+        })
+        .await
+    }
+
+    /// Like [`Self::member_list`], with the ids of the replicas. That list shows them as learners.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, cluster::Cluster};
+    /// # async fn example(cluster: Cluster) -> Result<()> {
+    /// let list = cluster.replica_list(false).await?;
+    /// for replica in list.members.iter().filter(|member| list.replicas.contains(&member.id)) {
+    ///     println!("{} serves at {:?}", replica.name, replica.client_ur_ls);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn replica_list(&self, linearizable: bool) -> Result<ReplicasResponse> {
+        retry::read(&self.pool, |channel| {
+            let request = self.pool.request(ListReplicasRequest { linearizable });
+            async move { ReplicasClient::new(channel).list(request).await }
         })
         .await
     }

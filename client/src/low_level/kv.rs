@@ -123,7 +123,7 @@ impl Kv {
     /// ```
     pub async fn get_with(&self, range: impl Into<KeyRange>, options: GetOptions) -> Result<RangeResponse> {
         let message = range_request(range.into(), options);
-        retry::read(&self.pool, |channel| {
+        retry::read(&self.pool.preferring_replicas(), |channel| {
             let request = self.pool.request(message.clone());
             async move { client(channel).range(request).await }
         })
@@ -141,7 +141,7 @@ impl Kv {
     /// ```
     pub async fn range_stream(&self, range: impl Into<KeyRange>, options: GetOptions) -> Result<Pieces> {
         let message = range_request(range.into(), options);
-        retry::wait(&self.pool, |channel| {
+        retry::wait(&self.pool.preferring_replicas(), |channel| {
             let request = self.pool.request(message.clone());
             async move {
                 let mut answers = client(channel).range_stream(request).await?.into_inner();

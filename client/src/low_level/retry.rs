@@ -164,6 +164,10 @@ where
                 others -= 1;
             }
             Err(ClientError::Unreachable(_)) if others > 0 && !pool.is_lost() => others -= 1,
+            Err(error @ ClientError::Unavailable(_)) => {
+                pool.note_unavailable(&member);
+                return Err(error);
+            }
             outcome => return outcome,
         }
     }

@@ -462,7 +462,7 @@ async fn current_revision(pool: &Pool, watched: &WatchCreateRequest) -> Result<i
 
 /// Opens a stream with one watch on it; also returns the revision at which the watch was created.
 async fn open_stream(pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
-    retry::reach(pool, |route| open_stream_on(route, pool, create.clone())).await
+    retry::reach(&pool.preferring_replicas(), |route| open_stream_on(route, pool, create.clone())).await
 }
 
 async fn open_stream_on(route: Route, pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {

@@ -9,7 +9,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The number of members. Changing it adds or removes no member: use `daymark member` first.
+# The number of voting members. Changing it adds or removes no member: use `daymark member` first.
 replicas: 3
 # What a member with an empty volume does: found the cluster ("new"), or join it after `daymark member add` ("existing").
 clusterState: new
@@ -17,6 +17,17 @@ clusterDomain: cluster.local
 # An upgrade fails if its restarts would lose the quorum, because a member is down. To upgrade all the same, give the
 # number that the error names. It counts for that one revision of the release.
 acceptOutageInRevision: 0
+
+# Members without a vote that serve all calls, behind the service NAME-read. See docs/replicas.md.
+readReplicas:
+  # 0 to 32. They are added to the cluster and removed from it as this changes. null: the chart has nothing of theirs,
+  # so set 0 first to remove the last ones.
+  count: null
+  # A secret with ETCDCTL_USER, if the cluster has users and the client certificate is not root's.
+  secret: ""
+  # Empty: as for the voters.
+  resources: {}
+  nodeSelector: {}
 
 # Further settings of the members, as variables. Put numbers in quotes. A change restarts one member after the other.
 #   ETCD_AUTO_COMPACTION_RETENTION: 1h

@@ -21,12 +21,19 @@ const PHASE_ELECTIONS: u32 = 3;
 /// pausing, for `PHASE_ELECTIONS` election timeouts each. The first sending phase begins at the last answer of a
 /// quorum. If no quorum has answered yet, that phase begins at `elected`, the time of this leader's election. A sole
 /// voter is its own quorum, and never pauses.
-pub(crate) fn is_quiet(peers: &Peers, elected: Instant) -> bool {
+///
+/// A replica gets none after one election timeout without a quorum. Its answers cannot bring the quorum back, and the
+/// heartbeats would tell it that its state is current.
+pub(crate) fn is_quiet(peers: &Peers, elected: Instant, to_replica: bool) -> bool {
     let context = &peers.context;
     let Some(raft) = peers.raft() else { return false };
     let confirmed = raft.metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
     let unconfirmed = confirmed.unwrap_or_else(|| runtime::now().duration_since(elected));
     let phase = PHASE_ELECTIONS * context.shared.election;
     let is_sole_voter = context.shared.leadership.view().is_sole_voter;
-    !is_sole_voter && unconfirmed.as_nanos() / phase.as_nanos() % 2 == 1
+    let is_pausing = match to_replica {
+        true => unconfirmed >= context.shared.election,
+        false => unconfirmed.as_nanos() / phase.as_nanos() % 2 == 1,
+    };
+    !is_sole_voter && is_pausing
 }

@@ -112,20 +112,29 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
 }
 
 /// Opens missing connections without waiting for them, unless the last attempt has just failed. As in etcd every member
-/// has a connection to every other one, which `etcd_network_active_peers` counts.
+/// has a connection to every other one, which `etcd_network_active_peers` counts. Replicas have none to each other,
+/// because they may be in networks that reach only the voters.
 fn connect_to_all(peers: &Peers, view: &ClusterView) {
     let own = peers.context.identity.member_id;
-    for member in view.voters.iter().chain(view.learners.iter()).filter(|id| **id != own) {
+    for member in view.voters.iter().chain(view.learners.iter()).filter(|id| is_connected(view, own, **id)) {
         // The first poll starts a task that connects.
         let _ = peers.peer(*member).control.connection().now_or_never();
     }
+}
+
+/// Whether the member `own` keeps a connection to `other`.
+fn is_connected(view: &ClusterView, own: u64, other: u64) -> bool {
+    own != other && !(view.replicas.contains(&own) && view.replicas.contains(&other))
 }
 
 /// Does a handshake with every member that has a known URL, because the log of a member that joins may not have a
 /// membership yet. A refusal reports that this member was removed.
 async fn check_removal(peers: &Peers) {
     let context = &peers.context;
-    for member in context.options.dialer.members().into_iter().filter(|id| *id != context.identity.member_id) {
+    let (view, own) = (context.shared.leadership.view(), context.identity.member_id);
+    // Each replica that is down would delay the question to the next voter.
+    let is_asked = |id: &u64| *id != own && !view.replicas.contains(id);
+    for member in context.options.dialer.members().into_iter().filter(is_asked) {
         match context.open(member, Kind::Control).await {
             Ok(_) => context.note_reached(member),
             Err(error) => context.note_failure(member, &error),

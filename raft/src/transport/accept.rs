@@ -57,7 +57,7 @@ async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
     // The connection has ended. If it came from the leader, the leader's process may have ended, too.
     failover::suspect(peers, sender);
     if let Err(error) = served {
-        if let Some(stats) = peers.stats_of_member(sender) {
+        if let Some(stats) = peers.member(sender).map(|peer| peer.stats.clone()) {
             stats.lock().received_failures += 1;
         }
         let (peer, connection) = (peers.context.shared.label(sender), kind.name());

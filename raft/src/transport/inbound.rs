@@ -23,7 +23,7 @@ use super::hello::Kind;
 use super::interface::{CallReply, PeerStream};
 use super::message::{self, Wire, call_outcome, tag};
 use super::network::APPENDS_IN_FLIGHT_MAX;
-use super::peers::Peers;
+use super::peers::{Peer, Peers};
 use crate::batch::{BATCH_BYTES_MAX, ProposeError, RefusalHandler, SealedBatch};
 use crate::election::{failover, heartbeat};
 use crate::proposals;
@@ -47,6 +47,8 @@ struct Inbound {
     peers: Arc<Peers>,
     raft: DaymarkRaft,
     from: u64,
+    /// `None` if this member knew nothing of `from` when it connected. A leader knows all members.
+    peer: Option<Arc<Peer>>,
     outbox: Arc<Outbox>,
     /// Permits for requests in progress.
     permits: Arc<Semaphore>,
@@ -64,9 +66,10 @@ pub(crate) async fn serve(
 ) -> Result<(), FrameError> {
     let requests_max = if matches!(kind, Kind::Call | Kind::Ask) { CALLS_MAX } else { CONTROLS_MAX };
     let permits = Arc::new(Semaphore::new(requests_max));
-    let inbound = Arc::new(Inbound { peers: peers.clone(), raft, from, outbox: Arc::default(), permits });
+    let peer = peers.member(from);
+    let stats = peer.as_ref().map(|peer| peer.stats.clone());
+    let inbound = Arc::new(Inbound { peers: peers.clone(), raft, from, peer, outbox: Arc::default(), permits });
     let _close = CloseOnDrop(inbound.outbox.clone());
-    let stats = peers.stats_of_member(from);
     let note_sent = |bytes: usize| {
         if let Some(stats) = &stats {
             stats.lock().sent_bytes += bytes as u64;
@@ -175,6 +178,10 @@ impl Inbound {
                 let request = AppendEntriesRequest::decode(body)?;
                 let leader = request.vote.leader_id;
                 let is_followed = self.note_contact(leader);
+                if is_followed && let Some(committed) = &request.leader_commit {
+                    let shared = self.shared();
+                    shared.lag.note_heartbeat(committed.index(), shared.applied.next_index(), runtime::now());
+                }
                 self.spawn(async move {
                     let Some(answer) = heartbeat::answer_heartbeat(&inbound.raft, request).await else { return };
                     if !is_followed && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
@@ -217,6 +224,7 @@ impl Inbound {
                 let inbound = self.clone();
                 let is_taken = self.spawn(async move {
                     let index = read_barrier::read_index(&inbound.raft, &inbound.peers).await;
+                    inbound.peer.iter().for_each(|peer| peer.pacing.note_read());
                     inbound.answer(tag::READ_AT, number, index.encode());
                 });
                 if !is_taken {
@@ -239,6 +247,7 @@ impl Inbound {
         if id.member_id != self.from {
             return Err(FrameError::Malformed("a command batch of another member"));
         }
+        self.peer.iter().for_each(|peer| peer.pacing.note_write());
         let (shared, calls) = (self.shared(), &self.peers.context.options.calls);
         let refusal = if shared.is_log_behind() {
             Some(ProposeError::TooManyRequests)

@@ -18,6 +18,8 @@ pub(crate) mod interface;
 pub(crate) mod frame;
 pub(crate) mod hello;
 pub(crate) mod message;
+mod pacing;
+mod snapshot_turns;
 pub(crate) mod stats;
 
 pub(crate) mod connection;

@@ -30,11 +30,13 @@ use super::hello::Kind;
 use super::message::{self, Wire, tag};
 use super::peers::{Peer, Peers};
 use super::snapshot::{self, RaftSnapshot, StateAsSnapshot};
+use super::snapshot_turns::Turn;
 use super::stats::Transfer;
 use crate::config::leader_lease;
 use crate::election::quiet_leader::is_quiet;
 use crate::runtime::{self, Instant, VOTE_TIMEOUT};
-use crate::types::{MemberNode, RaftLogId, RaftVote, TypeConfig};
+use crate::shared::Shared;
+use crate::types::{MemberNode, RaftLogId, RaftVote, TypeConfig, log_id};
 
 type Append = AppendEntriesRequest<TypeConfig>;
 type RpcError = RPCError<TypeConfig>;
@@ -160,6 +162,16 @@ impl Network {
         Ok(answer.into_stream_result(prev, prev))
     }
 
+    /// Waits until a snapshot may be sent to the peer. Only a replica has to wait.
+    async fn snapshot_turn(&self) -> Result<Turn<'_>, Unreachable<TypeConfig>> {
+        if !self.peer.pacing.is_replica() {
+            return Ok(Turn::default());
+        }
+        // Replicas that are down must not fill the queue.
+        self.peer.control.connection().await.map_err(Unreachable::from_string)?;
+        Ok(self.peers.snapshot_turns.wait().await)
+    }
+
     async fn appends<S>(&self, input: S) -> Result<AppendStream<S>, RpcError> {
         let connection = match self.peer.append.connection().await {
             Ok(connection) => connection,
@@ -174,6 +186,7 @@ impl Network {
         let timeout = APPEND_TIMEOUT_ELECTIONS * self.peers.context.shared.election;
         Ok(AppendStream {
             peer: self.peer.clone(),
+            shared: self.peers.context.shared.clone(),
             term: 0,
             connection,
             session,
@@ -184,6 +197,7 @@ impl Network {
             sent: 0,
             next_answer: 0,
             last_sent: None,
+            paused_until: None,
             timeout,
             next_check: Box::pin(runtime::sleep(timeout)),
             due_at_check: None,
@@ -222,7 +236,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             if self.heartbeat_ended.take().is_some_and(|ended| ended.elapsed() > late) {
                 self.peer.stats.lock().late_heartbeats += 1;
             }
-            if is_quiet(&self.peers, self.made) {
+            if is_quiet(&self.peers, self.made, self.peer.pacing.is_replica()) {
                 return Err(unreachable("no majority confirms this leader: it is quiet for a while".into()));
             }
             let answer = self.heartbeat(request).await;
@@ -272,6 +286,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let Some(snapshots) = &context.shared.snapshots else {
             return Err(Unreachable::from_string("this member makes no snapshots").into());
         };
+        let mut cancel = pin!(cancel);
+        let turn = tokio::select! {
+            biased;
+            turn = self.snapshot_turn() => turn?,
+            closed = cancel.as_mut() => return Err(closed.into()),
+        };
         let opened = context.open(self.peer.id, Kind::Snapshot).await;
         let opened = opened.and_then(|(reader, writer)| Ok(reader.into_stream(writer)?));
         let stream = opened.map_err(|error| Unreachable::from_string(error.to_string()))?;
@@ -279,10 +299,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let transfer = Transfer::begin(&self.peer.stats, |traffic| &mut traffic.sent_snapshots);
         let label = context.shared.label(self.peer.id);
         let begun = runtime::now();
-        let mut cancel = pin!(cancel);
+        let log = context.shared.log.as_ref();
         let sent =
-            snapshot::send(stream, snapshots, context.shared.log.as_ref(), &label, vote, snapshot, cancel.as_mut())
-                .await;
+            turn.hold_during(snapshot::send(stream, snapshots, log, &label, vote, snapshot, cancel.as_mut())).await;
         transfer.end(sent.is_ok());
         if matches!(sent, Err(StreamingError::Unreachable(_))) {
             self.refusal_pause = pause_after_refusal(self.refusal_pause, begun.elapsed());
@@ -319,6 +338,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
 /// none is awaited. It gets one only if it fails, or from a member of version 0.2.0.
 struct AppendStream<S> {
     peer: Arc<Peer>,
+    shared: Arc<Shared>,
     /// The term in which this member leads.
     term: u64,
     connection: Arc<Connection>,
@@ -334,6 +354,8 @@ struct AppendStream<S> {
     next_answer: u64,
     /// Where the last append has ended, once there was one.
     last_sent: Option<Option<RaftLogId>>,
+    /// No append is taken from openraft before this time, so that entries for a replica gather.
+    paused_until: Option<Instant>,
     timeout: Duration,
     next_check: BoxFuture<'static, ()>,
     /// The number of the oldest append that was unanswered at the last check.
@@ -359,13 +381,15 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
             // On the follower, commit notices wait behind an unanswered append, so they count.
             let waiting = self.next_due().map_or(0, |due| self.sent - due);
             let may_send = waiting < APPENDS_IN_FLIGHT_MAX as u64 && self.in_flight_bytes < APPEND_BYTES_IN_FLIGHT_MAX;
+            let is_paused = self.paused_until.is_some();
             tokio::select! {
                 biased;
                 answer = self.answers.recv() => return Some(self.answered(answer)),
-                request = next_of(&mut self.input), if may_send && self.input.is_some() => match request {
+                request = next_of(&mut self.input), if may_send && !is_paused && self.input.is_some() => match request {
                     Some(request) => self.send(request),
                     None => self.input = None,
                 },
+                () = self.peer.pacing.pause(self.paused_until), if is_paused => self.paused_until = None,
                 () = &mut self.next_check => {
                     if let Err(error) = self.check() {
                         return Some(Err(error));
@@ -405,6 +429,9 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         self.sent += 1;
         // If the connection has ended, so has the stream of answers.
         self.connection.outbox.push(tag::APPEND, &parts);
+        if self.peer.pacing.is_replica() && end.as_ref().map(log_id) >= self.shared.last_log_id() {
+            self.paused_until = self.peer.pacing.note_append(runtime::now());
+        }
     }
 
     fn answered(&mut self, answer: Option<Appended>) -> Result<AppendResult, RpcError> {

@@ -15,6 +15,8 @@ use super::context::Context;
 use super::hello::Kind;
 use super::interface::PeerOptions;
 use super::link::Link;
+use super::pacing::Pacing;
+use super::snapshot_turns::SnapshotTurns;
 use super::stats::{PeerStats, PeerTraffic};
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
@@ -23,6 +25,10 @@ use crate::state_machine::DaymarkRaft;
 /// traffic, and may have older ones that are about to end.
 const INCOMING_MAX: usize = 256;
 
+/// The most replicas of one cluster. Each has up to three connections to the leader, and all together must leave the
+/// voters their share of the leader's 256.
+pub const REPLICAS_MAX: usize = 32;
+
 /// The table of the other members by id, and the state that all connections share. Each member has one `Peers`.
 pub(crate) struct Peers {
     /// Opens connections, and gives access to the state of this member's Raft node.
@@ -30,6 +36,8 @@ pub(crate) struct Peers {
     peers: Mutex<HashMap<u64, Arc<Peer>>>,
     /// Limits incoming connections. Each such connection holds a permit.
     pub(crate) incoming: Semaphore,
+    /// Lets the snapshots for replicas take turns.
+    pub(crate) snapshot_turns: SnapshotTurns,
     /// None before raft is open and after it was closed. Closing has to clear it, because openraft and the connections
     /// refer to each other.
     raft: Mutex<Option<DaymarkRaft>>,
@@ -48,6 +56,8 @@ pub(crate) struct Peer {
     pub(crate) forward: Arc<Link>,
     /// For requests that the server (the layer above Raft) sends to the peer's server, such as lease renewals.
     pub(crate) call: Arc<Link>,
+    /// Whether the peer is a replica, and when it gets its next append if so.
+    pub(crate) pacing: Pacing,
     /// The term of a leader, and one past the last of its entries that this peer has acknowledged.
     acknowledged: Mutex<(u64, u64)>,
 }
@@ -60,7 +70,7 @@ impl Peer {
         let (append, control) = (link(Kind::Append), link(Kind::Control));
         let (forward, call) = (link(Kind::Forward), link(Kind::Call));
         let (context, acknowledged) = (context.clone(), Mutex::default());
-        Arc::new(Self { context, id, stats, append, control, forward, call, acknowledged })
+        Arc::new(Self { context, id, stats, append, control, forward, call, pacing: Pacing::default(), acknowledged })
     }
 
     /// Records that the peer has acknowledged all entries before `next_index` to this member, the leader of `term`.
@@ -100,6 +110,7 @@ impl Peers {
             context: Arc::new(Context::new(identity, options, shared)),
             peers: Mutex::default(),
             incoming: Semaphore::new(INCOMING_MAX),
+            snapshot_turns: SnapshotTurns::new(),
             raft: Mutex::default(),
         })
     }
@@ -117,6 +128,22 @@ impl Peers {
         }
     }
 
+    /// Marks the peers with these ids as replicas, and all others as not. A replica forgets the other replicas, because
+    /// it keeps no connections to them.
+    pub(crate) fn set_replicas(&self, replicas: &[u64]) {
+        let is_replica = replicas.contains(&self.context.identity.member_id);
+        for id in replicas {
+            if !is_replica {
+                self.peer(*id);
+                continue;
+            }
+            let known = self.peers.lock().remove(id);
+            known.iter().flat_map(|peer| peer.links()).for_each(|link| link.close("both are replicas"));
+            self.context.note_reached(*id);
+        }
+        self.peers.lock().values().for_each(|peer| peer.pacing.set_replica(replicas.contains(&peer.id)));
+    }
+
     /// Called when the member `id` has connected to this one. Member `id` is then probably reachable, so the next
     /// attempt to connect to it skips the backoff that follows a failed attempt.
     pub(crate) fn note_incoming(&self, id: u64) {
@@ -126,11 +153,11 @@ impl Peers {
         }
     }
 
-    /// The traffic statistics of the member `id`; `None` if it is not in the current membership.
-    pub(crate) fn stats_of_member(&self, id: u64) -> Option<Arc<PeerStats>> {
+    /// The peer with this id; `None` if it is not in the current membership.
+    pub(crate) fn member(&self, id: u64) -> Option<Arc<Peer>> {
         let view = self.context.shared.leadership.view();
         let is_member = view.voters.contains(&id) || view.learners.contains(&id);
-        is_member.then(|| self.peer(id).stats.clone())
+        is_member.then(|| self.peer(id))
     }
 
     /// A copy of the traffic statistics of all peers, ordered by id.

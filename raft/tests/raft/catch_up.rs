@@ -160,6 +160,7 @@ impl World {
             peer_urls: vec![format!("memory://{id}")],
             client_urls: vec![],
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let anew = Bootstrap::New { members: (1..=3).map(founder).collect() };
@@ -613,4 +614,42 @@ fn a_snapshot_that_is_never_installed_is_replaced() {
     for id in 1..=3 {
         world.stop_member(id);
     }
+}
+
+#[test]
+fn snapshots_for_replicas_take_turns_and_none_waits_for_a_lost_one() {
+    let mut world = World::start();
+    let leader = world.leader_of(&[1, 2, 3]);
+    world.write(leader, 50);
+    (1..=3).for_each(|id| world.release(id));
+    // Replica 4 never starts. The others do not report their installations until they are told to.
+    for id in 4..=7 {
+        eventually("the replica is added", || {
+            let Member { handle, keyspace, .. } = &world.members[&world.leader_of(&[1, 2, 3])];
+            let based_on = daymark_raft::membership_of(&keyspace.meta(ROW).unwrap().unwrap()).unwrap().id;
+            let change = daymark_raft::MemberChange::AddReplica { id, peer_urls: vec![format!("memory://{id}")] };
+            let added = world.runtime.block_on(handle.change_members(change, based_on));
+            added.is_ok() || handle.status().learners.contains(&id)
+        });
+    }
+    for id in 5..=7 {
+        world.disks.insert(id, SimDisk::new(id));
+        world.keyspaces.insert(id, (Keyspace::open(MemBackend::new()).unwrap().0, Arc::default()));
+        world.untold.insert(id, Arc::new(Some(Vec::new()).into()));
+        world.start_member_as(id, Some(Bootstrap::Joining)).unwrap();
+    }
+    let installing = |id: &u64| world.untold[id].lock().unwrap().as_ref().is_some_and(|untold| !untold.is_empty());
+    for _ in 5..=7 {
+        eventually("the next one gets its snapshot", || (5..=7).any(|id| installing(&id)));
+        // Long enough for all to get theirs, if they did not have to wait.
+        std::thread::sleep(ELECTION);
+        for voter in 1..=3 {
+            let traffic = world.members[&voter].handle.peer_traffic();
+            assert!(traffic.iter().filter(|peer| peer.sent_snapshots.under_way > 0).count() <= 1, "{traffic:?}");
+        }
+        let id = (5..=7).find(installing).unwrap();
+        world.untold[&id].lock().unwrap().take().unwrap().into_iter().for_each(|done| done(Ok(())));
+    }
+    let last = world.write(world.leader_of(&[1, 2, 3]), 10);
+    world.expect_same(last);
 }

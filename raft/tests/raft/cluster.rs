@@ -115,6 +115,7 @@ impl Cluster {
             peer_urls: vec![format!("memory://{id}")],
             client_urls: vec![],
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let calls = Arc::new(Echo::default());

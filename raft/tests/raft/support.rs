@@ -177,6 +177,7 @@ impl Member {
             peer_urls: vec!["http://127.0.0.1:2380".into()],
             client_urls: vec![],
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let options = RaftOptions {

@@ -230,6 +230,9 @@ errors! {
     /// etcd assigns no code to this error, and so sends `Unknown`.
     TransferTimedOut, Unknown, "etcdserver: request timed out, leader transfer took too long";
     MemberNotLearner, FailedPrecondition, "etcdserver: can only promote a learner member";
+    TooManyReplicas, FailedPrecondition, "daymark: the cluster has 32 replicas, which is the most: remove one first";
+    ReplicasNotEverywhere, FailedPrecondition, "daymark: the first replica needs all members to run, in version 0.3.0 or later";
+    LastVoter, FailedPrecondition, "daymark: the last voter cannot become a replica: promote another member first";
     PeerUrlsExist, FailedPrecondition, "etcdserver: Peer URLs already exists";
     /// etcd sends the code `Unknown`, although its client library lists this error as `FailedPrecondition`.
     NotEnoughStartedMembers, Unknown, "etcdserver: re-configuration failed due to not enough started members";

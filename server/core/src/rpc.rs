@@ -131,6 +131,9 @@ rpcs! {
         MemberUpdate "etcdserverpb.Cluster" "MemberUpdate" (pb::MemberUpdateRequest) -> pb::MemberUpdateResponse;
         MemberList "etcdserverpb.Cluster" "MemberList" (pb::MemberListRequest) -> pb::MemberListResponse;
         MemberPromote "etcdserverpb.Cluster" "MemberPromote" (pb::MemberPromoteRequest) -> pb::MemberPromoteResponse;
+        ReplicaAdd "daymark.v1.Replicas" "Add" (v1::AddReplicaRequest) -> v1::ReplicasResponse;
+        ReplicaDemote "daymark.v1.Replicas" "Demote" (v1::DemoteRequest) -> v1::ReplicasResponse;
+        ReplicaList "daymark.v1.Replicas" "List" (v1::ListReplicasRequest) -> v1::ReplicasResponse;
         Alarm "etcdserverpb.Maintenance" "Alarm" (pb::AlarmRequest) -> pb::AlarmResponse;
         Status "etcdserverpb.Maintenance" "Status" (pb::StatusRequest) -> pb::StatusResponse;
         Defragment "etcdserverpb.Maintenance" "Defragment" (pb::DefragmentRequest) -> pb::DefragmentResponse;

@@ -138,6 +138,7 @@ impl TestMember {
             peer_urls: vec!["http://peer:2380".into()],
             client_urls: Vec::new(),
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let options = RaftOptions {

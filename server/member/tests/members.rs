@@ -159,7 +159,7 @@ fn leadership_is_not_moved_to_an_unknown_member() {
     let request = |target_id| Request::MoveLeader(pb::MoveLeaderRequest { target_id });
     assert_eq!(member.call(request(0x77)).err(), Some(Error::BadLeaderTransferee));
     assert!(member.call(request(MEMBER)).is_ok(), "it leads already");
-    assert!(!member.frontend.shared.published.is_learner());
+    assert_eq!(member.frontend.shared.published.role().name(), "voter");
     assert!(member.wait(async |frontend| frontend.check_stream_context(&Context::default())).is_ok());
     member.stop();
 }

@@ -307,6 +307,7 @@ fn check_replacement(commands: &[Generated], behind: usize, at: usize) -> Result
         peer_urls: vec![],
         client_urls: vec![],
         is_learner: false,
+        is_replica: false,
         has_vote: true,
     };
     let membership = daymark_raft::encode_members(LogId { term: 1, index: 1 }, &[me]);

@@ -90,6 +90,7 @@ pub struct Condition {
     pub alarms: Vec<pb::AlarmMember>,
     /// Whether this member knows a leader, which may be itself.
     pub has_leader: bool,
+    /// Whether this member is a learner that refuses most calls. A replica is not.
     pub is_learner: bool,
     pub auth_enabled: bool,
     pub raft: RaftCondition,

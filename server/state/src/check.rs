@@ -29,7 +29,8 @@ pub fn request(request: &Request, txn_ops_max: usize) -> Result<(), Error> {
         Request::Range(request) => range(request),
         Request::Put(request) => put(request),
         Request::DeleteRange(request) => delete_range(request),
-        Request::MemberAdd(request) => member_add(request),
+        Request::MemberAdd(request) => peer_urls(&request.peer_ur_ls),
+        Request::ReplicaAdd(add) => peer_urls(&add.peer_urls),
         Request::Txn(request) => txn(request, txn_ops_max),
         Request::BookmarkCreate(request) => bookmark_create(request),
         _ => Ok(()),
@@ -159,8 +160,7 @@ fn bookmark_create(request: &v1::CreateRequest) -> Result<(), Error> {
 }
 
 /// Checks the peer URLs of a new member.
-fn member_add(request: &pb::MemberAddRequest) -> Result<(), Error> {
-    let urls = &request.peer_ur_ls;
+fn peer_urls(urls: &[String]) -> Result<(), Error> {
     let bounded = urls.len() <= limits::PEER_URLS_MAX && urls.iter().all(|url| url.len() <= limits::PEER_URL_BYTES_MAX);
     let valid = bounded && urls.iter().all(|url| values::parse_url(url.trim()).is_ok());
     if urls.is_empty() || !valid { Err(Error::MemberUrlsInvalid) } else { Ok(()) }
@@ -210,6 +210,8 @@ pub fn needs_read_barrier(request: &Request) -> bool {
         Request::UserGet(_) | Request::UserList(_) | Request::RoleGet(_) | Request::RoleList(_) => true,
         // Only the front end checks that the caller of these is root.
         Request::BookmarkRewind(_) => true,
+        // They raise the format before the leader checks the caller again.
+        Request::ReplicaAdd(_) | Request::ReplicaDemote(_) => true,
         Request::BookmarkCreate(create) => create.id != 0 || !create.owner.is_empty(),
         Request::LeaseTimeToLive(request) => request.keys,
         _ => false,

@@ -30,6 +30,14 @@ fn only_problem(fleet: &Fleet, place: usize, kind: &str) {
 }
 
 #[test]
+fn status_tells_a_wrong_port_from_a_member_that_is_down() {
+    let fleet = Fleet::running(1);
+    let status = |url: &str| super::fleet::daymark(&["status", "--endpoints", url], &[]);
+    status(&fleet[0].peer).expect(1, &["is not the client port of a running member"]);
+    status(&format!("127.0.0.1:{}", ports::free())).expect(1, &["is down"]);
+}
+
+#[test]
 fn status_finds_a_full_disk() {
     let Some(disk) = LoopDisk::mount_or_skip("status_finds_a_full_disk", 768 << 20) else { return };
     let mut fleet = Fleet::plan(&Program::daymark(), 3, "http");

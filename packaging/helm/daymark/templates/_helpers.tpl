@@ -21,6 +21,16 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ include "daymark.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
+{{/* The same for a replica. */}}
+{{- define "daymark.replicaDomain" -}}
+{{ include "daymark.name" . }}-read-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{/* Not empty if the chart looks after replicas, even if their number is 0. */}}
+{{- define "daymark.hasReplicas" -}}
+{{- if not (kindIs "invalid" (.Values.readReplicas).count) }}yes{{ end }}
+{{- end -}}
+
 {{- define "daymark.initialCluster" -}}
 {{- range $index := until (int .Values.replicas) -}}
 {{- $pod := printf "%s-%d" (include "daymark.name" $) $index -}}

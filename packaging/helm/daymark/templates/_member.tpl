@@ -1,17 +1,42 @@
-{{/* The pod of a member. Each change of it restarts all members. */}}
+{{/*
+The pod of a member. Each change of it restarts all members. Takes a list of the chart's context and the component,
+which is "member" for a voter, or "replica".
+*/}}
 {{- define "daymark.memberPod" -}}
+{{- $component := last . }}
+{{- $isReplica := eq $component "replica" }}
+{{- with first . }}
 {{- $name := include "daymark.name" . }}
 {{- $scheme := include "daymark.scheme" . }}
-{{- $host := printf "$(ETCD_NAME).%s" (include "daymark.domain" .) -}}
-metadata: {{- include "daymark.podMetadata" (list . "member") | nindent 2 }}
+{{- $host := printf "$(ETCD_NAME).%s" (include (ternary "daymark.replicaDomain" "daymark.domain" $isReplica) .) -}}
+metadata: {{- include "daymark.podMetadata" (list . $component) | nindent 2 }}
 spec:
   {{- include "daymark.pod" . | nindent 2 }}
+  {{- if $isReplica }}
+  initContainers:
+    - name: join
+      {{- include "daymark.memberCommand" . | nindent 6 }}
+        - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+      args:
+        - member
+        - ensure-replica
+        - --peer-urls={{ $scheme }}://$(POD).{{ include "daymark.replicaDomain" . }}:2380
+        - --data-dir=/var/lib/daymark/{{ .Values.storage.directory }}
+        {{- with (.Values.settings).ETCD_WAL_DIR }}
+        - --wal-dir={{ . }}
+        {{- end }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/daymark}
+        {{- if .Values.tls.enabled }}
+        - {name: client-tls, mountPath: /etc/daymark/client, readOnly: true}
+        {{- end }}
+  {{- end }}
   topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
-  {{- $members := set (include "daymark.selector" . | fromYaml) "app.kubernetes.io/component" "member" }}
+  {{- $members := set (include "daymark.selector" . | fromYaml) "app.kubernetes.io/component" $component }}
   {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $members) }}
   affinity:
     podAntiAffinity:
-      {{- if eq .Values.antiAffinity "required" }}
+      {{- if and (eq .Values.antiAffinity "required") (not $isReplica) }}
       requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
       {{- else }}
       preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
@@ -34,6 +59,10 @@ spec:
         - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
         - {name: ETCD_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://{{ $host }}:2379"}
         - {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "{{ $scheme }}://{{ $host }}:2380"}
+        {{- if $isReplica }}
+        - {name: ETCD_INITIAL_CLUSTER, value: "$(ETCD_INITIAL_CLUSTER),$(ETCD_NAME)={{ $scheme }}://{{ $host }}:2380"}
+        - {name: ETCD_INITIAL_CLUSTER_STATE, value: existing}
+        {{- end }}
         # For `kubectl exec POD -- daymark status`.
         - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
         {{- if .Values.tls.enabled }}
@@ -77,6 +106,36 @@ spec:
     - {name: member-tls, secret: {secretName: {{ include "daymark.memberSecret" . }}}}
     - {name: client-tls, secret: {secretName: {{ include "daymark.clientSecret" . }}}}
         {{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* A container that runs `daymark member` against the voters. It ends with its variables, so that more can follow. */}}
+{{- define "daymark.memberCommand" -}}
+{{ include "daymark.container" . }}
+resources: {requests: {cpu: 10m, memory: 32Mi}}
+{{- with .Values.readReplicas.secret }}
+envFrom:
+  - secretRef: {name: {{ quote . }}}
+{{- end }}
+env:
+  - {name: ETCDCTL_ENDPOINTS, value: {{ include "daymark.endpoints" . | quote }}}
+  {{- if .Values.tls.enabled }}
+  {{- include "daymark.clientTlsVariables" . | nindent 2 }}
+  {{- end }}
+{{- end -}}
+
+{{/* The volume of each member. */}}
+{{- define "daymark.volumeClaims" -}}
+volumeClaimTemplates:
+  - metadata:
+      name: data
+    spec:
+      accessModes: [ReadWriteOnce]
+      {{- with .Values.storage.className }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+      resources:
+        requests: {storage: {{ .Values.storage.size }}}
 {{- end -}}
 
 {{/*

@@ -14,10 +14,13 @@ spec:
   usages: [digital signature, server auth, client auth]
   dnsNames:
     - "*.{{ include "daymark.domain" . }}"
-    - {{ $name }}
-    - {{ $name }}.{{ .Release.Namespace }}
-    - {{ $name }}.{{ .Release.Namespace }}.svc
-    - {{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+    - "*.{{ include "daymark.replicaDomain" . }}"
+    {{- range list $name (printf "%s-read" $name) }}
+    - {{ . }}
+    - {{ . }}.{{ $.Release.Namespace }}
+    - {{ . }}.{{ $.Release.Namespace }}.svc
+    - {{ . }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+    {{- end }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate

@@ -1,6 +1,6 @@
 {{- $name := include "daymark.name" . }}
 {{- $members := set (include "daymark.selector" . | fromYaml) "app.kubernetes.io/component" "member" }}
-{{- $pod := include "daymark.memberPod" . }}
+{{- $pod := include "daymark.memberPod" (list . "member") }}
 {{- $podHash := fromYaml $pod | toJson | sha256sum }}
 {{- include "daymark.keepQuorum" (list . $podHash) }}
 # These matter only to a member with an empty volume. They are not in the pods, so that scaling restarts no member.
@@ -31,16 +31,7 @@ spec:
     matchLabels: {{- include "daymark.selector" . | nindent 6 }}
       app.kubernetes.io/component: member
   template: {{- $pod | nindent 4 }}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ .Values.storage.size }}}
+  {{- include "daymark.volumeClaims" . | nindent 2 }}
 {{- if ge (int .Values.replicas) 3 }}
 ---
 # With fewer members no pod can go without the quorum, and a budget would only keep nodes from being drained.

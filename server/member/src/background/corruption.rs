@@ -9,6 +9,9 @@
 //! | `--corrupt-check-time` | periodically | all members' hashes of all records; also the leader's two hashes |
 //! | feature gate `CompactHashCheck` | periodically | all members' kept hashes |
 //! | feature gate `InitialCorruptCheck` | at startup ([`may_serve`]) | own hash of all records, peers' kept hashes |
+//!
+//! The leader leaves replicas out, because the alarm stops all writes. A replica compares itself with the others, at the
+//! same intervals, and stops if it differs ([`check_replica`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,12 +24,14 @@ use crate::peers::{HashSource, MemberHash};
 /// The operations that a check needs from the member that runs it. Tests implement this trait with a fake cluster.
 #[expect(async_fn_in_trait, reason = "all on the first net thread")]
 pub trait Cluster {
-    /// The ids of the other members.
+    /// The ids of the other members, except replicas.
     fn peers(&self) -> Vec<u64>;
     /// The id of this member.
     fn member_id(&self) -> u64;
     /// Whether this member is the Raft leader.
     fn leads(&self) -> bool;
+    /// Whether this member is a replica.
+    fn is_replica(&self) -> bool;
     /// The hash of this member at `revision`; 0 means the current revision.
     async fn own(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error>;
     /// Asks another member for its hash at `revision`. A member that is behind waits briefly to reach that revision.
@@ -37,20 +42,44 @@ pub trait Cluster {
     async fn raise(&self, member_id: u64) -> Result<(), Error>;
 }
 
-/// Runs [`check`] every `interval` while this member leads. Never returns.
-pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) {
+/// Runs [`check`] every `interval` while this member leads, and [`check_replica`] while it is a replica. Returns only if
+/// this replica has to stop, with the cause and the remedy.
+pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) -> &'static str {
     let mut checked = 0;
     loop {
         tokio::time::sleep(interval).await;
-        if !cluster.leads() {
+        let result = if cluster.leads() {
+            check(&cluster, source, checked).await.map(|revision| checked = revision)
+        } else if cluster.is_replica() {
+            match check_replica(&cluster, source).await {
+                Ok(false) => return REPLICA_DIFFERS,
+                result => result.map(drop),
+            }
+        } else {
             continue;
-        }
-        match check(&cluster, source, checked).await {
-            Ok(revision) => checked = revision,
+        };
+        if let Err(error) = result {
             // Leadership may be lost, or the quorum busy: the next check is soon enough.
-            Err(error) => tracing::warn!(%error, "comparing what members hold failed, to be tried again"),
+            tracing::warn!(%error, "comparing what members hold failed, to be tried again");
         }
     }
+}
+
+const REPLICA_DIFFERS: &str = "the data of this replica is corrupt: remove it with `daymark member remove`, delete its \
+                               data directory and add it again";
+
+/// Whether this replica may go on serving. It may not if its records are not what was written, or if a majority of
+/// the members that are no replicas agree on another hash. Those only read their kept hashes for this.
+pub async fn check_replica(cluster: &impl Cluster, source: HashSource) -> Result<bool, Error> {
+    let kept = cluster.own(0, HashSource::Kept).await?;
+    let peers = cluster.peers();
+    let answers = join_all(peers.iter().map(|peer| cluster.of(*peer, kept.revision, HashSource::Kept))).await;
+    let others: Vec<u128> = answers.into_iter().flatten().map(|hash| hash.sum).filter(|sum| *sum != kept.sum).collect();
+    let is_majority = |sum: &u128| others.iter().filter(|other| *other == sum).count() > peers.len() / 2;
+    if others.iter().any(is_majority) {
+        return Ok(false);
+    }
+    Ok(source == HashSource::Kept || cluster.own(kept.revision, source).await?.sum == kept.sum)
 }
 
 /// Compares the hashes of all members once, and raises the CORRUPT alarm for the members that differ. Returns the
@@ -176,6 +205,9 @@ mod tests {
         fn leads(&self) -> bool {
             true
         }
+        fn is_replica(&self) -> bool {
+            false
+        }
         async fn own(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error> {
             self.of(1, revision, source).await
         }
@@ -207,6 +239,22 @@ mod tests {
 
     fn same(sum: u128) -> Result<(MemberHash, MemberHash), Error> {
         Ok((hash(sum), hash(sum)))
+    }
+
+    #[tokio::test]
+    async fn a_replica_stops_only_if_it_is_the_one_that_differs() {
+        let silent = || Err(Error::TimedOut);
+        for (members, source, may_serve) in [
+            ([same(7), same(7), same(7), same(7)], HashSource::Records, true),
+            ([same(8), same(7), same(7), silent()], HashSource::Kept, false),
+            ([same(7), same(8), same(7), same(7)], HashSource::Kept, true),
+            ([same(7), same(8), silent(), silent()], HashSource::Kept, true),
+            ([Ok((hash(7), hash(8))), same(7), same(7), same(7)], HashSource::Records, false),
+        ] {
+            let cluster = Fake { members: (1..).zip(members).collect(), ..Fake::default() };
+            assert_eq!(check_replica(&cluster, source).await, Ok(may_serve), "{:?}", cluster.members);
+            assert!(cluster.raised.borrow().is_empty());
+        }
     }
 
     /// The result of a check, and the members that it raised the alarm for.

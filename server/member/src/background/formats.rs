@@ -29,7 +29,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(25);
 
 /// The newest format that all members confirm now; 0 if one does not answer, or if the members change meanwhile. Call
 /// it after a read barrier, so that the member list is current.
-pub async fn known_to_all(published: &Published, raft: &Handle, election: Duration) -> u32 {
+async fn known_to_all(published: &Published, raft: &Handle, election: Duration) -> u32 {
     let (deadline, members) = (Instant::now() + 2 * election, published.members.load_full());
     let others = members.members.iter().filter(|member| member.id != published.member_id);
     let answers = join_all(others.map(|member| ask_member(raft, member.id, &PeerRequest::Format, deadline))).await;
@@ -40,6 +40,27 @@ pub async fn known_to_all(published: &Published, raft: &Handle, election: Durati
     let ids = |list: &MemberList| list.members.iter().map(|member| member.id).collect::<Vec<_>>();
     let is_same_cluster = ids(&published.members.load()) == ids(&members);
     answers.into_iter().map(known).fold(if is_same_cluster { FORMAT_VERSION_MAX } else { 0 }, u32::min)
+}
+
+/// Raises the format to `version` if all members know it. Returns the newest format that may be used. Call it after a
+/// read barrier.
+pub async fn raise_to(
+    version: u32,
+    published: &Published,
+    raft: &Handle,
+    proposer: &Proposer,
+    election: Duration,
+) -> Result<u32, Error> {
+    let format = published.keyspace.format();
+    if format >= version {
+        return Ok(format);
+    }
+    let known = known_to_all(published, raft, election).await;
+    if known >= version {
+        proposer.propose_own(Kind::Format, &FormatStep { version, large_keys: Vec::new() }).await?;
+        tracing::info!(version, "raised the format of the data, which all members know");
+    }
+    Ok(known)
 }
 
 /// The task, with what it needs of its net thread.
@@ -77,12 +98,8 @@ impl Formats<'_> {
         }
         if version > format {
             self.reader.read_barrier().await?;
-            if known_to_all(self.published, self.raft, self.election).await < version {
-                return Ok(ASK_AGAIN_PAUSE);
-            }
-            self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys: Vec::new() }).await?;
-            tracing::info!(version, "raised the format of the data, which all members know");
-            return Ok(STEP_PAUSE);
+            let known = raise_to(version, self.published, self.raft, self.proposer, self.election).await?;
+            return Ok(if known < version { ASK_AGAIN_PAUSE } else { STEP_PAUSE });
         }
         // Until the next merge, a converted value is on the disk twice.
         if self.published.disk_space() != DiskSpace::Ok {

@@ -149,7 +149,7 @@ impl PeerMonitor {
         for url in &member.peer_ur_ls {
             let Ok(mut theirs) = ask::ask(url, self.tls.as_deref(), ASK_TIMEOUT).await else { continue };
             let ours =
-                ClusterInfo { cluster_id: self.published.cluster_id, members: members.clone(), removed: Vec::new() };
+                ClusterInfo { cluster_id: self.published.cluster_id, members: members.clone(), ..Default::default() };
             if theirs.cluster_id != ours.cluster_id {
                 let them = format!("{} ({url})", name(member));
                 // A new member whose initial cluster names only itself serves at once. If it has never served in this

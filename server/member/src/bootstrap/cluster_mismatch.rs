@@ -16,8 +16,25 @@ use super::start_error::StartError;
 pub struct ClusterInfo {
     pub cluster_id: u64,
     pub members: Vec<pb::Member>,
+    /// The ids of those members that are replicas.
+    pub replicas: Vec<u64>,
     /// The ids of the members that were removed from the cluster.
     pub removed: Vec<u64>,
+}
+
+impl ClusterInfo {
+    /// The replica with exactly these peer URLs. It joins whichever other members its `--initial-cluster` names.
+    pub fn replica_at(&self, peer_urls: &[String]) -> Option<&pb::Member> {
+        let is_it = |member: &&pb::Member| sorted(&member.peer_ur_ls) == sorted(peer_urls);
+        self.members.iter().filter(|member| self.replicas.contains(&member.id)).find(is_it)
+    }
+
+    /// The members that the `--initial-cluster` of a joining member stands for, given the peer URLs in that flag. It
+    /// may leave replicas out, so that they can come and go without a change of anybody's settings.
+    pub fn to_be_named(&self, named: &[String]) -> Vec<pb::Member> {
+        let is_named = |member: &pb::Member| member.peer_ur_ls.iter().any(|url| named.contains(url));
+        self.members.iter().filter(|member| !self.replicas.contains(&member.id) || is_named(member)).cloned().collect()
+    }
 }
 
 /// The local member, as its flags describe it.
@@ -164,7 +181,7 @@ mod tests {
         if runs {
             members[0].client_ur_ls = vec!["http://c".into()];
         }
-        ClusterInfo { cluster_id, members, removed: Vec::new() }
+        ClusterInfo { cluster_id, members, ..Default::default() }
     }
 
     fn c() -> LocalMember {

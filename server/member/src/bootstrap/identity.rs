@@ -187,7 +187,7 @@ pub fn bootstrap(
              with --initial-cluster-state=existing, or give it its own data directory back",
         ));
     }
-    let ours = ClusterInfo { cluster_id: identity.cluster_id, members: members.clone(), removed: Vec::new() };
+    let ours = ClusterInfo { cluster_id: identity.cluster_id, members: members.clone(), ..Default::default() };
     for (url, theirs) in answers.iter().filter(|(_, theirs)| theirs.cluster_id != ours.cluster_id) {
         // Member ids depend on the cluster token, so a shared id shows the same token. A cluster with another token is
         // no reason to fail, because the operator may be replacing it by a new one, member by member.
@@ -387,18 +387,21 @@ fn join(
             "add this member with `daymark member add` first, then start it with the --initial-cluster that the answer shows",
         )
     };
-    if cluster.members.len() != founders.len() {
-        return Err(mismatch(&"member count is unequal"));
-    }
-    let me = match_members(me, &cluster.members, founders, resolve).map_err(|why| mismatch(&why))?;
+    let named = cluster.to_be_named(&founders.iter().flat_map(|founder| founder.peer_urls.clone()).collect::<Vec<_>>());
+    let replica = cluster.replica_at(&texts(&config.advertise_peer));
+    let me = match replica {
+        Some(replica) => replica,
+        None if named.len() != founders.len() => return Err(mismatch(&"member count is unequal")),
+        None => match_members(me, &named, founders, resolve).map_err(|why| mismatch(&why))?,
+    };
     if has_started(&cluster, me.id) {
         return Err(StartError::new(
             format!("member {:x} has started before, with another data directory", me.id),
             "give it its data directory back, or remove it from the cluster and add it again",
         ));
     }
-    let learners = cluster.members.iter().filter(|member| member.is_learner).count();
-    if learners > config.learners_max {
+    let learners = cluster.members.iter().filter(|member| member.is_learner).count() - cluster.replicas.len();
+    if learners > config.learners_max && replica.is_none() {
         return Err(StartError::new("too many learner members in cluster", "raise --max-learners on this member"));
     }
     let identity = Identity { cluster_id: cluster.cluster_id, member_id: me.id };
@@ -470,6 +473,7 @@ fn founders(config: &Config) -> Vec<MemberInfo> {
             peer_urls,
             client_urls: Vec::new(),
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         }
     };
@@ -608,7 +612,7 @@ mod tests {
             is_learner: false,
         };
         let members = [member(0xa, "m1", 12380), member(0xb, "m2", 22380)].into_iter().chain(third).collect();
-        ClusterInfo { cluster_id: 0xc, members, removed: vec![0xd] }
+        ClusterInfo { cluster_id: 0xc, members, removed: vec![0xd], ..Default::default() }
     }
 
     fn added(name: &str, url: &str) -> Option<pb::Member> {

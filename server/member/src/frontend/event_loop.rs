@@ -78,12 +78,18 @@ impl Frontend {
             // Events that no watcher wants do not wake this thread, and must not count as pending.
             self.serve_watchers();
             gauges.store(&self.engine.borrow().stats());
-            let has_leader = self.reader.has_leader();
+            let (mut has_leader, election) = (self.reader.has_leader(), self.shared.settings.election);
+            // A leader without a quorum sends heartbeats by turns, so it would seem to be back again and again.
+            if has_leader && checks.has_missed_leader() {
+                let confirmed = tokio::time::timeout(election, self.shared.raft.read_barrier()).await;
+                has_leader = matches!(confirmed, Ok(Ok(_)));
+                checks.record_wait(if confirmed.is_err() { election } else { Duration::ZERO });
+            }
             if !has_leader {
                 // The checks count time, so they have to keep their interval.
                 activity.note();
             }
-            if checks.record(has_leader, self.shared.settings.election) {
+            if checks.record(has_leader, election) {
                 self.end_leaderless();
             }
         }

@@ -16,6 +16,16 @@ pub struct LeaderlessChecks {
 }
 
 impl LeaderlessChecks {
+    /// Whether the last check has found no leader.
+    pub fn has_missed_leader(&self) -> bool {
+        self.without > 0
+    }
+
+    /// Records that a check has waited `time` for a leader in vain. It counts as that many intervals.
+    pub fn record_wait(&mut self, time: Duration) {
+        self.without = self.without.saturating_add(time.div_duration_f32(limits::STREAM_CHECK_INTERVAL) as u32);
+    }
+
     /// Records the result of a check. Returns true if there has been no leader for at least three times `election`, the
     /// election timeout.
     pub fn record(&mut self, has_leader: bool, election: Duration) -> bool {

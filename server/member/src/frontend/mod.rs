@@ -30,6 +30,7 @@ use daymark_state::auth::authorize::Streaming;
 use daymark_state::auth::password::Passwords;
 use daymark_state::check;
 use daymark_state::published::Published;
+use daymark_state::published::members::Role;
 use daymark_state::watch::{Engine, Options as WatchOptions, catch_up};
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{Mutex, Notify};
@@ -181,6 +182,7 @@ impl Frontend {
         Rc::new_cyclic(|this: &Weak<Self>| Self {
             quota: Quota {
                 published: published.clone(),
+                raft: raft.clone(),
                 settings: settings.clone(),
                 proposer: proposer.clone(),
                 writes_at_alarm: shared.work.writes_at_alarm.clone(),
@@ -330,7 +332,7 @@ impl Frontend {
         };
         if added_bytes > 0 && !self.quota.fits(0) {
             // The write is kept, but its caller learns that the data now exceeds the quota.
-            Box::pin(self.quota.raise_alarm()).await;
+            Box::pin(self.quota.report_refusal(0)).await;
             return Err(Error::NoSpace);
         }
         // The revision came with the reply; ids and term are those of this member.
@@ -364,6 +366,9 @@ impl Frontend {
             Request::MemberUpdate(request) => self.cluster.member_update(identity, request).await,
             Request::MemberPromote(request) => self.cluster.member_promote(caller, &request).await,
             Request::MemberList(request) => self.cluster.member_list(&request).await.map(Reply::MemberList),
+            Request::ReplicaAdd(request) => self.cluster.replica_add(caller, &request).await.map(Reply::ReplicaAdd),
+            Request::ReplicaDemote(request) => self.cluster.demote(caller, &request).await.map(Reply::ReplicaDemote),
+            Request::ReplicaList(request) => self.cluster.replica_list(&request).await.map(Reply::ReplicaList),
             Request::Alarm(alarm) => self.maintenance.alarm(identity, alarm).await,
             Request::Status(_) => Ok(Reply::Status(self.maintenance.status())),
             Request::Defragment(_) => self.maintenance.defragment().await.map(Reply::Defragment),
@@ -417,7 +422,7 @@ impl Frontend {
 
     /// The checks that need no identity, in the order of etcd.
     fn check(&self, context: &Context, request: &Request) -> Result<Space, Error> {
-        if self.shared.published.is_learner() && !check::is_for_learners(request) {
+        if self.shared.published.role() == Role::Learner && !check::is_for_learners(request) {
             return Err(Error::NotForLearners);
         }
         self.check_context(context)?;
@@ -444,7 +449,11 @@ impl Frontend {
     /// Like `check_context`, but also fails if this member is a learner. Use it for streams that a learner does not
     /// serve.
     pub fn check_stream_context(&self, context: &Context) -> Result<(), Error> {
-        if self.shared.published.is_learner() { Err(Error::NotForLearners) } else { self.check_context(context) }
+        if self.shared.published.role() == Role::Learner {
+            Err(Error::NotForLearners)
+        } else {
+            self.check_context(context)
+        }
     }
 
     /// Whether the request is a valid `Create` of a bookmark that exists and is not lost. It adds no data, so neither
@@ -466,7 +475,7 @@ impl Frontend {
     async fn refuse_for_quota(&self, context: &Context, request: &Request) -> Error {
         let is_valid = check::request(request, self.shared.settings.max_txn_ops).is_ok();
         if is_valid && self.access.admit(context, request).await.is_ok() {
-            self.quota.raise_alarm().await;
+            self.quota.report_refusal(quota::added_bytes(request)).await;
         }
         Error::NoSpace
     }

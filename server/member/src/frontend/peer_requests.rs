@@ -40,6 +40,13 @@ impl Frontend {
             PeerRequest::DiskSpace => {
                 Ok(PeerReply::DiskSpace { is_ok: self.shared.published.disk_space() == DiskSpace::Ok })
             }
+            PeerRequest::Quota { added_bytes } => {
+                let is_ok = self.quota.fits(added_bytes);
+                if !is_ok {
+                    self.quota.raise_alarm().await;
+                }
+                Ok(PeerReply::DiskSpace { is_ok })
+            }
             PeerRequest::Format => Ok(PeerReply::Format(FORMAT_VERSION_MAX.into())),
             PeerRequest::Report => Ok(PeerReply::Report(report())),
             PeerRequest::Load(request) => {

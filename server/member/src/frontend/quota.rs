@@ -13,9 +13,13 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::Kind;
 use daymark_core::limits;
 use daymark_core::request::Request;
+use daymark_raft::Handle;
 use daymark_state::published::Published;
+use daymark_state::published::members::Role;
+use tokio::time::Instant;
 
 use crate::config::requests::Settings;
+use crate::peers::{PeerRequest, ask_member};
 use crate::propose::Proposer;
 
 /// The overhead that etcd charges for a put, in addition to the bytes of key and value.
@@ -57,6 +61,7 @@ fn op_bytes(op: &pb::RequestOp) -> u64 {
 pub struct Quota {
     /// Supplies the quota, the current size of the data and the active alarms.
     pub published: Arc<Published>,
+    pub raft: Handle,
     pub settings: Arc<Settings>,
     /// Proposes the alarm to Raft.
     pub proposer: Rc<Proposer>,
@@ -71,8 +76,8 @@ impl Quota {
         let Published { size, keyspace, .. } = &*self.published;
         let Ok(quota) = u64::try_from(self.settings.quota_bytes) else { return true };
         // Earlier versions counted compressed files. A store that has fitted only thanks to that goes on fitting.
-        size.data_bytes() + added_bytes < quota
-            || (keyspace.usage().was_undercounted && size.file_bytes(keyspace) + added_bytes < quota)
+        size.data_bytes().saturating_add(added_bytes) < quota
+            || (keyspace.usage().was_undercounted && size.file_bytes(keyspace).saturating_add(added_bytes) < quota)
     }
 
     /// Raises the alarm when applied writes take the data beyond this member's quota. This includes writes that other
@@ -90,7 +95,7 @@ impl Quota {
                 continue;
             }
             let is_raised = || self.published.alarms.load().iter().any(is_no_space);
-            if !self.fits(0) && !is_raised() {
+            if !self.fits(0) && !is_raised() && self.published.role() != Role::Replica {
                 self.raise_alarm().await;
                 if !is_raised() {
                     continue;
@@ -104,6 +109,22 @@ impl Quota {
     fn writes_that_add(&self) -> u64 {
         let counters = &self.published.counters;
         counters.puts.value() + counters.leases_granted.value()
+    }
+
+    /// Called when a write of `added_bytes` was refused for the quota. Raises the alarm, which stops the writes of the
+    /// whole cluster. A replica leaves that to the leader and its quota, so that a wrong setting stops only the replica.
+    pub async fn report_refusal(&self, added_bytes: u64) {
+        if self.published.role() != Role::Replica {
+            return self.raise_alarm().await;
+        }
+        let is_no_space = |alarm: &pb::AlarmMember| alarm.alarm == pb::AlarmType::Nospace as i32;
+        if let Some(leader) =
+            self.raft.status().leader.filter(|_| !self.published.alarms.load().iter().any(is_no_space))
+        {
+            let deadline = Instant::now() + self.settings.election;
+            // After a failure, the next refused write asks again.
+            let _ = ask_member(&self.raft, leader, &PeerRequest::Quota { added_bytes }, deadline).await;
+        }
     }
 
     /// Raises the alarm NOSPACE for this member, unless that alarm is already active. If the proposal fails, the next

@@ -13,6 +13,7 @@ use daymark_core::rpc::Rpc;
 use daymark_core::subject::{Client, Subject};
 use daymark_net::handler::{Condition, Handler, RaftCondition, Served};
 use daymark_state::published::DiskSpace;
+use daymark_state::published::members::Role;
 
 use super::Frontend;
 use super::meter::{self, CountedStream};
@@ -104,7 +105,7 @@ impl Handler for Frontend {
         Condition {
             alarms,
             has_leader: self.reader.has_leader(),
-            is_learner: published.is_learner(),
+            is_learner: published.role() == Role::Learner,
             auth_enabled: published.auth.load().is_enabled(),
             raft: RaftCondition {
                 member_id: raft.member_id,

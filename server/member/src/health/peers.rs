@@ -3,11 +3,11 @@
 //! This module makes no calls itself. It evaluates a [`Survey`], which holds each member's status and metrics.
 
 use super::finding::Severity::{Problem, Warning};
-use super::finding::{Finding, argument, listing};
+use super::finding::{Finding, argument, listing, size, span};
 use super::metrics::Series;
 use super::remedies;
 use super::report::{Failure, Report};
-use super::survey::{Member, Survey};
+use super::survey::{Member, REPLICA_LAG_SECS_MAX, Survey};
 
 /// A member is reported as lagging if it is more than this many log entries behind the leader. The number comes from
 /// etcd, where a member refuses writes when its applied index is this far behind its committed index.
@@ -42,7 +42,7 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
         let is_told =
             !survey.members.is_empty() && !survey.has_leader() && matches!(stray.failure, Some(Failure::Down(_)));
         if stray.id().is_none() && !is_told {
-            findings.extend(of_failure(&stray.endpoint, stray, ""));
+            findings.extend(wrong_port(stray).or_else(|| of_failure(&stray.endpoint, stray, "")));
         }
     }
     let login = survey.answers().find_map(|(_, report)| match &report.failure {
@@ -198,6 +198,9 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
         let connected = " Other members have a connection to it, so perhaps only this machine cannot reach it.";
         return of_failure(&name, report, if is_connected { connected } else { &why });
     }
+    if let Some(finding) = of_replica(survey, &name, report, &why) {
+        return Some(finding);
+    }
     if survey.has_leader() && !report.has_leader() {
         let first = if after_certificates { CERTIFICATES_FIRST } else { "" };
         return Some(Problem.of(
@@ -220,6 +223,43 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
             Problem.of("member-lags", format!("{name} lags behind the leader."), cause, catches_up)
         }),
     }
+}
+
+/// Returns the finding for an endpoint at which something runs that does not speak the API.
+fn wrong_port(report: &Report) -> Option<Finding> {
+    let Some(Failure::Down(why)) = report.failure.as_ref().filter(|_| report.is_listening) else { return None };
+    Some(Problem.of(
+        "wrong-port",
+        format!("{} is not the client port of a running member.", report.endpoint),
+        format!("It accepts connections, but a call fails: {why}."),
+        "Give a URL of --listen-client-urls, not that of the peers or the console. If this is a proxy, check what is \
+         behind it.",
+    ))
+}
+
+/// Returns the finding for a replica that serves. Without a leader in the cluster, its lag is only a consequence.
+fn of_replica(survey: &Survey, name: &str, report: &Report, why: &str) -> Option<Finding> {
+    let lag_secs =
+        report.replica_lag_secs().filter(|_| survey.has_leader() && report.failure != Some(Failure::Waiting))?;
+    if !report.has_leader() || lag_secs > REPLICA_LAG_SECS_MAX {
+        let state = if report.has_leader() { "behind" } else { "cut off" };
+        let entries = survey.lag(report).map(|lag| format!(" It lacks {lag} log entries.")).unwrap_or_default();
+        return Some(Problem.of(
+            "replica-behind",
+            format!("The replica {name} is {state}, and was last current {} ago.", span(lag_secs as u64)),
+            format!("It serves only serializable reads, and watches that require no leader.{entries}{why}"),
+            remedies::replica_behind(name),
+        ));
+    }
+    let (own, of_leader) = (report.quota_bytes()?, survey.leader()?.1.quota_bytes().unwrap_or(u64::MAX));
+    (own < of_leader).then(|| {
+        Warning.of(
+            "replica-quota",
+            format!("The replica {name} has a smaller quota than the leader."),
+            format!("From {} of data on, it refuses writes that the voters accept.", size(own)),
+            "Give it the --quota-backend-bytes of the voters.",
+        )
+    })
 }
 
 /// Returns the finding for an endpoint that has not answered. `more` is appended to the cause.

@@ -25,6 +25,13 @@ pub fn catch_up(member: &str) -> String {
     format!("Wait while it catches up. If the gap grows, check the disk and the network of {member}.")
 }
 
+pub fn replica_behind(replica: &str) -> String {
+    format!(
+        "Check the network between {replica} and the voters, and its disk. It catches up by itself, and the other \
+         members serve meanwhile."
+    )
+}
+
 pub fn disk_low(member: &str) -> String {
     format!("Delete other files on the volume of {member}, or enlarge that volume.")
 }

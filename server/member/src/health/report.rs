@@ -12,6 +12,8 @@ use super::metrics::Metrics;
 #[derive(Default)]
 pub struct Report {
     pub endpoint: String,
+    /// Whether the endpoint has accepted a connection.
+    pub is_listening: bool,
     /// The `/metrics` page. Empty if it could not be read.
     pub metrics: Metrics,
     /// The answer to the `Status` call, if the call has succeeded.
@@ -66,7 +68,7 @@ impl Report {
             return self.listed.iter().map(|member| (member.clone(), !member.client_ur_ls.is_empty())).collect();
         }
         let named = self.metrics.series("daymark_cluster_member").filter_map(|series| {
-            let (name, is_learner) = (series.label("name").to_owned(), series.label("role") == "learner");
+            let (name, is_learner) = (series.label("name").to_owned(), series.label("role") != "voter");
             // An unverified server must not choose where the password goes.
             let is_trusted = self.failure != Some(Failure::ExpiredCertificate);
             let urls = series.label("client_urls").split(',').filter(|url| is_trusted && !url.is_empty());
@@ -145,6 +147,11 @@ impl Report {
     pub fn is_disk_full(&self) -> bool {
         self.metrics.value("daymark_disk_writes_refused") == Some(1.0)
             || self.status.iter().flat_map(|status| &status.errors).any(|error| error.contains("the disk is"))
+    }
+
+    /// For a replica: how many seconds ago it was last known to be current.
+    pub fn replica_lag_secs(&self) -> Option<f64> {
+        self.metrics.value("daymark_replica_lag_seconds")
     }
 
     /// The number of watchers on this member that are behind with their events; 0 if the number is unknown.

@@ -8,6 +8,9 @@ use daymark_tls::Time;
 
 use super::report::{Failure, Report};
 
+/// A replica that is further behind is reported. With the default timeouts, its linearizable reads then fail.
+pub const REPLICA_LAG_SECS_MAX: f64 = 7.0;
+
 /// The members of a cluster and their answers at one moment.
 pub struct Survey {
     /// The id of the cluster. `None` if no endpoint has reported it.
@@ -42,16 +45,6 @@ impl Member {
         text::name(self.name())
     }
 
-    /// `learner`, `leader`, `follower`, or `voter` if it is not known which of the last two.
-    pub fn role(&self) -> &'static str {
-        match self.answer() {
-            _ if self.listed.is_learner => "learner",
-            Some(report) if report.is_leader() => "leader",
-            Some(report) if report.has_leader() => "follower",
-            _ => "voter",
-        }
-    }
-
     /// The member's report, or `None` if the member has not answered. A gRPC status counts as an answer, and so do
     /// metrics alone.
     pub fn answer(&self) -> Option<&Report> {
@@ -75,6 +68,24 @@ impl Survey {
     /// Whether any member that has answered knows a leader. The leader itself need not have answered.
     pub fn has_leader(&self) -> bool {
         self.answers().any(|(_, report)| report.has_leader())
+    }
+
+    /// Whether a member is a replica. etcd's list shows it as a learner, so only the metrics tell.
+    pub fn is_replica(&self, member: &Member) -> bool {
+        let mut listed = self.answers().flat_map(|(_, report)| report.metrics.series("daymark_cluster_member"));
+        member.listed.is_learner
+            && listed.any(|series| series.id("id") == Some(member.listed.id) && series.label("role") == "replica")
+    }
+
+    /// `replica`, `learner`, `leader`, `follower`, or `voter` if it is not known which of the last two.
+    pub fn role(&self, member: &Member) -> &'static str {
+        match member.answer() {
+            _ if self.is_replica(member) => "replica",
+            _ if member.listed.is_learner => "learner",
+            Some(report) if report.is_leader() => "leader",
+            Some(report) if report.has_leader() => "follower",
+            _ => "voter",
+        }
     }
 
     /// All members that are not learners, whether they have answered or not.
@@ -109,6 +120,7 @@ impl Survey {
             Some(Failure::ExpiredCertificate) => "certificate expired",
             Some(Failure::Tls(_)) => "TLS fails",
             _ if !report.has_leader() => "no leader",
+            _ if report.replica_lag_secs() > Some(REPLICA_LAG_SECS_MAX) => "behind",
             _ if report.is_disk_full() => "disk full",
             _ if report.has_alarm("") => "alarm",
             _ => "ok",

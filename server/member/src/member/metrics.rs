@@ -14,6 +14,7 @@ use daymark_core::metrics::exposition::{Exposition, Labels};
 use daymark_core::metrics::{HistogramSample, MemberMetrics};
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_state::apply::state::bookmarks::rows::Listing;
+use daymark_state::published::members::Role;
 use daymark_state::published::{DiskSpace, Published};
 use daymark_state::watch::gauges::WatchGauges;
 use daymark_storage::wal::{Wal, WalStats};
@@ -66,7 +67,11 @@ fn raft(shared: &Shared, out: &mut Exposition) {
     let committed = raft.committed_index.unwrap_or(0);
     out.gauge("etcd_server_has_leader", "whether a leader exists", u8::from(raft.leader.is_some()));
     out.gauge("etcd_server_is_leader", "whether this member is the leader", u8::from(raft.is_leader));
-    out.gauge("etcd_server_is_learner", "whether this member is a learner", u8::from(shared.published.is_learner()));
+    out.gauge(
+        "etcd_server_is_learner",
+        "whether this member is a learner",
+        u8::from(shared.published.role() != Role::Voter),
+    );
     out.counter("etcd_server_leader_changes_seen_total", "leader changes seen", raft.leader_changes_seen);
     out.gauge("etcd_server_proposals_committed_total", "committed log index", committed);
     out.gauge("etcd_server_proposals_applied_total", "applied log index", applied);
@@ -85,13 +90,46 @@ fn cluster(shared: &Shared, out: &mut Exposition) {
     out.gauges("etcd_cluster_version", "version of the cluster").row(&[("cluster_version", &CLUSTER_VERSION)], 1);
     // As in etcd, this member is one of them.
     let mut known = out.gauges("etcd_network_known_peers", "members of the cluster");
-    for member in &published.members.load().members {
+    let list = published.members.load();
+    // Replicas do not connect to each other, and alerts compare this with the connected peers.
+    let is_apart = |other: u64| {
+        other != published.member_id && published.role() == Role::Replica && list.replicas.contains(&other)
+    };
+    for member in list.members.iter().filter(|member| !is_apart(member.id)) {
         known.row(&[("Local", &id), ("Remote", &format_args!("{:x}", member.id))], 1);
     }
     let mut alarms = out.gauges("etcd_debugging_server_alarms", "active alarms");
     for alarm in published.alarms.load().iter() {
         let member_id = format!("{:x}", alarm.member_id);
         alarms.row(&[("alarm_type", &alarm.alarm().as_str_name()), ("server_id", &member_id)], 1);
+    }
+}
+
+/// A replica tells its own lag. The leader tells what each replica lacks, which also covers those that are down.
+fn replicas(shared: &Shared, out: &mut Exposition) {
+    let (published, raft) = (&shared.published, &shared.raft);
+    let is_replica = published.role() == Role::Replica;
+    out.gauge("daymark_member_is_replica", "whether this member is a replica", u8::from(is_replica));
+    if is_replica {
+        let daymark_raft::Lag { entries, time } = raft.lag();
+        out.gauge(
+            "daymark_replica_lag_seconds",
+            "how long ago this replica was last known to be current",
+            time.as_secs_f64(),
+        );
+        out.gauge(
+            "daymark_replica_lag_entries",
+            "committed log entries that this replica knows it has not applied",
+            entries,
+        );
+    }
+    let committed = raft.status().committed_index.unwrap_or(0);
+    let mut lacking =
+        out.gauges("daymark_replica_missing_entries", "on the leader: committed log entries that a replica lacks");
+    for id in &published.members.load().replicas {
+        if let Some(matched) = raft.matched_index(*id) {
+            lacking.row(&[("id", &format_args!("{id:x}"))], committed.saturating_sub(matched));
+        }
     }
 }
 
@@ -102,13 +140,14 @@ pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Ex
     let cluster_id = format!("{:x}", published.cluster_id);
     out.gauges("daymark_member_info", "this member")
         .row(&[("name", &name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
+    replicas(shared, out);
     let serving = u8::from(published.diagnosis.is_serving());
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();
     out.gauge("daymark_peer_strangers_asking_seconds", "how long non-members have kept asking for the members", asked);
     let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
     for member in published.known_members() {
-        let (id, role) = (format!("{:x}", member.id), if member.is_learner { "learner" } else { "voter" });
+        let (id, role) = (format!("{:x}", member.id), published.members.load().role(&member).name());
         let urls = if is_open { member.client_ur_ls.join(",") } else { String::new() };
         let labels: Labels<'_> = &[("id", &id), ("name", &member.name), ("role", &role), ("client_urls", &urls)];
         members.row(labels, u8::from(!member.client_ur_ls.is_empty()));

@@ -187,7 +187,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
             }
             for (interval, depth) in corruption_checks.iter().copied() {
                 let cluster = CheckedCluster(frontend.maintenance.clone());
-                tokio::task::spawn_local(corruption::run(cluster, interval, depth));
+                let on_fatal = frontend.shared.on_fatal.clone();
+                tokio::task::spawn_local(async move { on_fatal(corruption::run(cluster, interval, depth).await) });
             }
         }
         frontend

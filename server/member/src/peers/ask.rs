@@ -46,8 +46,11 @@ pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) ->
             None
         })
     };
+    let named: Vec<String> =
+        config.initial_cluster.iter().flat_map(|(_, urls)| urls).map(ToString::to_string).collect();
+    let own: Vec<String> = config.advertise_peer.iter().map(ToString::to_string).collect();
     match members {
-        Some(members) => until_known(members, ASK_AGAIN_PAUSE, ASK_AGAIN_MAX, first_answer),
+        Some(members) => until_known(members, (&named, &own), ASK_AGAIN_PAUSE, ASK_AGAIN_MAX, first_answer),
         None => first_answer(),
     }
 }
@@ -93,9 +96,11 @@ fn runtime_and_tls(config: &Config) -> Option<(Runtime, Option<Arc<PeerTls>>)> {
 }
 
 /// The first answer with that many members, or the last answer after `timeout`: a member applies a
-/// change a moment after the member that proposed it.
+/// change a moment after the member that proposed it. Replicas count only if they have one of the peer URLs `named`.
+/// Any answer is enough that has a replica with the peer URLs `own`.
 fn until_known(
     members: usize,
+    (named, own): (&[String], &[String]),
     pause: Duration,
     timeout: Duration,
     mut ask: impl FnMut() -> Option<ClusterInfo>,
@@ -103,8 +108,8 @@ fn until_known(
     let begun = Instant::now();
     loop {
         let cluster = ask()?;
-        let known = cluster.members.len();
-        if known == members || begun.elapsed() >= timeout {
+        let known = cluster.to_be_named(named).len();
+        if known == members || cluster.replica_at(own).is_some() || begun.elapsed() >= timeout {
             return Some(cluster);
         }
         tracing::info!(known, named = members, "a peer knows other members than the flags name, to be asked again");
@@ -135,8 +140,8 @@ mod tests {
     fn who_has_not_heard_of_the_newest_member_yet_is_asked_again() {
         const LONG: Duration = Duration::from_secs(3600);
         let mut answers = [2, 2, 3, 4].into_iter().map(knowing);
-        assert_eq!(until_known(3, Duration::ZERO, LONG, || answers.next()), Some(knowing(3)));
-        let unchanged = until_known(3, Duration::ZERO, Duration::ZERO, || Some(knowing(2)));
+        assert_eq!(until_known(3, (&[], &[]), Duration::ZERO, LONG, || answers.next()), Some(knowing(3)));
+        let unchanged = until_known(3, (&[], &[]), Duration::ZERO, Duration::ZERO, || Some(knowing(2)));
         assert_eq!(unchanged, Some(knowing(2)), "what is wrong is told");
     }
 }

@@ -27,6 +27,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 pub use daymark_net::peer_tls as tls;
 use daymark_raft::{CallError, Handle};
+use daymark_state::published::members::Role;
 use tokio::time::Instant;
 
 /// A request to another member of the cluster.
@@ -44,6 +45,9 @@ pub enum PeerRequest {
     Hash { revision: i64, source: HashSource },
     /// Asks whether the member has enough disk space to accept all writes.
     DiskSpace,
+    /// A replica has refused a write of `added_bytes` for its quota. Asks the leader to raise the alarm NOSPACE if its
+    /// own quota has no space for that either.
+    Quota { added_bytes: u64 },
     /// Asks for the newest version of the data format that the member can write. Members that support only version 1 do
     /// not answer.
     Format,
@@ -57,10 +61,12 @@ pub enum PeerRequest {
 /// A membership change that an operator has requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a member with these peer URLs, as a learner or as a voter.
-    Add { peer_urls: Vec<String>, is_learner: bool },
-    /// Makes the learner `id` a voter.
+    /// Adds a member with these peer URLs.
+    Add { peer_urls: Vec<String>, role: Role },
+    /// Makes the learner or replica `id` a voter.
     Promote { id: u64 },
+    /// Makes the member `id` a replica.
+    Demote { id: u64 },
     /// Removes the member `id`.
     Remove { id: u64 },
 }
@@ -95,7 +101,7 @@ pub enum PeerReply {
     Changed(Changed),
     /// Answers [`PeerRequest::Hash`].
     Hash(MemberHash),
-    /// Answers [`PeerRequest::DiskSpace`].
+    /// Answers [`PeerRequest::DiskSpace`] and [`PeerRequest::Quota`].
     DiskSpace {
         /// Whether there is enough space for all writes.
         is_ok: bool,
@@ -111,7 +117,7 @@ pub enum PeerReply {
 /// The result of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed {
-    /// The id of the member that was added, promoted or removed.
+    /// The id of the member that was added, promoted, demoted or removed.
     pub id: u64,
     /// The index of the Raft log entry with the new membership.
     pub index: u64,

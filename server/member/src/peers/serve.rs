@@ -70,6 +70,7 @@ impl Calls for PeerCalls {
             let cluster = ClusterInfo {
                 cluster_id: self.published.cluster_id,
                 members,
+                replicas: list.replicas.iter().copied().collect(),
                 removed: list.removed.iter().copied().collect(),
             };
             reply.send(wire::encode_cluster(&cluster));

@@ -16,6 +16,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_state::published::members::Role;
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 
@@ -37,6 +38,9 @@ const MEMBER_CHANGE_FOR: u8 = 8;
 const KEYSPACE_FORMAT: u8 = 9;
 const REPORT: u8 = 10;
 const LOAD: u8 = 11;
+const REPLICA_ADD: u8 = 12;
+const MEMBER_DEMOTE: u8 = 13;
+const QUOTA: u8 = 14;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -54,6 +58,9 @@ const NO_KEYS: u64 = 0;
 
 /// The tag of the request for the member list, and of its answer.
 const CLUSTER: u8 = 1;
+
+/// In the member list, a voter has 0 and a learner 1. Versions without replicas take this for a learner, too.
+const LISTED_REPLICA: u64 = 2;
 
 /// The reason why bytes cannot be decoded.
 type Unreadable = &'static str;
@@ -75,6 +82,7 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
             put_numbers(&mut out, HASH, &[*revision as u64, u64::from(*source == HashSource::Records)]);
         }
         PeerRequest::DiskSpace => out.put_u8(DISK_SPACE),
+        PeerRequest::Quota { added_bytes } => put_numbers(&mut out, QUOTA, &[*added_bytes]),
         PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
         PeerRequest::Report => out.put_u8(REPORT),
         PeerRequest::Load(request) => {
@@ -94,7 +102,7 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
             let (id, _keys) = (take(from)? as i64, take(from)?);
             PeerRequest::LeaseTimeToLive { id }
         }
-        tag @ (MEMBER_ADD | MEMBER_PROMOTE | MEMBER_REMOVE) => {
+        tag @ (MEMBER_ADD | MEMBER_PROMOTE | MEMBER_REMOVE | REPLICA_ADD | MEMBER_DEMOTE) => {
             PeerRequest::Change { caller: None, change: take_change(tag, from)? }
         }
         MEMBER_CHANGE_FOR => {
@@ -108,6 +116,7 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
             PeerRequest::Hash { revision, source }
         }
         DISK_SPACE => PeerRequest::DiskSpace,
+        QUOTA => PeerRequest::Quota { added_bytes: take(from)? },
         KEYSPACE_FORMAT => PeerRequest::Format,
         REPORT => PeerRequest::Report,
         LOAD => PeerRequest::Load(Message::decode(take_bytes(from)?).map_err(|_| "its protobuf is malformed")?),
@@ -118,11 +127,15 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
 
 fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
-        Change::Add { peer_urls, is_learner } => {
-            put_numbers(out, MEMBER_ADD, &[u64::from(*is_learner)]);
+        Change::Add { peer_urls, role } => {
+            match role {
+                Role::Replica => out.put_u8(REPLICA_ADD),
+                _ => put_numbers(out, MEMBER_ADD, &[u64::from(*role == Role::Learner)]),
+            }
             put_texts(out, peer_urls);
         }
         Change::Promote { id } => put_numbers(out, MEMBER_PROMOTE, &[*id]),
+        Change::Demote { id } => put_numbers(out, MEMBER_DEMOTE, &[*id]),
         Change::Remove { id } => put_numbers(out, MEMBER_REMOVE, &[*id]),
     }
 }
@@ -130,9 +143,11 @@ fn put_change(out: &mut BytesMut, change: &Change) {
 fn take_change(tag: u8, from: &mut Bytes) -> Result<Change, Unreadable> {
     Ok(match tag {
         MEMBER_ADD => {
-            let is_learner = take(from)? != 0;
-            Change::Add { is_learner, peer_urls: take_texts(from)? }
+            let role = if take(from)? == 0 { Role::Voter } else { Role::Learner };
+            Change::Add { role, peer_urls: take_texts(from)? }
         }
+        REPLICA_ADD => Change::Add { role: Role::Replica, peer_urls: take_texts(from)? },
+        MEMBER_DEMOTE => Change::Demote { id: take(from)? },
         MEMBER_PROMOTE => Change::Promote { id: take(from)? },
         MEMBER_REMOVE => Change::Remove { id: take(from)? },
         _ => return Err("an unknown change of members: a newer version asks"),
@@ -216,11 +231,12 @@ pub(super) fn is_cluster_question(mut bytes: Bytes) -> bool {
 /// Encodes the answer to the request for the member list.
 pub(super) fn encode_cluster(cluster: &ClusterInfo) -> Bytes {
     let mut out = begin();
-    let ClusterInfo { cluster_id, members, removed } = cluster;
+    let ClusterInfo { cluster_id, members, replicas, removed } = cluster;
     put_numbers(&mut out, CLUSTER, &[*cluster_id, members.len() as u64]);
     for member in members {
         encode_varint(member.id, &mut out);
-        encode_varint(u64::from(member.is_learner), &mut out);
+        let role = if replicas.contains(&member.id) { LISTED_REPLICA } else { u64::from(member.is_learner) };
+        encode_varint(role, &mut out);
         put_bytes(&mut out, member.name.as_bytes());
         put_texts(&mut out, &member.peer_ur_ls);
         put_texts(&mut out, &member.client_ur_ls);
@@ -237,16 +253,19 @@ pub(crate) fn decode_cluster(mut bytes: Bytes) -> Result<ClusterInfo, Unreadable
         return Err("an unknown answer: a newer version answers");
     }
     let cluster_id = take(from)?;
-    let members = (0..take(from)?).map(|_| take_member(from)).collect::<Result<_, _>>()?;
+    let mut replicas = Vec::new();
+    let members = (0..take(from)?).map(|_| take_member(from, &mut replicas)).collect::<Result<_, _>>()?;
     let removed = (0..take(from)?).map(|_| take(from)).collect::<Result<_, _>>()?;
-    end(from, ClusterInfo { cluster_id, members, removed })
+    end(from, ClusterInfo { cluster_id, members, replicas, removed })
 }
 
-fn take_member(from: &mut Bytes) -> Result<pb::Member, Unreadable> {
-    let (id, is_learner) = (take(from)?, take(from)? != 0);
+/// Adds the member's id to `replicas` if it is one.
+fn take_member(from: &mut Bytes, replicas: &mut Vec<u64>) -> Result<pb::Member, Unreadable> {
+    let (id, role) = (take(from)?, take(from)?);
+    replicas.extend((role == LISTED_REPLICA).then_some(id));
     let name = take_text(from)?;
     let (peer_ur_ls, client_ur_ls) = (take_texts(from)?, take_texts(from)?);
-    Ok(pb::Member { id, name, peer_ur_ls, client_ur_ls, is_learner })
+    Ok(pb::Member { id, name, peer_ur_ls, client_ur_ls, is_learner: role != 0 })
 }
 
 fn begin() -> BytesMut {
@@ -321,7 +340,7 @@ mod tests {
 
     #[test]
     fn questions_come_back_and_their_bytes_are_frozen() {
-        let add = Change::Add { is_learner: true, peer_urls: vec!["a".into(), "bc".into()] };
+        let add = Change::Add { role: Role::Learner, peer_urls: vec!["a".into(), "bc".into()] };
         let root = Identity { user: "root".into(), auth_revision: 300 };
         for (request, bytes) in [
             (PeerRequest::LeaseRenew { id: 300 }, &[1, 1, 0xac, 2][..]),
@@ -370,8 +389,12 @@ mod tests {
 
     #[test]
     fn an_introduction_comes_back() {
-        let cluster =
-            ClusterInfo { cluster_id: 9, members: vec![member(1, false), member(2, true)], removed: vec![3, 4] };
+        let cluster = ClusterInfo {
+            cluster_id: 9,
+            members: vec![member(1, false), member(2, true)],
+            replicas: vec![],
+            removed: vec![3, 4],
+        };
         let bytes = encode_cluster(&cluster);
         for cut in 0..bytes.len() {
             assert!(decode_cluster(bytes.slice(..cut)).is_err(), "cut to {cut}");
@@ -379,5 +402,22 @@ mod tests {
         assert_eq!(decode_cluster(bytes), Ok(cluster));
         assert!(is_cluster_question(encode_cluster_question()));
         assert!(!is_cluster_question(Bytes::from_static(&[1, 2])));
+    }
+
+    #[test]
+    fn what_concerns_replicas_is_frozen() {
+        let change = |change| PeerRequest::Change { caller: None, change };
+        for (request, bytes) in [
+            (change(Change::Add { role: Role::Replica, peer_urls: vec!["a".into()] }), &[1, 12, 1, 1, b'a'][..]),
+            (change(Change::Demote { id: 7 }), &[1, 13, 7]),
+            (PeerRequest::Quota { added_bytes: 5 }, &[1, 14, 5]),
+        ] {
+            assert_eq!(encode_request(&request), bytes);
+            assert_eq!(decode_request(encode_request(&request)), Ok(request));
+        }
+        let members = vec![member(4, true), member(5, true)];
+        let cluster = ClusterInfo { cluster_id: 9, members, replicas: vec![4], removed: vec![] };
+        assert_eq!(encode_cluster(&cluster)[..6], [1, 1, 9, 2, 4, 2]);
+        assert_eq!(decode_cluster(encode_cluster(&cluster)), Ok(cluster));
     }
 }

@@ -25,6 +25,7 @@ use daymark_core::limits;
 use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
+use daymark_state::published::members::Role;
 use daymark_storage::mvcc::{Keyspace, ReadTxn};
 use tokio::time::Instant;
 
@@ -83,9 +84,12 @@ impl Reader {
         pb::ResponseHeader { cluster_id, member_id, revision, raft_term: self.raft.term() }
     }
 
-    /// Whether this member knows a leader.
+    /// Whether this member knows a leader. A replica that is so far behind that linearizable reads time out has none,
+    /// even if heartbeats arrive. Its watchers would otherwise wait in silence, for example for a snapshot's turn.
     pub fn has_leader(&self) -> bool {
-        self.raft.read_barrier_now().is_some() || self.raft.status().leader.is_some()
+        let is_left_behind =
+            || self.published.role() == Role::Replica && self.raft.lag().time > self.settings.request_timeout();
+        self.raft.read_barrier_now().is_some() || (self.raft.status().leader.is_some() && !is_left_behind())
     }
 
     /// Waits until this member has applied every write that any member acknowledged before this call. A read that

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use daymark_api::daymark::v1::{self as pb, bookmark::State};
-use daymark_core::command::{FormatStep, Identity, Kind};
+use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
 use daymark_core::request::Reply;
@@ -201,18 +201,9 @@ impl Bookmarks {
     /// Raises the format to [`FORMAT_BOOKMARK_ORIGIN`] if all members know it. The leader would do that only after the
     /// first bookmark. Returns the newest format that may be used.
     async fn raise_format(&self) -> Result<u32, Error> {
-        let Self { published, raft, settings, .. } = self;
         self.reader.read_barrier().await?;
-        let (format, version) = (published.keyspace.format(), FORMAT_BOOKMARK_ORIGIN);
-        if format >= version {
-            return Ok(format);
-        }
-        let known = formats::known_to_all(published, raft, settings.election).await;
-        if known >= version {
-            self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys: Vec::new() }).await?;
-            tracing::info!(version, "raised the format of the data, which all members know");
-        }
-        Ok(known)
+        let Self { published, raft, proposer, settings, .. } = self;
+        formats::raise_to(FORMAT_BOOKMARK_ORIGIN, published, raft, proposer, settings.election).await
     }
 
     /// Fails unless the format is, or can be made, one in which bookmarks move back.

@@ -18,7 +18,7 @@ use daymark_core::request::Reply;
 use daymark_core::values::parse_url;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
-use daymark_state::published::members::MemberList;
+use daymark_state::published::members::{MemberList, Role};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -58,12 +58,10 @@ impl Cluster {
         Ok(pb::MemberListResponse { header: header(0), members })
     }
 
-    /// Adds a voter or a learner. The front end has validated the peer URLs. As in etcd, they are stored sorted.
+    /// Adds a voter or a learner. The front end has validated the peer URLs.
     pub async fn member_add(&self, caller: Option<&Identity>, request: pb::MemberAddRequest) -> Result<Reply, Error> {
-        let mut peer_urls: Vec<String> = request.peer_ur_ls.iter().map(|url| normalize(url.trim())).collect();
-        peer_urls.sort();
-        let change = Change::Add { peer_urls, is_learner: request.is_learner };
-        let (changed, list) = self.change_members(caller, &change).await?;
+        let role = if request.is_learner { Role::Learner } else { Role::Voter };
+        let (changed, list) = self.change_members(caller, &addition(&request.peer_ur_ls, role)).await?;
         // The member is missing only if another client has removed it meanwhile.
         let member = list.get(changed.id).cloned();
         Ok(Reply::MemberAdd(pb::MemberAddResponse { header: header(0), member, members: list.members.clone() }))
@@ -116,6 +114,7 @@ impl Cluster {
             let made = match change {
                 Change::Add { .. } => return None,
                 Change::Remove { id } => list.removed.contains(id).then_some(*id),
+                Change::Demote { id } => list.replicas.contains(id).then_some(*id),
                 Change::Promote { id } => list.get(*id).filter(|member| !member.is_learner).map(|member| member.id),
             };
             if let Some(id) = made {
@@ -143,7 +142,7 @@ impl Cluster {
     /// Asks the leader to make a change, and waits until this member has applied it. The leader
     /// checks the permissions of the caller again. There is no read barrier first, because a member
     /// that cannot apply entries must still be able to remove itself.
-    async fn change_members(
+    pub(super) async fn change_members(
         &self,
         caller: Option<&Identity>,
         change: &Change,
@@ -183,9 +182,18 @@ impl Cluster {
             list.members.retain(|member| member.id != me);
             return Ok((changed, Arc::new(list)));
         }
-        self.reader.wait_applied(changed.index).await;
+        // A replica or follower that is cut off just now would wait for ever.
+        let applied = tokio::time::timeout(self.settings.request_timeout(), self.reader.wait_applied(changed.index));
+        applied.await.map_err(|_| Error::TimedOut)?;
         Ok((changed, self.published.members.load_full()))
     }
+}
+
+/// The change that adds a member. As in etcd, its peer URLs are stored sorted.
+pub(super) fn addition(peer_urls: &[String], role: Role) -> Change {
+    let mut peer_urls: Vec<String> = peer_urls.iter().map(|url| normalize(url.trim())).collect();
+    peer_urls.sort();
+    Change::Add { peer_urls, role }
 }
 
 /// Spells a peer URL as members spell their own: with the scheme in lower case, followed by `://`. Members of version

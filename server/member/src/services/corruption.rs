@@ -19,6 +19,7 @@ use daymark_core::command::Kind;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_raft::Handle;
+use daymark_state::published::members::Role;
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::mvcc::hash::{self, KeyspaceHash};
 use futures_util::future::join_all;
@@ -90,7 +91,8 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
     let status = raft.status();
     let votes = |ids: &[u64]| ids.iter().filter(|id| status.voters.contains(id)).count();
-    let members = status.voters.iter().chain(status.learners.iter()).copied();
+    // A replica that is down would delay the start, and its answer would decide nothing.
+    let members = raft.members().into_iter().filter(|member| !member.is_replica).map(|member| member.id);
     // At revision 1 there is no data yet. The others would read all of their history to hash it.
     let mut silent: Vec<u64> = members.filter(|id| *id != status.member_id && own.revision > 1).collect();
     let (mut agree, mut differ) = (vec![status.member_id], Vec::new());
@@ -172,7 +174,8 @@ pub struct CheckedCluster(pub Rc<Maintenance>);
 impl Cluster for CheckedCluster {
     fn peers(&self) -> Vec<u64> {
         let members = self.0.published.members.load();
-        members.members.iter().map(|member| member.id).filter(|id| *id != self.member_id()).collect()
+        let ids = members.members.iter().map(|member| member.id);
+        ids.filter(|id| *id != self.member_id() && !members.replicas.contains(id)).collect()
     }
 
     fn member_id(&self) -> u64 {
@@ -181,6 +184,10 @@ impl Cluster for CheckedCluster {
 
     fn leads(&self) -> bool {
         self.0.raft.status().is_leader
+    }
+
+    fn is_replica(&self) -> bool {
+        self.0.published.role() == Role::Replica
     }
 
     async fn own(&self, revision: i64, source: HashSource) -> Result<MemberHash, Error> {

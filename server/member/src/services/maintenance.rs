@@ -16,6 +16,7 @@ use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_raft::Handle;
 use daymark_state::apply::state::alarms;
 use daymark_state::published::Published;
+use daymark_state::published::members::Role;
 
 use super::snapshot::Snapshots;
 use crate::background::disk_space;
@@ -65,7 +66,7 @@ impl Maintenance {
             raft_term: raft.term,
             raft_applied_index: published.applied_index(),
             errors,
-            is_learner: published.is_learner(),
+            is_learner: published.role() != Role::Voter,
             storage_version: CLUSTER_VERSION.into(),
             db_size_quota: self.settings.quota_bytes,
             downgrade_info: Some(pb::DowngradeInfo::default()),

@@ -22,6 +22,7 @@ pub mod maintenance;
 pub mod queue;
 mod range_stream;
 pub mod reconfigure;
+mod replicas;
 pub mod snapshot;
 pub mod top;
 pub mod watch;

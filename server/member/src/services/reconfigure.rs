@@ -1,4 +1,4 @@
-//! The leader's side of adding, removing and promoting members. The Cluster service of any member sends such a
+//! The leader's side of adding, removing, promoting and demoting members. The Cluster service of any member sends such a
 //! [`Change`] to the leader, which runs [`Cluster::lead_change`].
 //!
 //! The leader checks the change against etcd's [`Rules`], in etcd's order, and proposes it to Raft. If another change
@@ -12,7 +12,7 @@ use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
 use daymark_raft::{ChangeError, MemberChange};
 use daymark_state::auth::authorize;
-use daymark_state::published::members::MemberList;
+use daymark_state::published::members::{MemberList, Role};
 use tokio::time::Instant;
 
 use super::CHANGE_RETRY_PAUSE;
@@ -55,13 +55,14 @@ pub struct Rules<'a> {
 
 impl Rules<'_> {
     /// Checks whether a member may be added. With `strict`, there must be enough healthy voters for a quorum, even if
-    /// the cluster had one more voter. A cluster with a single voter is exempt.
-    pub fn add(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Result<(), Error> {
+    /// the cluster had one more voter. A cluster with a single voter is exempt, and so is a replica, which is not
+    /// meant to get a vote.
+    pub fn add(&self, id: u64, peer_urls: &[String], role: Role) -> Result<(), Error> {
         let voters = self.voters();
-        if self.strict {
+        if self.strict && role != Role::Replica {
             let started = voters.clone().filter(|member| is_started(member)).count();
             let count = voters.clone().count();
-            if !is_learner && started < quorum(count + 1) && !(started == 1 && count == 1) {
+            if role == Role::Voter && started < quorum(count + 1) && !(started == 1 && count == 1) {
                 return Err(Error::NotEnoughStartedMembers);
             }
             if count != 1 && self.steady(voters) < quorum(count + 1) {
@@ -78,8 +79,28 @@ impl Rules<'_> {
         if taken.any(|url| peer_urls.contains(url)) {
             return Err(Error::PeerUrlsExist);
         }
-        let learners = self.list.members.iter().filter(|member| member.is_learner).count();
-        if is_learner && learners >= self.learners_max { Err(Error::TooManyLearners) } else { Ok(()) }
+        self.has_place_for(role)
+    }
+
+    /// Checks whether a member may become a replica. For the quorum, that is the same as its removal.
+    pub fn demote(&self, id: u64) -> Result<(), Error> {
+        if self.list.replicas.contains(&id) {
+            return Ok(());
+        }
+        if self.votes == [id] {
+            return Err(Error::LastVoter);
+        }
+        self.remove(id)?;
+        self.has_place_for(Role::Replica)
+    }
+
+    fn has_place_for(&self, role: Role) -> Result<(), Error> {
+        let count = self.list.members.iter().filter(|member| self.list.role(member) == role).count();
+        match role {
+            Role::Learner if count >= self.learners_max => Err(Error::TooManyLearners),
+            Role::Replica if count >= daymark_raft::limits::REPLICAS_MAX => Err(Error::TooManyReplicas),
+            _ => Ok(()),
+        }
     }
 
     /// Checks whether a member may be removed. With `strict`, a voter may be removed only if a quorum of the remaining
@@ -202,11 +223,16 @@ impl Cluster {
             {
                 return Err(Error::LearnerNotReady);
             }
-            if let MemberChange::Remove { id } = allowed
+            if let MemberChange::Remove { id } | MemberChange::Demote { id } = allowed
                 && self.settings.strict_changes
                 && !self.can_commit_without(id).await
             {
                 return Err(if raft.status().is_leader { Error::Unhealthy } else { Error::NotLeader });
+            }
+            if allowed == (MemberChange::Demote { id: published.member_id }) {
+                // openraft lets a leader without a vote go on leading. So the next leader makes this change.
+                raft.transfer_leader(None).await?;
+                return Err(Error::NotLeader);
             }
             match raft.change_members(allowed, based_on).await {
                 Ok(entry) => {
@@ -276,13 +302,18 @@ impl Cluster {
             answering_for: &|id| raft.answering_for(id),
         };
         Ok(match change {
-            Change::Add { peer_urls, is_learner } => {
+            Change::Add { peer_urls, role } => {
                 let (id, peer_urls) = (derive_member_id(peer_urls, &unix_secs().to_string()), peer_urls.clone());
-                rules.add(id, &peer_urls, *is_learner)?;
-                match is_learner {
-                    true => (id, MemberChange::AddLearner { id, peer_urls }),
-                    false => (id, MemberChange::AddVoter { id, peer_urls }),
+                rules.add(id, &peer_urls, *role)?;
+                match role {
+                    Role::Voter => (id, MemberChange::AddVoter { id, peer_urls }),
+                    Role::Learner => (id, MemberChange::AddLearner { id, peer_urls }),
+                    Role::Replica => (id, MemberChange::AddReplica { id, peer_urls }),
                 }
+            }
+            Change::Demote { id } => {
+                rules.demote(*id)?;
+                (*id, MemberChange::Demote { id: *id })
             }
             Change::Promote { id } => {
                 let last = raft.status().last_index.unwrap_or(0);
@@ -321,6 +352,34 @@ mod tests {
         assert_eq!(remove(2, &four, &[1, 2, 3], &[2, 3]), Ok(()));
         assert_eq!(remove(3, &four, &[1, 2, 3], &[2, 4]), Ok(()), "one that is down");
         assert_eq!(remove(4, &four, &[1, 2, 3], &[2, 4]), Ok(()), "one without a vote");
+    }
+
+    #[test]
+    fn replicas_have_a_limit_of_their_own_and_need_no_healthy_voters() {
+        let most = daymark_raft::limits::REPLICAS_MAX as u64;
+        assert!(Error::TooManyReplicas.text().contains(&most.to_string()));
+        let check = |replicas: u64, question: &dyn Fn(&Rules) -> Result<(), Error>| {
+            let member = |id| pb::Member { id, name: format!("m{id}"), is_learner: id > 3, ..Default::default() };
+            let (members, replicas) = ((1..4 + replicas).map(member).collect(), (4..4 + replicas).collect());
+            let list = MemberList { members, replicas, ..Default::default() };
+            // Member 3 is down.
+            let answering_for = &|id| (id != 3).then_some(STEADY_MEMBER_TIME);
+            question(&Rules {
+                list: &list,
+                member_id: 1,
+                learners_max: 1,
+                strict: true,
+                votes: &[1, 2, 3],
+                answering_for,
+            })
+        };
+        assert_eq!(check(most - 1, &|rules| rules.add(99, &[], Role::Replica)), Ok(()));
+        assert_eq!(check(most, &|rules| rules.add(99, &[], Role::Replica)), Err(Error::TooManyReplicas));
+        assert_eq!(check(most, &|rules| rules.demote(3)), Err(Error::TooManyReplicas));
+        assert_eq!(check(most, &|rules| rules.has_place_for(Role::Learner)), Ok(()));
+        assert_eq!(check(5, &|rules| rules.add(99, &[], Role::Voter)), Err(Error::Unhealthy), "they are no help");
+        assert_eq!(check(5, &|rules| rules.demote(2)), Err(Error::Unhealthy));
+        assert_eq!(check(5, &|rules| rules.demote(3)), Ok(()));
     }
 
     #[test]

@@ -72,6 +72,8 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         Request::Hash(_) | Request::HashKv(_) | Request::MoveLeader(_) | Request::Downgrade(_) => rules.root(),
         Request::MemberAdd(_) | Request::MemberRemove(_) => rules.root(),
         Request::MemberUpdate(_) | Request::MemberPromote(_) => rules.root(),
+        Request::ReplicaAdd(_) | Request::ReplicaDemote(_) => rules.root(),
+        Request::ReplicaList(_) => rules.any_user(),
         // Locks and elections consist of requests that have their own rules.
         Request::Lock(_) | Request::Unlock(_) => Ok(()),
         Request::Campaign(_) | Request::Proclaim(_) | Request::Leader(_) | Request::Resign(_) => Ok(()),
@@ -363,6 +365,8 @@ mod tests {
             Request::MemberRemove(Default::default()),
             Request::MemberUpdate(Default::default()),
             Request::MemberPromote(Default::default()),
+            Request::ReplicaAdd(Default::default()),
+            Request::ReplicaDemote(Default::default()),
             Request::Alarm(pb::AlarmRequest { action: 1, ..Default::default() }),
             Request::Alarm(pb::AlarmRequest { action: 2, ..Default::default() }),
             Request::AuthEnable(Default::default()),

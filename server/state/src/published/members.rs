@@ -13,6 +13,8 @@ pub struct MemberList {
     /// The current members, ordered by id. A member that was added as a voter has no vote in Raft until it has caught
     /// up, but this list shows it as a voter from the start.
     pub members: Vec<pb::Member>,
+    /// The ids of the replicas. `members` shows them as learners.
+    pub replicas: BTreeSet<u64>,
     /// The ids of removed members. These ids are never used again.
     pub removed: BTreeSet<u64>,
     /// The log id of the Raft membership that this list was built from; `None` before the first membership is applied.
@@ -23,6 +25,43 @@ impl MemberList {
     /// The member with that id.
     pub fn get(&self, id: u64) -> Option<&pb::Member> {
         self.members.iter().find(|member| member.id == id)
+    }
+
+    /// The role of one of the members.
+    pub fn role(&self, member: &pb::Member) -> Role {
+        Role::of(member, self.replicas.contains(&member.id))
+    }
+}
+
+/// Whether a member votes, and which calls it serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// It votes, or will once it has caught up.
+    #[default]
+    Voter,
+    /// It has no vote and refuses nearly all calls, as in etcd.
+    Learner,
+    /// It has no vote and serves all calls.
+    Replica,
+}
+
+impl Role {
+    /// The role of a member of etcd's list, which does not tell replicas from learners.
+    pub fn of(member: &pb::Member, is_replica: bool) -> Self {
+        match (member.is_learner, is_replica) {
+            (false, _) => Self::Voter,
+            (true, false) => Self::Learner,
+            (true, true) => Self::Replica,
+        }
+    }
+
+    /// Its name in tables, JSON and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+            Self::Replica => "replica",
+        }
     }
 }
 

@@ -37,7 +37,7 @@ use diagnosis::Diagnosis;
 use journals::JournalRanges;
 use leases::LeaseFeed;
 use mailbox::Mailbox;
-use members::MemberList;
+use members::{MemberList, Role};
 
 /// How much disk space is left for writes, best first.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,8 +117,8 @@ pub struct Published {
     /// The members that were known at the start and may not be in `members` yet: the initial members of a new cluster,
     /// or the members of the cluster that this member joins.
     initial_members: ArcSwap<Vec<pb::Member>>,
-    /// Whether this member is a learner.
-    is_learner: AtomicBool,
+    /// This member's [`Role`].
+    role: AtomicU8,
     /// Users, roles, and whether authentication is enabled. A changed table is stored before later revisions become
     /// visible, so that no read is checked against permissions that are older than its data.
     pub auth: ArcSwap<AuthTable>,
@@ -170,7 +170,7 @@ impl Published {
             alarms: ArcSwap::default(),
             members: ArcSwap::default(),
             initial_members: ArcSwap::default(),
-            is_learner: AtomicBool::new(false),
+            role: AtomicU8::new(Role::Voter as u8),
             auth: ArcSwap::default(),
             may_be_auth_enabled: AtomicBool::new(false),
             tokens,
@@ -184,9 +184,9 @@ impl Published {
 
     /// Replaces the member list. Called by the apply thread after the list has changed.
     pub fn publish_members(&self, members: Arc<MemberList>) {
-        let is_learner = members.get(self.member_id).is_some_and(|member| member.is_learner);
+        let role = members.get(self.member_id).map(|member| members.role(member)).unwrap_or_default();
         self.members.store(members);
-        self.is_learner.store(is_learner, Ordering::Release);
+        self.role.store(role as u8, Ordering::Release);
     }
 
     /// Sets the members that are known at the start. Until the replicated member list contains a member, its name and
@@ -195,9 +195,13 @@ impl Published {
         self.initial_members.store(Arc::new(members));
     }
 
-    /// Whether this member is a learner. Costs one atomic load.
-    pub fn is_learner(&self) -> bool {
-        self.is_learner.load(Ordering::Acquire)
+    /// This member's role. Costs one atomic load.
+    pub fn role(&self) -> Role {
+        match self.role.load(Ordering::Acquire) {
+            role if role == Role::Learner as u8 => Role::Learner,
+            role if role == Role::Replica as u8 => Role::Replica,
+            _ => Role::Voter,
+        }
     }
 
     /// Replaces the table of users and roles. Called by the apply thread after a user or a role has changed, or

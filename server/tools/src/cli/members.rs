@@ -1,26 +1,20 @@
-//! `daymark member`: lists, adds, removes, promotes and updates the members of a cluster. It works like
+//! `daymark member`: lists, adds, removes, promotes, demotes and updates the members of a cluster. It works like
 //! `etcdctl member`, but also accepts the name of a member in place of the member's id. The command also retries a
 //! change that the cluster refuses for a temporary reason.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
-use daymark_client::ClientError;
 use daymark_core::text;
-use daymark_core::values::parse_urls;
-use daymark_state::published::members::name;
+use daymark_state::published::members::{Role, name};
 use serde_json::{Value, json};
 
 use super::connection::{Connection, ConnectionArgs, Contact};
+use super::member_changes::{self, settled, url};
 use super::output::{self, Form};
-
-/// A cluster refuses a change until all members have been connected for 5 s, and a promotion until the learner has
-/// caught up. A command repeats its request for this long.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-const SETTLE_PAUSE: Duration = Duration::from_millis(250);
+use super::replicas::{EnsureArgs, PruneArgs};
 
 #[derive(Args)]
 pub struct MemberArgs {
@@ -43,17 +37,29 @@ enum Command {
         /// It gets the data but no vote, until it is promoted.
         #[arg(long)]
         learner: bool,
+        /// It gets the data but no vote, and serves all calls.
+        #[arg(long, conflicts_with = "learner")]
+        replica: bool,
     },
     /// Remove a member for good.
     Remove {
         #[arg(value_name = "NAME_OR_ID")]
         member: String,
     },
-    /// Make a learner a voter.
+    /// Make a learner or a replica a voter.
     Promote {
         #[arg(value_name = "NAME_OR_ID")]
         member: String,
     },
+    /// Make a voter or a learner a replica. It keeps its data.
+    Demote {
+        #[arg(value_name = "NAME_OR_ID")]
+        member: String,
+    },
+    /// Before each start of a replica: add it if its data directory is empty.
+    EnsureReplica(EnsureArgs),
+    /// After scaling down: remove the replicas with the highest numbers.
+    PruneReplicas(PruneArgs),
     /// Change the peer URLs of a member.
     Update {
         #[arg(value_name = "NAME_OR_ID")]
@@ -74,20 +80,35 @@ impl MemberArgs {
 
 impl Command {
     async fn execute(&self, connection: &Connection, form: Form) -> anyhow::Result<()> {
+        if let Self::EnsureReplica(arguments) = self
+            && let Some(id) = arguments.owner()?
+        {
+            // Nobody is asked, so that this also works while the voters cannot be reached.
+            let text = format!("The data directory belongs to member {id:x}.\n");
+            return form.print(&text, &json!({ "id": format!("{id:x}"), "added": false }));
+        }
         // `member list` must work without a quorum, so only the changes read the list linearizably.
         let Contact { client, members, .. } = connection.members(!matches!(self, Self::List)).await?;
         let cluster = client.cluster();
+        let mut replicas = connection.in_time(member_changes::replicas(&cluster, &members)).await?;
         let (done, member) = match self {
+            Self::EnsureReplica(arguments) => return arguments.run(&cluster, &members, &replicas, form).await,
+            Self::PruneReplicas(arguments) => return arguments.run(&cluster, &members, &replicas, form).await,
             Self::List => {
                 return form.print(
-                    &table(&members),
-                    &json!({ "members": members.iter().map(member_json).collect::<Vec<_>>() }),
+                    &table(&members, &replicas),
+                    &json!({ "members": members.iter().map(|it| member_json(it, &replicas)).collect::<Vec<_>>() }),
                 );
             }
-            Self::Add { name, peer_urls, learner } => {
+            Self::Add { name, peer_urls, learner, replica } => {
                 ensure!(!name.is_empty() && !name.contains([',', '=']), "a name must not be empty, nor contain , or =");
                 ensure!(members.iter().all(|member| member.name != *name), "the cluster has a member {name} already");
-                return print_added(name, settled(async || cluster.member_add(peer_urls, *learner).await).await?, form);
+                if *replica {
+                    let added = settled(async || cluster.replica_add(peer_urls).await).await?;
+                    return print_added(name, added.member, &added.members, &added.replicas, form);
+                }
+                let added = settled(async || cluster.member_add(peer_urls, *learner).await).await?;
+                return print_added(name, added.member, &added.members, &replicas, form);
             }
             Self::Remove { member } => {
                 let member = find(&members, member)?;
@@ -100,6 +121,12 @@ impl Command {
                 settled(async || cluster.member_promote(member.id).await).await?;
                 ("Promoted", pb::Member { is_learner: false, ..member.clone() })
             }
+            Self::Demote { member } => {
+                let member = find(&members, member)?;
+                ensure!(!replicas.contains(&member.id), "{} is a replica already", name(member));
+                replicas = settled(async || cluster.member_demote(member.id).await).await?.replicas;
+                ("Demoted", pb::Member { is_learner: true, ..member.clone() })
+            }
             Self::Update { member, peer_urls } => {
                 let member = find(&members, member)?;
                 cluster.member_update(member.id, peer_urls).await?;
@@ -108,13 +135,9 @@ impl Command {
         };
         form.print(
             &format!("{done} {} ({:x}).\n", name(&member), member.id),
-            &json!({ "member": member_json(&member) }),
+            &json!({ "member": member_json(&member, &replicas) }),
         )
     }
-}
-
-fn url(text: &str) -> Result<String, String> {
-    Ok(parse_urls(text)?.iter().map(ToString::to_string).collect())
 }
 
 /// The member with this name or id.
@@ -131,31 +154,16 @@ fn find<'a>(members: &'a [pb::Member], wanted: &str) -> anyhow::Result<&'a pb::M
     }
 }
 
-/// Calls `change`, and retries for up to `SETTLE_TIMEOUT` while the cluster refuses it for a temporary reason.
-async fn settled<T>(change: impl AsyncFn() -> Result<T, ClientError>) -> anyhow::Result<T> {
-    let begun = Instant::now();
-    loop {
-        let error = match change().await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => error,
-        };
-        let remedy = match error.to_string() {
-            text if text.contains("in sync with leader") => "the learner has not caught up with the leader",
-            text if text.contains("unhealthy cluster") || text.contains("not enough started members") => {
-                "the change would endanger the quorum, because members are down or have never started"
-            }
-            _ => return Err(error.into()),
-        };
-        if begun.elapsed() >= SETTLE_TIMEOUT {
-            return Err(anyhow!("{remedy}; see `daymark status` ({error})"));
-        }
-        tokio::time::sleep(SETTLE_PAUSE).await;
-    }
-}
-
-fn print_added(new_name: &str, answer: pb::MemberAddResponse, form: Form) -> anyhow::Result<()> {
-    let added = pb::Member { name: new_name.to_owned(), ..answer.member.context("the answer names no member")? };
-    let others = answer.members.iter().filter(|member| member.id != added.id);
+fn print_added(
+    new_name: &str,
+    added: Option<pb::Member>,
+    members: &[pb::Member],
+    replicas: &[u64],
+    form: Form,
+) -> anyhow::Result<()> {
+    let added = pb::Member { name: new_name.to_owned(), ..added.context("the answer names no member")? };
+    // Without the replicas, the settings stay right while these come and go.
+    let others = members.iter().filter(|member| member.id != added.id && !replicas.contains(&member.id));
     let urls = others
         .chain([&added])
         .flat_map(|member| member.peer_ur_ls.iter().map(move |url| format!("{}={url}", name(member))));
@@ -172,7 +180,7 @@ fn print_added(new_name: &str, answer: pb::MemberAddResponse, form: Form) -> any
     );
     text.extend(settings.iter().map(|(variable, value)| format!("{variable}={}\n", double_quoted(value))));
     let environment: Value = settings.into_iter().collect();
-    form.print(&text, &json!({ "member": member_json(&added), "environment": environment }))
+    form.print(&text, &json!({ "member": member_json(&added, replicas), "environment": environment }))
 }
 
 /// Quotes a value in the one way that a shell and systemd read alike.
@@ -182,13 +190,13 @@ fn double_quoted(value: &str) -> String {
     format!("\"{}\"", text::line(escaped))
 }
 
-fn table(members: &[pb::Member]) -> String {
+fn table(members: &[pb::Member], replicas: &[u64]) -> String {
     let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     let row = |member: &pb::Member| {
         [
             or_dash(member.name.clone()),
             format!("{:x}", member.id),
-            if member.is_learner { "learner" } else { "voter" }.to_owned(),
+            Role::of(member, replicas.contains(&member.id)).name().to_owned(),
             if member.client_ur_ls.is_empty() { "never" } else { "yes" }.to_owned(),
             member.peer_ur_ls.join(","),
             or_dash(member.client_ur_ls.join(",")),
@@ -198,9 +206,10 @@ fn table(members: &[pb::Member]) -> String {
     output::table(&[header].into_iter().chain(members.iter().map(row)).collect::<Vec<_>>())
 }
 
-fn member_json(member: &pb::Member) -> Value {
+fn member_json(member: &pb::Member, replicas: &[u64]) -> Value {
     json!({
         "name": member.name, "id": format!("{:x}", member.id), "is_learner": member.is_learner,
+        "role": Role::of(member, replicas.contains(&member.id)).name(),
         "peer_urls": member.peer_ur_ls, "client_urls": member.client_ur_ls,
     })
 }

@@ -1,7 +1,7 @@
 //! `daymark restart`: a rolling restart of a cluster.
 //!
 //! The operator supplies a shell command that restarts one member. `daymark restart` runs that command for one member
-//! at a time, followers first, and waits until each member has caught up with the leader. Before the leader is
+//! at a time, replicas and learners first and the leader last, and waits until each member has caught up with the leader. Before the leader is
 //! restarted, its leadership is moved to another voter. The rolling restart stops if the cluster would lose its quorum
 //! without the next member.
 
@@ -131,7 +131,7 @@ impl Rollout<'_> {
         }
         let (leader, report) = survey.leader().context("no leader answers; see `daymark status`")?;
         let (mut members, absent): (Vec<_>, Vec<_>) = survey.members.iter().partition(|member| serves(member));
-        members.sort_by_key(|member| is_leader(member));
+        members.sort_by_key(|member| turn(member));
         let mut commands = BTreeSet::new();
         for member in &members {
             keeps_quorum(survey, member)?;
@@ -175,7 +175,7 @@ impl Rollout<'_> {
     async fn prepare_next(&self) -> anyhow::Result<(u64, String, String, f64)> {
         let survey = survey::take(self.connection, &self.endpoints).await;
         let pending = survey.members.iter().filter(|member| self.pending.contains(&member.listed.id));
-        let member = pending.min_by_key(|member| is_leader(member)).context("a member has left the cluster")?;
+        let member = pending.min_by_key(|member| turn(member)).context("a member has left the cluster")?;
         let name = member.name();
         let report = member.answer().filter(|_| serves(member)).with_context(|| format!("{name} does not serve"))?;
         keeps_quorum(&survey, member)?;
@@ -255,6 +255,11 @@ impl Rollout<'_> {
 
 fn serves(member: &Member) -> bool {
     member.answer().is_some_and(|report| report.status.is_some() && report.has_leader())
+}
+
+/// The order of the restarts. If a new version or setting does not work, that shows first on a member without a vote.
+fn turn(member: &Member) -> (bool, bool) {
+    (!member.listed.is_learner, is_leader(member))
 }
 
 fn is_leader(member: &Member) -> bool {

@@ -324,6 +324,7 @@ mod tests {
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let (file, _) = EtcdFile::open(&file, Checksum::Ignored).expect("a snapshot");

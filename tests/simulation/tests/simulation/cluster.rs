@@ -20,7 +20,7 @@ use super::consumers::Consumer;
 use super::journal::fail;
 use super::net::Net;
 use super::node::{Node, Serving};
-use super::trouble::Trouble;
+use super::trouble::{Trouble, add_replica};
 use super::truth::Truth;
 use super::watchers::Watcher;
 
@@ -191,6 +191,13 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
     let members = if random.random_range(0..4) == 0 { 5 } else { 3 };
     let cluster = Rc::new(Cluster::new(members, lie, &mut random));
     cluster.nodes().iter().for_each(|node| node.start());
+    let first = cluster.wait_all_served().await.swap_remove(0);
+    let replicas = random.random_range(0..5_u32).saturating_sub(2);
+    for _ in 0..replicas {
+        if !add_replica(&cluster, &first, random.random()).await {
+            fail("a healthy cluster refuses a replica");
+        }
+    }
     cluster.wait_all_served().await;
     let clients = random.random_range(CLIENTS);
     let client = |number| {
@@ -231,7 +238,7 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
     let revision = check_equal(&cluster).await;
     let (answered, unanswered) = (cluster.answered.get(), cluster.unanswered.get());
     format!(
-        "{members} members, {answered} answers, {unanswered} without, revision {revision}, recovered in {recovery:?}"
+        "{members} members and {replicas} replicas, {answered} answers, {unanswered} without, revision {revision}, recovered in {recovery:?}"
     )
 }
 

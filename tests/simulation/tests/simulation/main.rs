@@ -1,6 +1,7 @@
 //! Whole clusters in one thread, with everything drawn from a seed: real members on simulated disks, with a simulated
 //! network and a clock that stands still while anybody has something to do. Power cuts, kills, pauses, slow and hanging
-//! disks, cuts and lost connections, several at once; clients whose every answer is checked. The same seed gives the
+//! disks, cuts and lost connections, several at once; clients whose every answer is checked, on voters and on
+//! replicas. The same seed gives the
 //! same run.
 //!
 //! Each seed has a process of its own, this binary once more: nothing is left over from others.

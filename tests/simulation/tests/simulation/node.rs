@@ -488,6 +488,7 @@ impl Start {
             peer_urls: vec![format!("http://m{id}:2380")],
             client_urls: Vec::new(),
             is_learner: false,
+            is_replica: false,
             has_vote: true,
         };
         let anew = match founders.is_empty() {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_server::request::{Reply, Request};
 use rand::RngExt;
@@ -17,8 +18,9 @@ use super::cluster::{Cluster, Lie};
 use super::journal;
 use super::node::{Node, Serving};
 
-/// Fewest and most members that operators want.
+/// Fewest and most voters that operators want.
 const MEMBERS: Range<usize> = 3..6;
+const REPLICAS_MAX: usize = 3;
 /// How long a change of members may take before its operator gives up.
 const CHANGE_MAX: Duration = Duration::from_secs(15);
 
@@ -26,7 +28,7 @@ const CHANGE_MAX: Duration = Duration::from_secs(15);
 const SLOWNESS_MAX_MILLIS: u64 = 2_000;
 
 /// Kinds of trouble: the arms of [`Trouble::begin_one`].
-const KINDS: u32 = 19;
+const KINDS: u32 = 21;
 
 /// Has things go wrong, some at once.
 pub struct Trouble {
@@ -155,6 +157,13 @@ impl Trouble {
                     self.change = Some(spawn_local(change_members(cluster.clone(), asked, removed, number)));
                 }
             }
+            19 | 20 if self.change.as_ref().is_none_or(JoinHandle::is_finished) => {
+                let changed = self.random.random_ratio(3, 4).then_some(other.id);
+                let number = self.random.random();
+                if let Some(asked) = cluster.any_node(&mut self.random).serving() {
+                    self.change = Some(spawn_local(change_replicas(cluster.clone(), asked, changed, number)));
+                }
+            }
             17 => {
                 let free_mib = self.random.random_range(0..800);
                 // More than is ever written in a run.
@@ -237,9 +246,10 @@ impl Trouble {
 
 /// Removes a member, or adds one. If nobody answers it may have happened all the same.
 async fn change_members(cluster: Rc<Cluster>, asked: Serving, removed: Option<u64>, number: u32) {
-    let members = cluster.nodes().len();
+    let replicas = asked.published.members.load().replicas.clone();
+    let members = cluster.nodes().iter().filter(|node| !replicas.contains(&node.id)).count();
     match removed {
-        Some(id) if members > MEMBERS.start => {
+        Some(id) if members > MEMBERS.start || replicas.contains(&id) => {
             journal::tell(format_args!("{id} is to be removed"));
             cluster.nodes().iter().filter(|node| node.id == id).for_each(|node| node.may_be_removed());
             let request = Request::MemberRemove(pb::MemberRemoveRequest { id });
@@ -259,4 +269,33 @@ async fn change_members(cluster: Rc<Cluster>, asked: Serving, removed: Option<u6
         }
         _ => {}
     }
+}
+
+/// Makes a replica a voter or a voter a replica, or adds a replica.
+async fn change_replicas(cluster: Rc<Cluster>, asked: Serving, changed: Option<u64>, number: u32) {
+    let replicas = asked.published.members.load().replicas.clone();
+    let request = match changed {
+        Some(id) if replicas.contains(&id) => Request::MemberPromote(pb::MemberPromoteRequest { id }),
+        Some(id) => Request::ReplicaDemote(v1::DemoteRequest { id }),
+        None if replicas.len() < REPLICAS_MAX => {
+            add_replica(&cluster, &asked, number).await;
+            return;
+        }
+        None => return,
+    };
+    journal::tell(format_args!("{request:?} is asked for"));
+    let answer = timeout(CHANGE_MAX, asked.call(request)).await;
+    journal::tell(format_args!("the role of {changed:?} has changed: {}", matches!(answer, Ok(Some(Ok(_))))));
+}
+
+/// Adds a replica and starts it. False if that was not answered with success.
+pub async fn add_replica(cluster: &Cluster, asked: &Serving, number: u32) -> bool {
+    let peer_urls = vec![format!("http://replica-{number}:2380")];
+    journal::tell(format_args!("{peer_urls:?} is to be added"));
+    let answer = timeout(CHANGE_MAX, asked.call(Request::ReplicaAdd(v1::AddReplicaRequest { peer_urls }))).await;
+    let Ok(Some(Ok(Reply::ReplicaAdd(v1::ReplicasResponse { member: Some(member), .. })))) = answer else {
+        return false;
+    };
+    cluster.add_node(member.id, number.into());
+    true
 }

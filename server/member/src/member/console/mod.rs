@@ -48,6 +48,9 @@ const EARLIER_AGES: Range<Duration> = Duration::from_secs(1)..Duration::from_sec
 /// The page lists this many bookmarks: those that lag most.
 const BOOKMARKS_MAX: usize = 200;
 
+/// A survey, and when it was taken.
+type TimedSurvey = (Instant, Arc<Survey>);
+
 /// The source of data for this member's web console.
 pub(super) struct Console {
     reporter: Reporter,
@@ -56,7 +59,7 @@ pub(super) struct Console {
     pool: Pool,
     is_ready: AtomicBool,
     /// The two latest surveys that lie a second or more apart, the older one first.
-    surveys: Mutex<[Option<(Instant, Arc<Survey>)>; 2]>,
+    surveys: Mutex<[Option<TimedSurvey>; 2]>,
 }
 
 impl Console {

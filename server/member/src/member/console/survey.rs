@@ -68,7 +68,7 @@ pub(super) fn member_json(survey: &Survey, member: &Member, answer: Answer) -> V
     json!({
         "id": id_text(member.listed.id),
         "name": member.label(),
-        "role": member.role(),
+        "role": survey.role(member),
         "state": survey.state(member),
         "lagEntries": member.answer().and_then(|report| survey.lag(report)),
         "peerUrls": member.listed.peer_ur_ls,

@@ -149,7 +149,8 @@ impl Members {
     pub fn list(&self) -> Arc<MemberList> {
         let mut members: Vec<_> = self.infos.iter().map(|info| self.member(info)).collect();
         members.sort_by_key(|member| member.id);
-        Arc::new(MemberList { members, removed: self.removed.clone(), based_on: self.based_on })
+        let replicas = self.infos.iter().filter(|info| info.is_replica).map(|info| info.id).collect();
+        Arc::new(MemberList { members, replicas, removed: self.removed.clone(), based_on: self.based_on })
     }
 
     fn member(&self, info: &MemberInfo) -> pb::Member {

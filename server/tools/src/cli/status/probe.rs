@@ -41,7 +41,7 @@ async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<()
         Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
         Err(error) => return Err(down(&error.to_string())),
     };
-    report.certificate_expiry = opened.1;
+    (report.is_listening, report.certificate_expiry) = (true, opened.1);
     // A port may serve gRPC only.
     if let Ok((_, page)) = http::get(&dialer, opened.0, "/metrics", STATUS_MARK).await {
         report.metrics = Metrics::parse(&page);

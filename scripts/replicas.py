@@ -1,0 +1,137 @@
+#!/usr/bin/env python3
+"""Measures what replicas cost the voters, and prints the table of docs/replicas.md.
+
+Three voters get puts of 1 KiB at a fixed rate, all through the leader. Each figure is the median of its ratios to the
+same load in the same round, on the same cluster."""
+import argparse
+import asyncio
+import contextlib
+import signal
+import statistics
+import sys
+import tempfile
+import threading
+from collections.abc import Sequence
+
+from members import Server, bench, clean_up_at_sigterm, default_daymark, free_port, machine, run
+from table import number
+
+REPLICAS = 4
+RATE = 1000
+WATCHERS = 100_000
+# Added to everything that the leader sends to the distant replica, and so to each round trip.
+DISTANCE_SECONDS = 0.1
+
+
+class DistantServer(Server):
+    """A member that the others reach through a relay, which can hold their bytes back."""
+
+    def __init__(self, binary: str, root: str, name: str) -> None:
+        super().__init__("daymark", binary, root, name)
+        self.relay_port, self.listener = free_port()
+        self.delay_seconds = 0.0
+        threading.Thread(target=lambda: asyncio.run(self.relay()), daemon=True).start()
+
+    def advertised_peer_url(self) -> str:
+        return f"http://127.0.0.1:{self.relay_port}"
+
+    async def relay(self) -> None:
+        async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, is_delayed: bool) -> None:
+            loop, due = asyncio.get_running_loop(), 0.0
+            with contextlib.suppress(OSError):
+                while chunk := await source.read(1 << 20):
+                    # Strictly later than the chunk before, so that the order holds.
+                    due = max(due + 1e-6, loop.time() + is_delayed * self.delay_seconds)
+                    loop.call_at(due, sink.write, chunk)
+            loop.call_at(due + 1e-6, sink.close)
+
+        async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            try:
+                inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", self.peer)
+            except OSError:
+                return writer.close()
+            await asyncio.gather(pump(reader, inner_writer, True), pump(inner_reader, writer, False))
+            return None
+
+        await (await asyncio.start_server(connect, sock=self.listener)).serve_forever()
+
+
+class Cluster:
+    def __init__(self, options: argparse.Namespace, cleanup: contextlib.ExitStack, root: str) -> None:
+        self.options, self.cleanup = options, cleanup
+        self.voters = [Server("daymark", options.daymark, root, f"m{place}") for place in range(3)]
+        for voter in self.voters:
+            cleanup.callback(voter.kill)
+            voter.spawn(self.voters)
+        for voter in self.voters:
+            voter.wait()
+        [self.leader] = (voter for voter in self.voters if voter.leads())
+
+    def member(self, *arguments: str) -> None:
+        run([self.options.daymark, "member", *arguments, "--endpoints", self.leader.address()])
+
+    def add(self, replica: Server) -> Server:
+        self.member("add", replica.name, "--replica", "--peer-urls", replica.advertised_peer_url())
+        replica.flags = ["--initial-cluster-state=existing"]
+        self.cleanup.callback(replica.kill)
+        replica.spawn([*self.voters, replica])
+        replica.wait()
+        return replica
+
+    def load(self, watched: Sequence[Server], watchers: int = 1) -> dict[str, float]:
+        """Puts through the leader. With many watchers, ten of them get each put."""
+        report = bench(self.options, [self.leader], "watch", "--conns", 20, "--clients", 200, "--val-size", 1024,
+                       "--rate", RATE, "--total", RATE * self.options.seconds,
+                       "--watch-endpoints", ",".join(member.address() for member in watched), "--watchers", watchers,
+                       "--prefixes", WATCHERS // 10, "--streams", max(1, watchers // 100), "--watch-conns", min(12, watchers))
+        if not self.leader.leads():
+            sys.exit("the leader has changed: measure on a machine that does nothing else")
+        return {"cpu_us": report["servers"][0]["cpu_micros_per_op"], "p99_us": report["latency_micros"]["p99"]}
+
+
+def one_round(options: argparse.Namespace) -> dict[str, float]:
+    with tempfile.TemporaryDirectory(prefix="daymark-replicas-") as root, contextlib.ExitStack() as cleanup:
+        cluster = Cluster(options, cleanup, root)
+        # `bench watch` needs at least one watcher. At a follower, it costs the leader nothing.
+        follower = [voter for voter in cluster.voters if voter is not cluster.leader][:1]
+        cluster.load(follower)
+        alone = cluster.load(follower)
+
+        distant = DistantServer(options.daymark, root, "distant")
+        cluster.add(distant)
+        distant.delay_seconds = DISTANCE_SECONDS
+        with_distant = cluster.load(follower)
+        distant.running().send_signal(signal.SIGSTOP)
+        with_frozen = cluster.load(follower)
+        cluster.member("remove", distant.name)
+        distant.kill()
+
+        replicas = [cluster.add(Server("daymark", options.daymark, root, f"r{place}")) for place in range(REPLICAS)]
+        unwatched = cluster.load(follower)
+        return {
+            "leader's CPU for a write without replicas, us": alone["cpu_us"],
+            f"more with each of {REPLICAS} replicas, %": (unwatched["cpu_us"] / alone["cpu_us"] - 1) * 100 / REPLICAS,
+            f"with {WATCHERS:,} watchers at the voters, times that without": cluster.load(cluster.voters, WATCHERS)["cpu_us"] / unwatched["cpu_us"],
+            "with them at the replicas instead": cluster.load(replicas, WATCHERS)["cpu_us"] / unwatched["cpu_us"],
+            "p99 of writes without replicas, us": alone["p99_us"],
+            "with a replica 100 ms away, times that": with_distant["p99_us"] / alone["p99_us"],
+            "with a frozen replica, times that": with_frozen["p99_us"] / alone["p99_us"],
+        }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
+    parser.add_argument("--rounds", metavar="N", type=int, default=5)
+    parser.add_argument("--seconds", metavar="N", type=int, default=5, help="length of each load")
+    options = parser.parse_args()
+    clean_up_at_sigterm()
+    rounds = [one_round(options) for _ in range(options.rounds)]
+    print(f"{machine()}:\n\n| what | median | least | most |\n|---|---|---|---|")
+    for what in rounds[0]:
+        values = [figures[what] for figures in rounds]
+        print(f"| {what} | " + " | ".join(number(value) for value in (statistics.median(values), min(values), max(values))) + " |")
+
+
+if __name__ == "__main__":
+    main()
