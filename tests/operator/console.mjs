@@ -179,7 +179,7 @@ group('one member', () => {
   it('names the prefix and the client behind a load', async (t) => {
     const page = await open(t, `${m.console}/#top?order=REQUESTS&prefix=flood/&hosts=1`);
     await eventually(async () => {
-      for (let index = 0; index < 100; index++) await m.put(`flood/busy/${index}`, 'x');
+      for (let index = 0; index < 100; index++) await m.put(`flood/busy/${index % 10}`, 'x');
       assert.match((await rows(page, 'Prefix'))[0].join(' '), /^flood\/\S* .* 127.0.0.1 Put$/);
     });
     await page.getByRole('link', { name: '127.0.0.1' }).first().click();
