@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
@@ -197,7 +198,7 @@ impl Network {
             sent: 0,
             next_answer: 0,
             last_sent: None,
-            paused_until: None,
+            pause: None,
             timeout,
             next_check: Box::pin(runtime::sleep(timeout)),
             due_at_check: None,
@@ -354,8 +355,9 @@ struct AppendStream<S> {
     next_answer: u64,
     /// Where the last append has ended, once there was one.
     last_sent: Option<Option<RaftLogId>>,
-    /// No append is taken from openraft before this time, so that entries for a replica gather.
-    paused_until: Option<Instant>,
+    /// No append is taken from openraft until this has ended, so that entries for a replica gather. It is boxed because
+    /// the stream's future is copied for each answer.
+    pause: Option<BoxFuture<'static, ()>>,
     timeout: Duration,
     next_check: BoxFuture<'static, ()>,
     /// The number of the oldest append that was unanswered at the last check.
@@ -381,7 +383,7 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
             // On the follower, commit notices wait behind an unanswered append, so they count.
             let waiting = self.next_due().map_or(0, |due| self.sent - due);
             let may_send = waiting < APPENDS_IN_FLIGHT_MAX as u64 && self.in_flight_bytes < APPEND_BYTES_IN_FLIGHT_MAX;
-            let is_paused = self.paused_until.is_some();
+            let is_paused = self.pause.is_some();
             tokio::select! {
                 biased;
                 answer = self.answers.recv() => return Some(self.answered(answer)),
@@ -389,7 +391,7 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
                     Some(request) => self.send(request),
                     None => self.input = None,
                 },
-                () = self.peer.pacing.pause(self.paused_until), if is_paused => self.paused_until = None,
+                _ = OptionFuture::from(self.pause.as_mut()), if is_paused => self.pause = None,
                 () = &mut self.next_check => {
                     if let Err(error) = self.check() {
                         return Some(Err(error));
@@ -429,8 +431,12 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         self.sent += 1;
         // If the connection has ended, so has the stream of answers.
         self.connection.outbox.push(tag::APPEND, &parts);
-        if self.peer.pacing.is_replica() && end.as_ref().map(log_id) >= self.shared.last_log_id() {
-            self.paused_until = self.peer.pacing.note_append(runtime::now());
+        if self.peer.pacing.is_replica()
+            && end.as_ref().map(log_id) >= self.shared.last_log_id()
+            && let Some(until) = self.peer.pacing.note_append(runtime::now())
+        {
+            let peer = self.peer.clone();
+            self.pause = Some(Box::pin(async move { peer.pacing.pause(until).await }));
         }
     }
 

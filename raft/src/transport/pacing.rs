@@ -64,10 +64,8 @@ impl Pacing {
     }
 
     /// Waits until `end`, or until a client of the replica needs the next append.
-    pub(crate) async fn pause(&self, end: Option<Instant>) {
-        if let Some(end) = end {
-            runtime::timeout(end.saturating_duration_since(runtime::now()), self.awaited.notified()).await;
-        }
+    pub(crate) async fn pause(&self, end: Instant) {
+        runtime::timeout(end.saturating_duration_since(runtime::now()), self.awaited.notified()).await;
     }
 
     /// Called when the member has been given a read index. That index is committed, so one more append is enough.
@@ -100,7 +98,7 @@ mod tests {
             let now = start + round * INTERVAL;
             assert_eq!([pacing.note_append(now), pacing.note_append(now)], [None, Some(now + INTERVAL)]);
         }
-        let is_over = || pacing.pause(Some(start + Duration::from_secs(3600))).now_or_never().is_some();
+        let is_over = || pacing.pause(start + Duration::from_secs(3600)).now_or_never().is_some();
         assert!(!is_over());
         pacing.note_read();
         assert!(is_over() && !is_over());
