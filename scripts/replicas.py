@@ -13,7 +13,15 @@ import tempfile
 import threading
 from collections.abc import Sequence
 
-from members import Server, bench, clean_up_at_sigterm, default_daymark, free_port, machine, run
+from members import (
+    Server,
+    bench,
+    clean_up_at_sigterm,
+    default_daymark,
+    free_port,
+    machine,
+    run,
+)
 from table import number
 
 REPLICAS = 4
