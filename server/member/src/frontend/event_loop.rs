@@ -80,7 +80,7 @@ impl Frontend {
             gauges.store(&self.engine.borrow().stats());
             let (mut has_leader, election) = (self.reader.has_leader(), self.shared.settings.election);
             // A leader without a quorum sends heartbeats by turns, so it would seem to be back again and again.
-            if has_leader && checks.has_missed_leader() {
+            if checks.doubts_leader(self.shared.published.applied_index()) && has_leader {
                 let confirmed = tokio::time::timeout(election, self.shared.raft.read_barrier()).await;
                 has_leader = matches!(confirmed, Ok(Ok(_)));
                 checks.record_wait(if confirmed.is_err() { election } else { Duration::ZERO });

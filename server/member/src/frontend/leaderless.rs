@@ -13,12 +13,15 @@ use daymark_core::limits;
 pub struct LeaderlessChecks {
     /// How many checks in a row have found no leader.
     without: u32,
+    /// The applied index at the last check.
+    applied: u64,
 }
 
 impl LeaderlessChecks {
-    /// Whether the last check has found no leader.
-    pub fn has_missed_leader(&self) -> bool {
-        self.without > 0
+    /// Whether a leader that this check finds has to prove its quorum: the last check has found none, and nothing was
+    /// applied since. Call it once in each check.
+    pub fn doubts_leader(&mut self, applied: u64) -> bool {
+        std::mem::replace(&mut self.applied, applied) == applied && self.without > 0
     }
 
     /// Records that a check has waited `time` for a leader in vain. It counts as that many intervals.
@@ -37,6 +40,15 @@ impl LeaderlessChecks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leader_that_is_back_is_doubted_unless_it_commits() {
+        let mut checks = LeaderlessChecks::default();
+        assert!(!checks.doubts_leader(0));
+        checks.record(false, Duration::from_secs(1));
+        assert!(checks.doubts_leader(0));
+        assert!(!checks.doubts_leader(1));
+    }
 
     #[test]
     fn a_leader_is_missing_after_enough_checks() {
