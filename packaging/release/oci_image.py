@@ -14,8 +14,15 @@ from release_inputs import Inputs, output
 USER = 65532
 SECOND = 1_000_000_000
 MEDIA = "application/vnd.oci.image"
-# Names of exception tables, of constants, and of the destructors that the compiler generates. A backtrace does without.
-UNNEEDED_SYMBOLS = ["GCC_except_table*", "anon.*", ".L*", "_ZN4core3ptr*drop_in_place*"]
+# Libraries of containers and adapters, whose functions are compiled again for each type. Not std: a backtrace finds its
+# own ends by names in it.
+GENERIC_CRATES = ["core", "alloc", "hashbrown", "tokio", "futures_util", "http_body_util", "prost", "anyhow", "tracing"]
+# Their names, those of C++'s standard library, and those of tables and constants. A backtrace does without.
+UNNEEDED_SYMBOLS = [
+    *(f"_ZN{len(crate)}{crate}*" for crate in GENERIC_CRATES),
+    *(f"_ZN{length}_$LT${crate}..*" for crate in GENERIC_CRATES for length in ("??", "???")),
+    "_ZN??_$LT$$RF$*", "_ZSt*", "_ZNSt*", "_ZNKSt*", "_ZT[VIS]*", "GCC_except_table*", "anon.*", ".L*",
+]
 
 
 def smaller_program(inputs: Inputs) -> bytes:
