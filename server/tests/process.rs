@@ -84,7 +84,7 @@ fn bad_command_lines_are_refused_with_etcds_exit_codes() {
     for argument in ["--heartbeat-interval=x", "--initial-cluster-state=old", "--listen-client-urls=nonsense"] {
         assert_eq!(refused(directory.path(), &[argument], &[]).0, 2, "{argument}");
     }
-    for word in ["helpp", "put"] {
+    for word in ["helpp", "lock"] {
         let (code, stderr) = refused(directory.path(), &[word], &[]);
         assert_eq!(code, 1, "{word}");
         assert!(stderr.starts_with(&format!("'{word}' is not a valid flag; ")), "{stderr}");

@@ -12,11 +12,11 @@ import { fileURLToPath } from 'node:url';
 import { TOOLS, base64, eventually, freePort, killAll, mayMount, prepare, run, scratch, startAll } from './members.mjs';
 
 const file = (path) => fileURLToPath(new URL(path, import.meta.url));
-const [JOB, OTHER_JOB] = ['any-name', 'other'];
+const [JOB, OTHER_JOB, REPLICA_JOB] = ['any-name', 'other', 'replicas'];
 /** `daymark backup run` has this metric, and no member. */
 const OF_BACKUPS = 'daymark_backup_last_success_timestamp_seconds';
 
-let a, b, c, single, prometheus;
+let a, b, c, single, replica, prometheus;
 
 async function ask(path, parameters = {}) {
   const answer = await (await fetch(`http://${prometheus}/api/v1/${path}?${new URLSearchParams(parameters)}`)).json();
@@ -50,6 +50,7 @@ describe('monitoring', () => {
     a.withConsole(365);
     [single] = await prepare('single');
     await startAll([a, b, c, single]);
+    [replica] = await prepare('replica');
     const configuration = join(scratch, 'prometheus.yml');
     writeFileSync(
       configuration,
@@ -59,6 +60,7 @@ describe('monitoring', () => {
         scrape_configs: [
           [JOB, [a, b, c]],
           [OTHER_JOB, [single]],
+          [REPLICA_JOB, [replica]],
         ].map(([name, members]) => ({ job_name: name, static_configs: [{ targets: members.map(instance) }] })),
       }),
     );
@@ -147,6 +149,17 @@ describe('monitoring', () => {
     await eventually(() => assert.rejects(c.put('filler', randomBytes(20_000)), /space exceeded/));
     await alerts('DaymarkQuotaReached', {});
     await alerts('DaymarkQuotaNearlyReached', { instance: instance(c) });
+  });
+
+  it('alerts for a replica that is cut off', async () => {
+    const [voter] = await prepare('voter');
+    await (await voter.start().ready()).call('replica/add', { peer_urls: [replica.peer] });
+    replica.flags.push(`--initial-cluster=voter=${voter.peer},replica=${replica.peer}`);
+    replica.flags.push('--initial-cluster-state=existing');
+    await replica.start().ready();
+    await voter.kill();
+    await alerts('DaymarkReplicaBehind', { job: REPLICA_JOB, instance: instance(replica) });
+    await voter.start().ready();
   });
 
   it('names only metrics that members have', async () => {

@@ -64,11 +64,18 @@ fn generated_requests_get_the_same_answers_from_a_replica() {
     let count = usize::try_from(setting("DAYMARK_DIFF_REQUESTS", 20_000) / 8).expect("fits");
     let binary = daymark_tests::package().join("tools/through-replica.sh");
     let mut requests = generate(seed, count, Repertoire::Full);
-    // These describe the cluster, which has two members here.
-    let is_about_members = |path: &str| path.ends_with("/Status") || path.ends_with("/MemberList");
-    requests.retain(|request| !matches!(request, Request::Call(call) if is_about_members(call.path)));
+    requests.retain(|request| !depends_on_role(request));
     let difference = run(&oracle, &Program { binary, ..Program::daymark() }, &requests);
     assert_eq!(difference.map(|first| format!("seed {seed}, request {}: {}", first.at, first.what)), None);
+}
+
+/// Whether a follower would answer otherwise than a sole member, too: it describes the cluster, or leaves it to the leader.
+fn depends_on_role(request: &Request) -> bool {
+    match request {
+        Request::As(_, request) => depends_on_role(request),
+        Request::Call(call) => ["/Status", "/MemberList", "/MoveLeader"].iter().any(|end| call.path.ends_with(end)),
+        _ => false,
+    }
 }
 
 /// Sends the sequence to two fresh servers; the first difference.

@@ -22,7 +22,9 @@ pub fn assert_lists_recorded(endpoint: &str) {
     let output = list.args(["bookmark", "list", "--endpoints", endpoint]).output().expect("it runs");
     let (table, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let columns = |line: &str| line.split_whitespace().take(4).collect::<Vec<_>>().join(" ") + "\n";
-    assert_eq!(table.lines().map(columns).collect::<String>(), V0_2_0.fixture("bookmarks.txt"), "{endpoint}: {errors}");
+    // 0.2.0 has shown a lost bookmark as if it had caught up.
+    let recorded = V0_2_0.fixture("bookmarks.txt").replace("lost jobs/* 35 0", "lost jobs/* 35 -");
+    assert_eq!(table.lines().map(columns).collect::<String>(), recorded, "{endpoint}: {errors}");
 }
 
 /// The bookmark `behind` delivers the recorded events, although their history is compacted, and `lost` stays lost.
