@@ -6,6 +6,7 @@ same load in the same round, on the same cluster."""
 import argparse
 import asyncio
 import contextlib
+import os
 import signal
 import statistics
 import sys
@@ -32,7 +33,9 @@ DISTANCE_SECONDS = 0.1
 
 
 class DistantServer(Server):
-    """A member that the others reach through a relay, which can hold their bytes back."""
+    """A member that the others reach through a relay, which can hold their bytes back.
+
+    In another region it would have cores of its own. So it and its relay get only those that nobody else wants."""
 
     def __init__(self, binary: str, root: str, name: str) -> None:
         super().__init__("daymark", binary, root, name)
@@ -43,7 +46,13 @@ class DistantServer(Server):
     def advertised_peer_url(self) -> str:
         return f"http://127.0.0.1:{self.relay_port}"
 
+    def command(self) -> list[str]:
+        return ["chrt", "--idle", "0", *super().command()]
+
     async def relay(self) -> None:
+        # On Linux, this is for the calling thread alone.
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+
         async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, is_delayed: bool) -> None:
             loop, due = asyncio.get_running_loop(), 0.0
             with contextlib.suppress(OSError):
@@ -105,7 +114,9 @@ def one_round(options: argparse.Namespace) -> dict[str, float]:
         cluster.load(follower)
         alone = cluster.load(follower)
 
-        distant = DistantServer(options.daymark, root, "distant")
+        # It would not share the voters' disk, either.
+        memory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="daymark-replicas-", dir="/dev/shm"))
+        distant = DistantServer(options.daymark, memory, "distant")
         cluster.add(distant)
         distant.delay_seconds = DISTANCE_SECONDS
         with_distant = cluster.load(follower)
