@@ -425,7 +425,7 @@ def take_turns(loads: Sequence[str], sides: Sequence[Side], size: Size) -> None:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--size", choices=SIZES, default="full", help="full: over an hour; short: 25 minutes; quick: 15 minutes (full)")
+    parser.add_argument("--size", choices=SIZES, default="full", help="full: over an hour; short: 30 minutes; quick: 15 minutes (full)")
     parser.add_argument("--rounds", metavar="N", type=int, help="run exactly N rounds, however long they take")
     parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds into this file")
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
