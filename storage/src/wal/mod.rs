@@ -10,6 +10,7 @@
 //! truncation and release is one frame. `docs/formats/wal.md` describes the format.
 
 mod frame;
+mod mark;
 mod recovery;
 mod segment;
 mod setup;

@@ -7,8 +7,8 @@
 //! into the whole log, as if all segments were one file.
 //!
 //! A bad frame at the position X counts as a torn write, and the log ends there, unless something proves that X was
-//! durable. Two fields can prove this: `durable_floor` in the superblock, and `durable_before` in a valid later frame.
-//! Both fields hold a position up to which the log had been synced. If that position is above X, then X was durable.
+//! durable. Three things can prove this: `durable_floor` in the superblock, the durable mark, and `durable_before` in a
+//! valid later frame. Each is a position up to which the log had been synced. If it is above X, then X was durable.
 //! Other valid frames after X prove nothing, because the last write may not have been synced, and any of its sectors
 //! may survive a power cut. Only the newest segment can have a torn write, because a new segment is begun only after
 //! all earlier segments are durable.
@@ -21,6 +21,7 @@ use crate::disk::{Disk, LOCK_FILE, OpenMode};
 use crate::{Result, StorageError};
 
 use super::frame::{FRAME_ALIGNMENT, FRAME_HEADER_BYTES, FrameType, frame_bytes};
+use super::mark::DurableMark;
 use super::segment::{self, FrameReader, Segment};
 use super::spare;
 use super::superblock::{SUPERBLOCK_FILE, SUPERBLOCK_TMP_FILE, Superblock, SuperblockFile};
@@ -103,6 +104,9 @@ pub fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<Option<LogOnDisk
         superblock,
     };
     found.replay()?;
+    if let Some(mark) = DurableMark::read(disk, dir)? {
+        found.check_mark(dir, mark)?;
+    }
     Ok(Some(found))
 }
 
@@ -234,6 +238,26 @@ impl LogOnDisk {
             Some((first, _)) => self.tail.check_start().map_err(|what| corrupt(&first.path, 0, what)),
             None => Ok(()),
         }
+    }
+
+    /// Refuses a log that has less than `mark` says was durable. A mark in an earlier segment adds nothing to the
+    /// superblock, which was written when the newest segment began.
+    fn check_mark(&self, dir: &Path, mark: DurableMark) -> Result<()> {
+        let Some((segment, _)) = self.segments.back().filter(|(newest, _)| newest.header_crc == mark.segment_crc)
+        else {
+            return Ok(());
+        };
+        if self.superblock.write_number < mark.write_number {
+            let what = "the superblock is older than the log: the durable mark was written after a later one";
+            return Err(corrupt(&dir.join(SUPERBLOCK_FILE), 0, what));
+        }
+        if self.end < mark.position {
+            let durable = mark.position - segment.header.base;
+            let what =
+                format!("no valid frame; the durable mark says that everything before offset {durable} was durable");
+            return Err(corrupt(&segment.path, self.end - segment.header.base, what));
+        }
+        Ok(())
     }
 
     fn begin_segment(&mut self, segment: &Segment, is_first: bool) -> Result<()> {

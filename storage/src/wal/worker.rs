@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -18,6 +18,7 @@ use crate::disk::{DirLock, Disk};
 use crate::{LogId, Result, StorageError};
 
 use super::frame::{FrameHeader, FrameType, frame_bytes};
+use super::mark::{DurableMark, MarkFile};
 use super::recovery::LogOnDisk;
 use super::segment::{self, SEGMENT_HEADER_BYTES, Segment, SegmentHeader};
 use super::setup::{LogSetup, write_segment};
@@ -32,6 +33,8 @@ use super::{
 const BATCH_BYTES_MAX: u64 = 8 << 20;
 /// A sync that takes longer is logged, as in etcd.
 const SYNC_SLOW: Duration = Duration::from_secs(1);
+/// The time from a sync to the durable mark that records it. It also bounds the marks to ten a second.
+const MARK_DELAY: Duration = Duration::from_millis(100);
 
 /// What one call of [`WalWorker::step`] has done.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -62,6 +65,7 @@ pub struct WalWorker {
     // Files.
     superblock: Superblock,
     superblock_file: SuperblockFile,
+    mark_file: MarkFile,
     segment: Arc<Segment>,
     /// The segments that are still needed, oldest first, and the greatest index of an entry in each.
     held: VecDeque<(Arc<Segment>, Option<u64>)>,
@@ -138,6 +142,7 @@ impl WalWorker {
         });
         let worker = Self {
             shared,
+            mark_file: MarkFile::new(&options.dir),
             disk,
             options,
             _lock: lock,
@@ -197,6 +202,15 @@ impl WalWorker {
             Ok(()) if worked => Ok(StepOutcome::Worked(count)),
             Ok(()) => Ok(StepOutcome::Idle),
             Err(error) => Err(self.fail(error)),
+        }
+    }
+
+    /// Records how far the log is durable, so that recovery reports damage to the last write and does not cut it off.
+    /// Call this between steps, while no operation waits. It does not sync.
+    pub fn mark_durable(&mut self) {
+        if self.dead.is_none() {
+            let (write_number, segment_crc) = (self.superblock.write_number, self.segment.header_crc);
+            self.mark_file.write(&*self.disk, DurableMark { position: self.durable, write_number, segment_crc });
         }
     }
 
@@ -455,16 +469,23 @@ impl Drop for WalWorker {
 /// Runs the worker on a new thread, "wal", until the log is stopped. A second thread prepares empty segment files in
 /// advance. `on_fatal` is called once if the worker fails or panics. The lock of the log's directory is released when
 /// the thread "wal" ends.
+#[allow(clippy::disallowed_methods, reason = "a simulation does not run this thread")]
 pub fn run(mut worker: WalWorker, on_fatal: impl FnOnce(StorageError) + Send + 'static) -> thread::JoinHandle<()> {
     let shared = worker.shared.clone();
     let body = move || {
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             worker.spares.start_thread()?;
+            let mut mark_due = None;
             loop {
-                shared.wait_for_work();
+                if !shared.wait_for_work(mark_due) {
+                    worker.mark_durable();
+                    mark_due = None;
+                    continue;
+                }
                 if worker.step()? == StepOutcome::Stopped {
                     return Ok(());
                 }
+                mark_due.get_or_insert_with(|| Instant::now() + MARK_DELAY);
             }
         }));
         let error = match outcome {
@@ -479,14 +500,24 @@ pub fn run(mut worker: WalWorker, on_fatal: impl FnOnce(StorageError) + Send + '
 }
 
 impl SharedLog {
-    /// Waits until an operation is queued or the log has ended.
-    fn wait_for_work(&self) {
+    /// Waits until an operation is queued or the log has ended. False if the queue is still empty at `deadline`.
+    fn wait_for_work(&self, deadline: Option<Instant>) -> bool {
         let mut state = self.state.lock();
         while state.ops.is_empty() && state.ended.is_none() {
             state.worker_waits = true;
-            self.wake.wait(&mut state);
+            let is_late = match deadline {
+                Some(deadline) => self.wake.wait_until(&mut state, deadline).timed_out(),
+                None => {
+                    self.wake.wait(&mut state);
+                    false
+                }
+            };
             state.worker_waits = false;
+            if is_late && state.ops.is_empty() {
+                return false;
+            }
         }
+        true
     }
 }
 

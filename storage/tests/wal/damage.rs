@@ -77,6 +77,71 @@ fn after_a_clean_stop_the_last_frame_is_protected_too() {
     assert_eq!(wal.last(), Some(id(1, 2)));
 }
 
+/// A running log whose last write, the entries 3 and 4, is marked as durable. Also returns the files before that write.
+fn marked_log() -> (SimDisk, SimDisk) {
+    let disk = SimDisk::new(1);
+    let (wal, mut worker, _) = open(&disk).unwrap();
+    append(&wal, &mut worker, vec![entry(1, 2, 600)]);
+    let earlier = disk.after_process_exit();
+    append(&wal, &mut worker, vec![entry(1, 3, 100), entry(1, 4, 100)]);
+    wal.save_vote(vote(2, Some(7), false), ignore()).unwrap();
+    drain(&mut worker).unwrap();
+    worker.mark_durable();
+    (disk.after_process_exit(), earlier)
+}
+
+#[test]
+fn damage_to_a_marked_last_write_is_found() {
+    let (disk, earlier) = marked_log();
+    for index in [3, 4] {
+        let (path, offset) = place_of(&disk, id(1, index));
+        let flipped = disk.after_process_exit();
+        flipped.flip_bit(&path, offset + 60, 0);
+        assert_eq!(assert_corrupt(&flipped, "a flipped bit"), (path, offset as u64));
+    }
+    // This sector has the end of entry 2, and all frames that prove it durable.
+    let (zeroed, path) = (disk.after_process_exit(), segment_path(1));
+    let mut bytes = bytes_of(&disk, &path);
+    bytes[1024..1536].fill(0);
+    zeroed.set_content(&path, Some(bytes));
+    assert_eq!(assert_corrupt(&zeroed, "a zeroed sector"), (path.clone(), 512));
+    for path in [path, superblock_path()] {
+        let stale = disk.after_process_exit();
+        stale.set_content(&path, Some(bytes_of(&earlier, &path)));
+        assert_eq!(assert_corrupt(&stale, "a stale file").0, path);
+    }
+}
+
+#[test]
+fn a_damaged_or_foreign_mark_refuses_nothing() {
+    let (disk, _) = marked_log();
+    let path = std::path::Path::new(DIR).join("durable-mark");
+    for byte in 0..32 {
+        let (flipped, short) = (disk.after_process_exit(), disk.after_process_exit());
+        flipped.flip_bit(&path, byte, 6);
+        short.set_content(&path, Some(bytes_of(&disk, &path)[..byte].to_vec()));
+        for damaged in [flipped, short] {
+            assert_eq!(open(&damaged).unwrap().2.last, Some(id(1, 4)), "byte {byte}");
+        }
+    }
+    let other = SimDisk::new(1);
+    drop(Wal::open(Arc::new(other.clone()), WalOptions { salt: 9, ..options() }).unwrap());
+    other.set_content(&path, Some(bytes_of(&disk, &path)));
+    assert_eq!(open(&other).unwrap().2.last, None);
+}
+
+#[test]
+fn a_torn_write_behind_the_mark_is_cut() {
+    let (disk, _) = marked_log();
+    let (wal, mut worker, _) = open(&disk).unwrap();
+    worker.mark_durable();
+    append(&wal, &mut worker, vec![entry(2, 5, 100)]);
+    let torn = disk.after_process_exit();
+    let (path, offset) = place_of(&torn, id(2, 5));
+    torn.flip_bit(&path, offset + 60, 0);
+    assert_eq!(open(&torn).unwrap().2.last, Some(id(1, 4)));
+}
+
 #[test]
 fn behind_the_end_of_a_stopped_log_nothing_is_looked_at() {
     let (stopped, running) = (SimDisk::new(1), SimDisk::new(1));

@@ -55,7 +55,7 @@ fn it_recycles_and_reopens_with_its_threads() {
     let (wal, mut worker, _) = Wal::open(Arc::new(RealDisk::new()), options.clone()).unwrap();
     drain(&mut worker).unwrap();
     let files = std::fs::read_dir(&options.dir).unwrap().count();
-    assert!(files <= 6, "{files} files: lock, superblock, at most two segments and two spares");
+    assert!(files <= 7, "{files} files: lock, superblock, mark, at most two segments and two spares");
     assert_eq!(wal.vote(), Some(vote(3, Some(3), true)));
 }
 
@@ -94,6 +94,25 @@ fn many_threads_append_and_read() {
     assert!(told.iter().enumerate().all(|(at, (index, ok))| at as u64 == *index && *ok), "in order, all durable");
     let stats = wal.stats();
     assert!(stats.sync_count < 2000 && stats.sync_buckets.iter().sum::<u64>() == stats.sync_count, "{stats:?}");
+    stop_thread(wal, thread);
+}
+
+#[test]
+fn an_idle_worker_marks_its_last_write_without_a_sync() {
+    let temporary = tempfile::tempdir().unwrap();
+    let options = real_options(temporary.path());
+    let (wal, worker, _) = Wal::open(Arc::new(RealDisk::new()), options.clone()).unwrap();
+    let thread = run(worker, |error| panic!("{error}"));
+    let begun = std::time::Instant::now();
+    for (index, end) in [(2, 512 + 152_u64), (3, 512 + 2 * 152)] {
+        wal.append(vec![entry(1, index, 100)], ignore()).unwrap();
+        let expected = [*b"DMRKMARK", end.to_le_bytes()].concat();
+        while !std::fs::read(options.dir.join("durable-mark")).is_ok_and(|mark| mark.starts_with(&expected)) {
+            assert!(begun.elapsed().as_secs() < 30, "entry {index} is not marked");
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
+    }
+    assert_eq!(wal.stats().sync_count, 2);
     stop_thread(wal, thread);
 }
 
