@@ -78,6 +78,7 @@ pub use state_machine::{Applied, Apply, Committed, EntryBody, Installed};
 pub use status::RaftStatus;
 pub use transport::call::ask;
 pub use transport::interface::{CallError, CallReply, Calls, Dialer, PeerIo, PeerOptions, PeerStream, Unreachable};
+pub use transport::snapshot::fetch::{fetch_state, fit_log};
 pub use transport::stats::{
     PeerTraffic, ROUND_TRIP_BUCKETS, SNAPSHOT_BUCKETS, SnapshotTraffic, round_trip_bounds, snapshot_bounds,
 };

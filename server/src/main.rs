@@ -23,6 +23,7 @@ use daymark_server::cli::{self, Invocation};
 use daymark_server::config::{self, Config, flags};
 use daymark_server::logging;
 use daymark_server::member::Member;
+use daymark_server::member::repair::Repair;
 
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
@@ -64,15 +65,22 @@ fn member(given: flags::RawSettings) -> ExitCode {
         Ok(signals) => signals,
         Err(error) => return refuse(&format!("{error:#}"), "see the limits of this process"),
     };
-    let member = match Member::start(&config, discovery::find_founders, Arc::new(stop_at_once), Arc::new(leave)) {
+    let repair = Repair::new(&config, Arc::new(stop_at_once));
+    let start = || {
+        let started = Member::start(&config, discovery::find_founders, repair.on_fatal(), Arc::new(leave));
+        started.inspect_err(|error| repair.after_failed_start(&error.cause))
+    };
+    let member = match repair.before_start().and_then(|()| start()) {
         Ok(member) => member,
         Err(error) => {
             refuse(&error.cause, &error.remedy);
             if error.is_removal { exit_removed() } else { exit_at_once(1) }
         }
     };
+    repair.follow(&member);
     notify_ready();
     let number = signals.wait();
+    repair.note_stopping();
     tracing::info!(signal = signal_name(number), "received signal; shutting down");
     member.stop();
     logging::flush();

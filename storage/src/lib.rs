@@ -18,6 +18,7 @@ pub mod bbolt;
 
 pub mod backend;
 pub mod mvcc;
+pub mod scrub;
 
 pub mod snapshot;
 

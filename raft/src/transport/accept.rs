@@ -52,6 +52,7 @@ async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
     peers.note_incoming(sender);
     let served = match kind {
         Kind::Snapshot => receive_snapshot(peers, raft, sender, reader, writer).await,
+        Kind::Fetch => give_snapshot(peers, raft, sender, reader, writer).await,
         _ => inbound::serve(peers, raft, sender, kind, reader, writer).await,
     };
     // The connection has ended. If it came from the leader, the leader's process may have ended, too.
@@ -119,6 +120,19 @@ fn check(context: &Context, hello: &Hello) -> Result<Kind, Refusal> {
         return Err(Refusal::Removed);
     }
     Ok(kind)
+}
+
+async fn give_snapshot(
+    peers: &Peers,
+    raft: DaymarkRaft,
+    to: u64,
+    reader: FrameReader,
+    writer: WriteHalf<PeerStream>,
+) -> Result<(), FrameError> {
+    let (shared, metrics) = (&peers.context.shared, raft.metrics());
+    let vote = move || metrics.borrow_watched().vote;
+    snapshot::fetch::give(reader.into_stream(writer)?, shared, &shared.label(to), vote).await;
+    Ok(())
 }
 
 async fn receive_snapshot(

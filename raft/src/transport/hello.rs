@@ -42,11 +42,13 @@ pub(crate) enum Kind {
     Call = 5,
     /// Requests of a process that is not a member yet, and so knows no cluster id.
     Ask = 6,
+    /// One snapshot for the member that connects, whose state is damaged.
+    Fetch = 7,
 }
 
 impl Kind {
     fn of(number: u8) -> Option<Self> {
-        [Self::Append, Self::Control, Self::Snapshot, Self::Forward, Self::Call, Self::Ask]
+        [Self::Append, Self::Control, Self::Snapshot, Self::Forward, Self::Call, Self::Ask, Self::Fetch]
             .into_iter()
             .find(|kind| *kind as u8 == number)
     }
@@ -60,6 +62,7 @@ impl Kind {
             Self::Forward => "forward",
             Self::Call => "call",
             Self::Ask => "ask",
+            Self::Fetch => "fetch",
         }
     }
 }

@@ -136,7 +136,7 @@ impl Inbound {
                 Kind::Control => self.control(frame)?,
                 Kind::Forward => self.forwarded(frame).await?,
                 Kind::Call | Kind::Ask => self.call(kind, frame)?,
-                Kind::Snapshot => return Err(FrameError::Malformed("not a connection for frames")),
+                Kind::Snapshot | Kind::Fetch => return Err(FrameError::Malformed("not a connection for frames")),
             }
         }
     }

@@ -16,6 +16,8 @@
 //! ```
 //! The encoding is described in `docs/formats/snapshot.md`.
 
+pub(crate) mod fetch;
+
 use std::future::Future;
 use std::io;
 use std::sync::Arc;

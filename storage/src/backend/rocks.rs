@@ -111,7 +111,8 @@ impl RocksBackend {
         Self::open_as(options, CopyMode::ReadWrite)
     }
 
-    fn open_as(options: RocksOptions, mode: CopyMode) -> Result<Arc<Self>> {
+    /// Opens a database without the checks of [`RocksBackend::open`].
+    pub fn open_as(options: RocksOptions, mode: CopyMode) -> Result<Arc<Self>> {
         let dir = options.dir.clone();
         let cache = Cache::new_hyper_clock_cache(options.memory_budget_bytes, 0);
         let volume_bytes = RealDisk::new().volume_bytes(&dir).unwrap_or(u64::MAX);

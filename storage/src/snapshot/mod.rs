@@ -16,6 +16,7 @@
 //! The format is described in `docs/formats/snapshot.md`.
 
 mod manifest;
+mod replacement;
 mod store;
 mod transfer;
 
@@ -27,6 +28,7 @@ use crate::mvcc::{Keyspace, layout};
 use crate::{LogId, Result, StorageError};
 
 pub use manifest::{MANIFEST_BYTES_MAX, MANIFEST_FILE, Manifest, SnapshotFile};
+pub use replacement::Replacement;
 pub use store::{KEPT_FOR, OUTGOING_MAX, OutgoingSnapshot, SnapshotStore};
 pub use transfer::{Received, SnapshotPosition};
 

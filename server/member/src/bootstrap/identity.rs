@@ -464,7 +464,7 @@ fn has_started(cluster: &ClusterInfo, id: u64) -> bool {
 }
 
 /// The members that `--initial-cluster` names.
-fn founders(config: &Config) -> Vec<MemberInfo> {
+pub(crate) fn founders(config: &Config) -> Vec<MemberInfo> {
     let founder = |(name, urls): &(String, Vec<Url>)| {
         let peer_urls = sorted(&texts(urls));
         MemberInfo {

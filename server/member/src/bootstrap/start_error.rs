@@ -50,6 +50,9 @@ impl From<StorageError> for StartError {
     fn from(error: StorageError) -> Self {
         let remedy = match &error {
             StorageError::InUse { .. } => "stop the other process or choose another --data-dir",
+            StorageError::Format { what, .. } if LOST_PARTS.iter().any(|lost| what.contains(lost)) => {
+                return Self::new(error, format!("nothing is repaired by guessing: {REPLACE}"));
+            }
             StorageError::Format { .. } => "choose another --data-dir or the version that wrote this one",
             _ => match (of_system(&error.to_string()), &error) {
                 (Some(remedy), _) => remedy,
@@ -60,6 +63,9 @@ impl From<StorageError> for StartError {
         Self::new(error, remedy)
     }
 }
+
+/// Words of the errors for a database that has lost a part of itself.
+pub(crate) const LOST_PARTS: [&str; 3] = ["No such file or directory", "CURRENT is missing", "it has no family"];
 
 /// The remedy for an error of the operating system, which may be part of another error's text.
 fn of_system(text: &str) -> Option<&'static str> {

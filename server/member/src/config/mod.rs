@@ -151,6 +151,8 @@ pub struct Config {
     pub memory_budget_bytes: u64,
     /// The number of threads that serve client connections. 0: one less than there are cores, at most four.
     pub net_threads: usize,
+    /// The pause between two passes of the scrub; zero: there is no scrub.
+    pub scrub_interval: Duration,
     /// Whether the first net thread also runs Raft, and whether busy net threads change their scheduling policy.
     pub shares_core: bool,
 }
@@ -302,6 +304,7 @@ impl Config {
             tracing: traces::Tracing::from_given(given)?,
             memory_budget_bytes: number(given, "daymark-memory-budget-bytes")?,
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
+            scrub_interval: duration(given, "daymark-scrub-interval"),
             shares_core: truth(given, "daymark-share-core"),
             name,
         };

@@ -268,6 +268,7 @@ const OURS: &[Flag] = &[
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
+    used   ("daymark-scrub-interval", Duration, "24h0m0s", "pause between two slow reads of the whole database, which find damage; 0: off"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
 ];
 

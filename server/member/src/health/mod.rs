@@ -11,6 +11,7 @@ pub mod finding;
 pub mod metrics;
 pub mod peers;
 pub mod remedies;
+pub mod repairs;
 pub mod report;
 pub mod space;
 pub mod survey;
@@ -46,6 +47,7 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(of_files);
     let has_expired = findings.iter().any(|finding| finding.severity == Severity::Problem);
     findings.extend(space::findings(survey));
+    findings.extend(repairs::findings(survey, now_secs));
     findings.extend(peers::findings(survey, has_expired));
     findings.extend(consumers::findings(survey, earlier, bookmarks, lag_time));
     findings.sort_by_key(|finding| finding.severity);

@@ -141,6 +141,7 @@ pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Ex
     out.gauges("daymark_member_info", "this member")
         .row(&[("name", &name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
     replicas(shared, out);
+    super::repair::expose(out);
     let serving = u8::from(published.diagnosis.is_serving());
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();

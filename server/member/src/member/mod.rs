@@ -18,6 +18,7 @@ mod console;
 mod listeners;
 mod metrics;
 mod net;
+pub mod repair;
 mod report;
 mod settings;
 mod start_log;
@@ -251,6 +252,10 @@ impl Member {
         let upkeep = repeat("upkeep", limits::UPKEEP_INTERVAL, Box::new(move || upkeep.step()))?;
         let mut key_counts = KeyCountKeeper::new(published.clone());
         let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(move || key_counts.step()))?;
+        let mut scrub = repair::Scrub::new(config, published.clone());
+        let scrub = (medium != Medium::Memory)
+            .then(|| repeat("scrub", repair::SCRUB_STEP_INTERVAL, Box::new(move || scrub.step())))
+            .transpose()?;
         let parts = net::Parts {
             config,
             published: &published,
@@ -279,7 +284,7 @@ impl Member {
             start_log.wait_for("the hashes of the other members, for the initial corruption check");
             compare_at_start(held, &raft, config.election)?;
         }
-        let timers = vec![key_counts, upkeep, disk_space];
+        let timers = scrub.into_iter().chain([key_counts, upkeep, disk_space]).collect();
         drop(start_log);
         tracing::info!("ready to serve client requests");
         published.diagnosis.note_serving();

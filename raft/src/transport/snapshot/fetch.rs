@@ -1,0 +1,172 @@
+//! A snapshot that its receiver asks for. A member whose state is damaged calls [`fetch_state`] before its Raft node
+//! starts, and any other member answers with [`give`]. A state holds only committed entries, so the sender need not
+//! lead, and no quorum is needed.
+//!
+//! ```text
+//!  receiver                                  sender
+//!    Want: last released entry         ->      makes a snapshot, and sends Busy meanwhile
+//!                                      <-    Offer: vote, manifest       or Refused: why
+//!    Have                              ->
+//!                                      <-    Data, and finally End
+//! ```
+
+use bytes::Buf;
+
+use daymark_storage::snapshot::{Manifest, Replacement, SnapshotPosition};
+use daymark_storage::wal::{Identity, Vote, Wal};
+use daymark_storage::{LogId, StorageError};
+
+use super::{BUSY, DATA, END, Failure, HAVE, OFFER, REFUSED};
+use super::{busy_while, in_time, read_frame, send_files, take_position, take_vote, unexpected, write_frame};
+use crate::log_store::durably;
+use crate::runtime;
+use crate::shared::Shared;
+use crate::transport::hello::{self, Hello, Kind, PROTOCOL};
+use crate::transport::interface::PeerStream;
+use crate::transport::message::{VOTE_BYTES, Wire};
+use crate::transport::snapshot_rate::Pace;
+use crate::types::{RaftVote, wal_vote};
+
+/// The kind of the first frame. The number is part of the wire format.
+const WANT: u8 = 8;
+
+/// Fetches the state of the member `from`, to which `stream` leads, into `replacement`. The state continues `log`: it
+/// has all entries that the log has released. Returns the sender's vote, for [`fit_log`], or a text for the log.
+///
+/// Blocks on the disk, so the runtime must have nothing else to do.
+pub async fn fetch_state(
+    stream: PeerStream,
+    identity: Identity,
+    from: u64,
+    log: &Wal,
+    replacement: &mut Replacement,
+) -> Result<Vote, String> {
+    let Identity { cluster_id, member_id: sender } = identity;
+    let hello =
+        Hello { protocol: PROTOCOL, kind: Ok(Kind::Fetch), cluster_id, sender, target: from, version: String::new() };
+    let opened = in_time(async { hello::handshake(stream, &hello).await.map_err(std::io::Error::other) }).await;
+    let (reader, writer) = opened.map_err(|error| error.to_string())?;
+    let mut stream = reader.into_stream(writer).map_err(|error| error.to_string())?;
+    let least = log.released().unwrap_or_default();
+    receive(&mut stream, cluster_id, least, replacement).await.map_err(|failure| failure.to_string())
+}
+
+async fn receive(
+    stream: &mut PeerStream,
+    cluster_id: u64,
+    least: LogId,
+    replacement: &mut Replacement,
+) -> Result<Vote, Failure> {
+    write_frame(stream, WANT, &[least.term.to_le_bytes(), least.index.to_le_bytes()].concat()).await?;
+    let mut offer = loop {
+        match read_frame(stream).await? {
+            (BUSY, _) => {}
+            (OFFER, offer) if offer.len() >= VOTE_BYTES => break offer,
+            (kind, payload) => return Err(unexpected(kind, &payload)),
+        }
+    };
+    let vote = wal_vote(&take_vote(offer.split_to(VOTE_BYTES))?);
+    let manifest = Manifest::decode(&offer).map_err(|_| Failure::Protocol("a manifest that cannot be read"))?;
+    if manifest.cluster_id != cluster_id || manifest.applied < least || vote.term < manifest.applied.term {
+        return Err(Failure::Protocol("a snapshot that does not fit this member's log"));
+    }
+    replacement.begin(manifest)?;
+    write_frame(stream, HAVE, &[0; 12]).await?;
+    loop {
+        match read_frame(stream).await? {
+            (DATA, mut payload) => {
+                let at = take_position(&mut payload).ok_or(Failure::Protocol("data without a place"))?;
+                replacement.write(at, &payload)?;
+            }
+            (END, _) => return Ok(vote),
+            (kind, payload) => return Err(unexpected(kind, &payload)),
+        }
+    }
+}
+
+/// Prepares `log` for a fetched state that ends with `applied`, and whose sender had the vote `theirs`. The log's worker
+/// must run. The next start resets a log that ends before the state.
+///
+/// Neither change breaks a promise. The member has not voted in a term later than its own. And an entry that differs
+/// from a committed one is never committed, nor is any entry behind it.
+pub async fn fit_log(log: &Wal, applied: LogId, theirs: Vote) -> Result<(), StorageError> {
+    if log.vote().is_none_or(|own| own.term < applied.term) {
+        durably(|done| log.save_vote(Vote { committed: false, ..theirs }, done)).await?;
+    }
+    if log.log_id(applied.index).is_some_and(|own| own != applied) {
+        let last_kept = applied.index.checked_sub(1).and_then(|index| log.log_id(index));
+        durably(|done| log.truncate_after(last_kept, done)).await?;
+    }
+    Ok(())
+}
+
+/// Answers [`fetch_state`] of the member `peer`. `vote` returns this member's vote. Errors are logged.
+pub(crate) async fn give(mut stream: PeerStream, shared: &Shared, peer: &str, vote: impl FnOnce() -> RaftVote) {
+    if let Err(failure) = send(&mut stream, shared, peer, vote).await {
+        tracing::warn!(peer, error = %failure, "a member with a damaged state got no snapshot");
+        if !matches!(failure, Failure::Connection(_)) {
+            // The connection may be lost already.
+            let _ = write_frame(&mut stream, REFUSED, failure.to_string().as_bytes()).await;
+        }
+    }
+}
+
+async fn send(
+    stream: &mut PeerStream,
+    shared: &Shared,
+    peer: &str,
+    vote: impl FnOnce() -> RaftVote,
+) -> Result<(), Failure> {
+    let least = match read_frame(stream).await? {
+        (WANT, mut want) if want.len() == 16 => LogId { term: want.get_u64_le(), index: want.get_u64_le() },
+        (kind, payload) => return Err(unexpected(kind, &payload)),
+    };
+    let Some(snapshots) = shared.snapshots.as_ref().filter(|_| shared.applied.next_index() > least.index) else {
+        return Err(StorageError::Backend { what: format!("the state does not have entry {least} yet") }.into());
+    };
+    let random = runtime::random_u64();
+    let made =
+        busy_while(stream, snapshots.run_in_background(move |store| store.snapshot(Some(least), random))).await?;
+    write_frame(stream, OFFER, &[&vote().encode()[..], &made.manifest.encode()].concat()).await?;
+    match read_frame(stream).await? {
+        (HAVE, _) => made.note_taken(),
+        (kind, payload) => return Err(unexpected(kind, &payload)),
+    }
+    let (applied, bytes) = (made.manifest.applied, made.manifest.total_bytes());
+    tracing::info!(peer, %applied, bytes, "sending a snapshot to a member whose state is damaged");
+    let pace = Pace::new(bytes, peer, shared.log.as_ref());
+    send_files(stream, snapshots, &made, SnapshotPosition::default(), pace).await?;
+    Ok(write_frame(stream, END, b"").await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use daymark_storage::sim_disk::SimDisk;
+    use daymark_storage::wal::{self, EntryKind, LogEntry, WalOptions};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_log_loses_only_what_contradicts_the_state() {
+        let id = |term, index| LogId { term, index };
+        let vote = |term, member| Vote { term, voted_for: Some(member), committed: false };
+        for (applied, last, voted) in [
+            (id(1, 1), id(3, 3), vote(3, 1)),
+            (id(2, 2), id(1, 1), vote(3, 1)),
+            (id(4, 3), id(3, 2), vote(5, 2)),
+            (id(4, 9), id(3, 3), vote(5, 2)),
+        ] {
+            let options = WalOptions { segment_bytes: 4096, ..WalOptions::new("/wal", Identity::default()) };
+            let (log, worker, _) = Wal::open(Arc::new(SimDisk::new(1)), options).expect("opened");
+            wal::run(worker, |error| panic!("{error}"));
+            let entry = |id| LogEntry { id, kind: EntryKind::Blank, payload: Default::default() };
+            let entries = [id(1, 0), id(1, 1), id(3, 2), id(3, 3)].map(entry);
+            durably(|done| log.save_vote(vote(3, 1), done)).await.expect("voted");
+            durably(|done| log.append(entries.into(), done)).await.expect("appended");
+            fit_log(&log, applied, vote(5, 2)).await.expect("fitted");
+            assert_eq!((log.last(), log.vote()), (Some(last), Some(voted)), "{applied}");
+        }
+    }
+}
