@@ -13,6 +13,7 @@ mod conformance;
 mod console;
 mod control_plane;
 mod crowds;
+mod damage;
 mod differential;
 mod discovery;
 mod etcd_tests;

@@ -1,0 +1,114 @@
+//! Self-repair and the scrub: what starts a repair, what it keeps and reports, and where it ends.
+
+use std::fs;
+
+use daymark_tests::process::Program;
+
+use super::{
+    Outcome, Store,
+    files::{Fault, Part, Target},
+    until,
+};
+use crate::long_use::metric;
+
+const SCRUB: &str = "--daymark-scrub-interval=1ms";
+
+/// Running members whose keys are in tables.
+async fn flushed(size: usize, flags: &[&str]) -> Store {
+    let mut store = Store::start(size, 1, flags).await;
+    store.write(100).await;
+    for place in 0..size {
+        assert!(store.serves_all(place).await);
+    }
+    store.stop().await;
+    store.run(0..size).await;
+    store
+}
+
+fn flip_a_bit(store: &Store, place: usize) {
+    Fault::FlippedBit(Part::Middle).apply(&Target::Table.find(&store.members.data_dir(place)), None);
+}
+
+fn delete_current(store: &Store, place: usize) {
+    Fault::Deleted.apply(&Target::Current.find(&store.members.data_dir(place)), None);
+}
+
+#[tokio::test]
+async fn the_scrub_repairs_a_leader_while_the_others_serve() {
+    let mut store = flushed(3, &[SCRUB]).await;
+    let leader = store.members.wait_leader().await;
+    let load = store.load((0..3).filter(|place| *place != leader));
+    flip_a_bit(&store, leader);
+    until("the repair", || store.repairs(leader) == 1).await;
+    assert_eq!(store.outcome(leader, 0).await, Outcome::Repaired);
+    assert!(load.end().await > 0);
+    assert!(store.members.data_dir(leader).join("member/damaged-state/CURRENT").exists());
+    assert_eq!(metric(store.members.client_port(leader), "daymark_repairs_total"), 1.0);
+    let mut status = Program::daymark().command();
+    let status = status.args(["status", "--endpoints", &store.members.endpoint(0)]).output().expect("it runs");
+    let status = String::from_utf8_lossy(&status.stdout);
+    assert!(status.contains(&format!("m{leader} has repaired its damaged database")), "{status}");
+    // The new state belongs to the log.
+    store.members.kill(leader);
+    store.members.spawn(leader);
+    assert_eq!(store.outcome(leader, 1).await, Outcome::Right);
+}
+
+#[tokio::test]
+async fn the_fourth_repair_of_a_day_is_refused() {
+    let mut store = flushed(3, &[]).await;
+    // The others are known from the last run.
+    store.members.forget_founding(2);
+    for repairs in 0..4 {
+        store.members.terminate(2).await;
+        store.write(5).await;
+        assert!(store.serves_all(1).await);
+        match repairs {
+            // The first repair has reset the log, which cannot rebuild the state any more.
+            1 => fs::remove_dir_all(Target::Current.find(&store.members.data_dir(2)).parent().expect("the state"))
+                .expect("removed"),
+            _ => delete_current(&store, 2),
+        }
+        store.members.spawn(2);
+        assert_eq!(store.outcome(2, repairs).await, if repairs < 3 { Outcome::Repaired } else { Outcome::Refused });
+    }
+    assert!(store.members.log(2).contains("is not repaired any more"));
+}
+
+#[tokio::test]
+async fn a_damaged_snapshot_replaces_nothing() {
+    let mut store = flushed(2, &[]).await;
+    store.members.terminate(1).await;
+    let table = Target::Table.find(&store.members.data_dir(1));
+    flip_a_bit(&store, 0);
+    delete_current(&store, 1);
+    store.members.spawn(1);
+    let refusal = store.last_words(1);
+    assert!(refusal.contains("no other member has sent an intact one") && refusal.contains("checksum"), "{refusal}");
+    assert!(table.exists());
+    // With the bit restored, the next start completes the repair.
+    store.members.kill(0);
+    flip_a_bit(&store, 0);
+    store.members.spawn(0);
+    store.members.spawn(1);
+    assert_eq!(store.outcome(1, 0).await, Outcome::Repaired);
+}
+
+#[tokio::test]
+async fn the_scrub_stops_a_lone_member_only_for_damage() {
+    let mut store = flushed(1, &[SCRUB]).await;
+    let (port, endpoint, begun) = (store.members.client_port(0), store.members.endpoint(0), std::time::Instant::now());
+    // Files come and go while the scrub reads them, for more steps than confirm damage.
+    while begun.elapsed().as_secs() < 5 {
+        store.write(5).await;
+        store.client(0).maintenance().defragment(&endpoint).await.expect("defragmented");
+    }
+    let passes = metric(port, "daymark_scrubs_total");
+    until("a further pass", || metric(port, "daymark_scrubs_total") > passes).await;
+    assert!(!store.members.log(0).contains("the scrub cannot read"));
+    store.stop().await;
+    store.run(0..1).await;
+    flip_a_bit(&store, 0);
+    let refusal = store.last_words(0);
+    assert!(refusal.contains("scrub: corrupt data in"), "{refusal}");
+}
