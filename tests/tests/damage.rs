@@ -1,4 +1,4 @@
-//! Members whose files are damaged: `repair` tests the self-repair and the scrub, and `matrix` tries every kind of damage
+//! Members whose files are damaged: `repair` tests the self-repair and the scrub, and `matrix` tries each fault
 //! on every kind of file. This file has the store that both begin with, and `files` the damage.
 
 mod files;

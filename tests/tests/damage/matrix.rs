@@ -1,4 +1,4 @@
-//! The matrix of storage faults: each fault on each kind of file, on a lone member, on one of three and on two of three.
+//! The matrix of faults: each fault on each kind of file, on a lone member, on one of three and on two of three.
 //! Each cell begins with the files of killed members, and ends in a right response, a repair or a clear refusal.
 //!
 //! The gate runs a few cells. `DAYMARK_ALL_CELLS=1` runs all.

@@ -84,7 +84,7 @@ async fn receive(
     }
 }
 
-/// Prepares `log` for a fetched state that ends with `applied`, and whose sender had the vote `theirs`. The log's worker
+/// Prepares `log` for a fetched state that ends with `applied`, and whose sender had the vote `theirs`. Its worker
 /// must run. The next start resets a log that ends before the state.
 ///
 /// Neither change breaks a promise. The member has not voted in a term later than its own. And an entry that differs
