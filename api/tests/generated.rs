@@ -18,6 +18,7 @@ const FILES: &[&str] = &[
     "daymark/v1/bookmarks.proto",
     "daymark/v1/load.proto",
     "daymark/v1/replicas.proto",
+    "daymark/v1/tenants.proto",
     "etcdserverpb/rpc.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",

@@ -1017,3 +1017,565 @@ pub mod replicas_client {
         }
     }
 }
+/// What the operator decides about a tenant. In a request, a limit of 0 selects its default, and a negative one means
+/// that there is none.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TenantSettings {
+    /// Clients whose certificates have one of these common names reach the tenant.
+    #[prost(string, repeated, tag = "1")]
+    pub client_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether anybody may select the tenant by its name.
+    #[prost(bool, tag = "2")]
+    pub open: bool,
+    /// A suspended tenant refuses calls, and its leases stand still.
+    #[prost(bool, tag = "3")]
+    pub suspended: bool,
+    /// Bounds keys, history, leases and the events of bookmarks together. The default is 2 GiB.
+    #[prost(int64, tag = "4")]
+    pub quota_bytes: i64,
+    /// Requests a second on each member; large requests, responses and events count as several. By default no limit.
+    #[prost(int64, tag = "5")]
+    pub requests_per_second: i64,
+    /// Watchers on each member. The default is 100,000.
+    #[prost(int64, tag = "6")]
+    pub max_watchers: i64,
+    /// Leases. The default is 100,000.
+    #[prost(int64, tag = "7")]
+    pub max_leases: i64,
+    /// Connections to each member. The default is 2,048.
+    #[prost(int64, tag = "8")]
+    pub max_connections: i64,
+    /// The tenant's share of writes while the cluster is saturated, from 1 to 16. The default is 1.
+    #[prost(int64, tag = "9")]
+    pub weight: i64,
+    /// Automatic compaction keeps the history of this many seconds. If this and the next field are 0, the flags of the
+    /// leader decide. A negative number turns automatic compaction off.
+    #[prost(int64, tag = "10")]
+    pub keep_seconds: i64,
+    /// Automatic compaction keeps this many revisions.
+    #[prost(int64, tag = "11")]
+    pub keep_revisions: i64,
+}
+/// A tenant, as all members know it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Tenant {
+    /// Never used for another tenant.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// 1 to 128 lower-case letters, digits, '-', '\_' and '.', of which the first is a letter or a digit.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// With the defaults filled in.
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<TenantSettings>,
+    /// 1 at first, and one more after each Update and each Fill.
+    #[prost(int64, tag = "4")]
+    pub version: i64,
+    /// Whether Fill has not completed it yet. No client can select it until then.
+    #[prost(bool, tag = "5")]
+    pub filling: bool,
+    /// Whether it takes the place and the settings of the tenant with its name, once it is filled.
+    #[prost(bool, tag = "6")]
+    pub replaces: bool,
+    /// The time of its creation, in seconds since 1970.
+    #[prost(int64, tag = "7")]
+    pub created_unix_seconds: i64,
+    /// Whether the Kamaji mode has made it.
+    #[prost(bool, tag = "8")]
+    pub kamaji: bool,
+}
+/// What a tenant uses. The first group of fields is replicated. The second is that of the member that answers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TenantUsage {
+    /// The current revision.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The compact revision, or -1.
+    #[prost(int64, tag = "2")]
+    pub compact_revision: i64,
+    /// What counts against the quota.
+    #[prost(int64, tag = "3")]
+    pub bytes: i64,
+    /// The number of keys, or -1 while they are being counted.
+    #[prost(int64, tag = "4")]
+    pub keys: i64,
+    /// The number of leases.
+    #[prost(int64, tag = "5")]
+    pub leases: i64,
+    /// The part of bytes that bookmarks hold for their consumers.
+    #[prost(int64, tag = "6")]
+    pub held_bytes: i64,
+    /// The tenant's own alarms.
+    #[prost(message, repeated, tag = "7")]
+    pub alarms: ::prost::alloc::vec::Vec<super::super::etcdserverpb::AlarmMember>,
+    /// The cluster id in the headers of the tenant's responses.
+    #[prost(uint64, tag = "8")]
+    pub cluster_id: u64,
+    /// Requests since the member has started.
+    #[prost(uint64, tag = "20")]
+    pub requests: u64,
+    /// Recent requests a second.
+    #[prost(double, tag = "21")]
+    pub requests_per_second: f64,
+    /// Requests that one of the tenant's limits has refused.
+    #[prost(uint64, tag = "22")]
+    pub refused: u64,
+    /// The sum of the times that requests have waited because of the tenant's rate.
+    #[prost(double, tag = "23")]
+    pub waited_seconds: f64,
+    /// Open connections.
+    #[prost(int64, tag = "24")]
+    pub connections: i64,
+    /// Open watchers.
+    #[prost(int64, tag = "25")]
+    pub watchers: i64,
+    /// Watchers that are not up to date.
+    #[prost(int64, tag = "26")]
+    pub watchers_behind: i64,
+}
+/// The request of Create.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateTenantRequest {
+    /// The name of the new tenant.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its settings.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<TenantSettings>,
+    /// Allows tenants although authentication is off outside them, so that anybody may use, change and delete all of
+    /// them. The cluster remembers this.
+    #[prost(bool, tag = "3")]
+    pub allow_unprotected: bool,
+    /// Whether Fill will bring the data. An earlier, unfinished tenant with this name is deleted.
+    #[prost(bool, tag = "4")]
+    pub fill: bool,
+    /// With fill: the compact revision of the data, or 0 if it was never compacted.
+    #[prost(int64, tag = "5")]
+    pub compact_revision: i64,
+    /// With fill: a tenant with this name may exist, and is deleted once the new one takes its place.
+    #[prost(bool, tag = "6")]
+    pub replace: bool,
+}
+/// The request of Update.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateTenantRequest {
+    /// The tenant.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unless this is 0, the call fails if the tenant has another version.
+    #[prost(int64, tag = "2")]
+    pub version: i64,
+    /// Empty keeps the name.
+    #[prost(string, tag = "3")]
+    pub new_name: ::prost::alloc::string::String,
+    /// Replaces all settings. Without it they stay.
+    #[prost(message, optional, tag = "4")]
+    pub settings: ::core::option::Option<TenantSettings>,
+}
+/// The request of Delete.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteTenantRequest {
+    /// The tenant. If one serves and another with this name is being filled, it is the one that serves.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unless this is 0, it is the tenant with this id, which must have that name.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+}
+/// The request of List.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTenantsRequest {
+    /// Unless this is empty, only tenants with this name are listed.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The order.
+    #[prost(enumeration = "list_tenants_request::Order", tag = "2")]
+    pub order: i32,
+    /// Unless this is 0, at most so many are listed.
+    #[prost(int64, tag = "3")]
+    pub limit: i64,
+    /// Whether the member answers from its own state, without asking the leader.
+    #[prost(bool, tag = "4")]
+    pub serializable: bool,
+}
+/// Nested message and enum types in `ListTenantsRequest`.
+pub mod list_tenants_request {
+    /// The order of the list. All but NAME begin with the greatest.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Order {
+        /// By name.
+        Name = 0,
+        /// By bytes.
+        Largest = 1,
+        /// By recent requests a second.
+        Busiest = 2,
+        /// By watchers that are behind, then by the bytes that bookmarks hold.
+        Lagging = 3,
+        /// By the share of the quota that is used.
+        Fullest = 4,
+    }
+    impl Order {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Name => "NAME",
+                Self::Largest => "LARGEST",
+                Self::Busiest => "BUSIEST",
+                Self::Lagging => "LAGGING",
+                Self::Fullest => "FULLEST",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NAME" => Some(Self::Name),
+                "LARGEST" => Some(Self::Largest),
+                "BUSIEST" => Some(Self::Busiest),
+                "LAGGING" => Some(Self::Lagging),
+                "FULLEST" => Some(Self::Fullest),
+                _ => None,
+            }
+        }
+    }
+}
+/// One tenant of a list.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListedTenant {
+    /// The tenant.
+    #[prost(message, optional, tag = "1")]
+    pub tenant: ::core::option::Option<Tenant>,
+    /// Missing while the tenant is being filled.
+    #[prost(message, optional, tag = "2")]
+    pub usage: ::core::option::Option<TenantUsage>,
+}
+/// The response of List.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListTenantsResponse {
+    /// It has no revision.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The tenants.
+    #[prost(message, repeated, tag = "2")]
+    pub tenants: ::prost::alloc::vec::Vec<ListedTenant>,
+    /// The number of all tenants, whatever the request selects.
+    #[prost(int64, tag = "3")]
+    pub count: i64,
+    /// The sum of their bytes.
+    #[prost(int64, tag = "4")]
+    pub bytes: i64,
+    /// The sum of their quotas. A tenant without one counts with its bytes.
+    #[prost(int64, tag = "5")]
+    pub quota_bytes: i64,
+}
+/// The request of Branch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BranchTenantRequest {
+    /// The tenant to copy.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The name of the copy.
+    #[prost(string, tag = "2")]
+    pub new_name: ::prost::alloc::string::String,
+    /// The copy has the keys of this revision, and begins compacted at it. 0 means the current one.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The settings of the copy. Without them, it gets those of the original, but no client names, and is not suspended.
+    #[prost(message, optional, tag = "4")]
+    pub settings: ::core::option::Option<TenantSettings>,
+}
+/// One change of a key, as a snapshot of etcd has it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FillChange {
+    /// The pair. Its mod_revision is the revision of the change, also for a delete.
+    #[prost(message, optional, tag = "1")]
+    pub kv: ::core::option::Option<super::super::mvccpb::KeyValue>,
+    /// The position of the change in its revision.
+    #[prost(int64, tag = "2")]
+    pub sub: i64,
+    /// Whether the key was deleted.
+    #[prost(bool, tag = "3")]
+    pub deleted: bool,
+}
+/// A lease, as a snapshot of etcd has it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FillLease {
+    /// The id, which is not 0.
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// The granted time in seconds.
+    #[prost(int64, tag = "2")]
+    pub ttl: i64,
+    /// The seconds that are left, or 0 for all.
+    #[prost(int64, tag = "3")]
+    pub remaining_ttl: i64,
+}
+/// The request of Fill. It is bounded as any write is, plus the size of one request, so that every pair fits.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FillTenantRequest {
+    /// The id of the tenant.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The version from the previous response. So no part is lost or added twice, and a call may be repeated.
+    #[prost(int64, tag = "2")]
+    pub version: i64,
+    /// Pairs from before the compact revision, in any order, each key once. They come before all changes.
+    #[prost(message, repeated, tag = "3")]
+    pub compacted: ::prost::alloc::vec::Vec<FillChange>,
+    /// Changes in the order of their revisions. Above the compact revision, none may be missing.
+    #[prost(message, repeated, tag = "4")]
+    pub changes: ::prost::alloc::vec::Vec<FillChange>,
+    /// Leases. A key whose lease is missing at the end loses it.
+    #[prost(message, repeated, tag = "5")]
+    pub leases: ::prost::alloc::vec::Vec<FillLease>,
+    /// Users.
+    #[prost(message, repeated, tag = "6")]
+    pub users: ::prost::alloc::vec::Vec<super::super::authpb::User>,
+    /// Roles.
+    #[prost(message, repeated, tag = "7")]
+    pub roles: ::prost::alloc::vec::Vec<super::super::authpb::Role>,
+    /// Completes the tenant. Such a request has none of the lists above.
+    #[prost(bool, tag = "8")]
+    pub finish: bool,
+    /// With finish: whether authentication is enabled.
+    #[prost(bool, tag = "9")]
+    pub auth_enabled: bool,
+    /// With finish: the revision of the users and roles.
+    #[prost(uint64, tag = "10")]
+    pub auth_revision: u64,
+    /// With finish: raises the revision by so much, and marks all earlier ones as compacted.
+    #[prost(int64, tag = "11")]
+    pub bump_revision: i64,
+}
+/// A tenant after a call, or as it was before Delete.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TenantResponse {
+    /// It has no revision.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The tenant.
+    #[prost(message, optional, tag = "2")]
+    pub tenant: ::core::option::Option<Tenant>,
+}
+/// Generated client implementations.
+pub mod tenants_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// A tenant is an etcd of its own inside the cluster. Only root of the cluster may call this service, and not from
+    /// within a tenant.
+    #[derive(Debug, Clone)]
+    pub struct TenantsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> TenantsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> TenantsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            TenantsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates an empty tenant, or one that Fill has to complete.
+        pub async fn create(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateTenantRequest>,
+        ) -> std::result::Result<tonic::Response<super::TenantResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Tenants/Create",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Create"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the settings or the name of a tenant.
+        pub async fn update(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateTenantRequest>,
+        ) -> std::result::Result<tonic::Response<super::TenantResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Tenants/Update",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Update"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes a tenant with all its data. The space returns in the background.
+        pub async fn delete(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteTenantRequest>,
+        ) -> std::result::Result<tonic::Response<super::TenantResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Tenants/Delete",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Delete"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns tenants, and what they use.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListTenantsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTenantsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.Tenants/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates a tenant with a copy of another one's keys, leases and users. Returns when the copy serves.
+        pub async fn branch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BranchTenantRequest>,
+        ) -> std::result::Result<tonic::Response<super::TenantResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Tenants/Branch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Branch"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Adds the next part of its data to a tenant that is being filled.
+        pub async fn fill(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FillTenantRequest>,
+        ) -> std::result::Result<tonic::Response<super::TenantResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.Tenants/Fill");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Fill"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
