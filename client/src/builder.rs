@@ -1,7 +1,7 @@
 //! [`ClientBuilder`] creates a [`Client`] from a [`Config`] and from certificates or a token that the program holds in
 //! memory. [`Client::new`] uses it, too. The builder only collects the PEM texts; the `dial` module parses them.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use crate::{
     Client,
@@ -10,10 +10,12 @@ use crate::{
         config::{Config, Pem},
         error::Result,
         login::Login,
+        tenant::Selection,
     },
 };
 
-/// Builds a [`Client`] whose certificates or token are in memory. Debug output shows neither.
+/// Builds a [`Client`] whose certificates or token are in memory, or that uses replicas or a tenant. Debug output
+/// shows no certificate and no token.
 ///
 /// Setting a certificate turns on TLS, and overrides the corresponding file in [`Config::tls`]. The other settings
 /// there still apply, such as [`Tls::system_roots`](crate::config::Tls::system_roots).
@@ -35,11 +37,12 @@ pub struct ClientBuilder {
     pem: Pem,
     token: Option<String>,
     replicas: Vec<String>,
+    tenant: Option<String>,
 }
 
 impl ClientBuilder {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, pem: Pem::default(), token: None, replicas: Vec::new() }
+        Self { config, pem: Pem::default(), token: None, replicas: Vec::new(), tenant: None }
     }
 
     /// Verifies the servers with these CA certificates.
@@ -87,24 +90,46 @@ impl ClientBuilder {
         self
     }
 
+    /// Sends all calls to the tenant with this name. The name grants nothing: the tenant must be open, or be bound to
+    /// the client's certificate, or the user must be one of its users or root of the cluster. The login tries the users
+    /// of the tenant first. If the server has no tenants, all calls fail, and none reaches the keys of that server.
+    ///
+    /// A client whose certificate is bound to a tenant reaches that tenant without this call.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Config, Result};
+    /// # fn example() -> Result<()> {
+    /// let config = Config::new(["10.0.0.1:2379"]).with_user("scheduler", "secret");
+    /// let client = Client::builder(config).tenant("blue").build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn tenant(mut self, name: impl Into<String>) -> Self {
+        self.tenant = Some(name.into());
+        self
+    }
+
     /// Creates the client, which connects when it is first used.
     ///
     /// # Errors
-    /// As [`Client::new`], or for a certificate, a key or a token that cannot be used.
+    /// As [`Client::new`], or for a certificate, a key, a token or a name of a tenant that cannot be used.
     ///
     /// # Panics
     /// As [`Client::new`].
     pub fn build(self) -> Result<Client> {
+        let tenant = self.tenant.as_deref().map(Selection::new).transpose()?.map(Arc::new);
         let login = match &self.token {
             Some(token) => Some(Login::with_token(token)?),
-            None => self.config.credentials.clone().map(Login::new),
+            None => self.config.credentials.clone().map(|credentials| Login::new(credentials, tenant.clone())),
         };
-        Pool::new(self.config, &self.replicas, &self.pem, login).map(Client::of)
+        Pool::new(self.config, &self.replicas, &self.pem, login).map(|pool| Client::of(pool.selecting(tenant)))
     }
 }
 
 impl fmt::Debug for ClientBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientBuilder").field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("ClientBuilder")
+            .field("config", &self.config)
+            .field("tenant", &self.tenant)
+            .finish_non_exhaustive()
     }
 }

@@ -1,5 +1,5 @@
 //! Client library for Daymark and etcd, made for controllers, schedulers and service registries. It uses etcd's v3 gRPC
-//! API, so it works with both servers. Only bookmarks and feeds need Daymark.
+//! API, so it works with both servers. Only bookmarks, feeds and tenants need Daymark.
 //!
 //! This controller survives failed members, compactions and its own restart. If several copies of it run, only the
 //! elected one does the work:
@@ -66,8 +66,8 @@ pub use high_level::{
 #[doc(hidden)]
 pub use low_level::channel;
 pub use low_level::{
-    auth, bookmark, cluster, config, dial, election, error, history, key_range, kv, lease, lock, maintenance, raw, txn,
-    watch,
+    auth, bookmark, cluster, config, dial, election, error, history, key_range, kv, lease, lock, maintenance, raw,
+    tenant, txn, watch,
 };
 pub use {
     config::Config,
@@ -157,6 +157,27 @@ impl Client {
     /// The client of Daymark's Bookmarks service: named watch positions that the cluster stores.
     pub fn bookmarks(&self) -> bookmark::Bookmarks {
         bookmark::Bookmarks::new(self.pool.clone())
+    }
+
+    /// The client of Daymark's Tenants service, with which root of the cluster manages tenants.
+    pub fn tenants(&self) -> tenant::Tenants {
+        tenant::Tenants::new(self.pool.clone())
+    }
+
+    /// A client of the tenant `name` that shares the connections and the login of this one. So root of the cluster
+    /// needs one login for all tenants. To log in as a user of a tenant, see [`ClientBuilder::tenant`].
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(root: Client) -> Result<(), Error> {
+    /// root.in_tenant("blue")?.put("greeting", "hello").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClientError::Config`] for a text that cannot be a name.
+    pub fn in_tenant(&self, name: &str) -> Result<Self> {
+        Ok(Self::of(self.pool.selecting(Some(tenant::Selection::new(name)?.into()))))
     }
 
     /// Tells whether the keys in `range` still have the history that a follower has read. See

@@ -72,8 +72,8 @@ pub enum Error {
     /// The login failed, or the user lacks a permission.
     #[error("denied: {0}")]
     Denied(String),
-    /// The cluster has exceeded its quota, or the disk of a member is nearly full. The one write that exceeds the quota
-    /// is executed and gets this error, too.
+    /// The cluster or the client's tenant has exceeded its quota, or the disk of a member is nearly full. The one write
+    /// that exceeds the quota is executed and gets this error, too.
     #[error("the cluster has exceeded its quota")]
     NoSpace,
     /// A value could not be decoded or encoded.

@@ -22,6 +22,7 @@ use super::{
     error::{ClientError, Result},
     login::Login,
     member::{Connector, Member},
+    tenant::Selection,
 };
 
 /// Maximum size of an answer, as in etcd's client. The server bounds what it sends.
@@ -46,6 +47,8 @@ pub(crate) struct Pool {
     requires_leader: bool,
     /// Whether the calls prefer the replicas. Otherwise they prefer the other endpoints.
     prefers_replicas: bool,
+    /// The tenant that the calls name.
+    tenant: Option<Arc<Selection>>,
 }
 
 #[derive(Debug)]
@@ -86,7 +89,16 @@ impl Pool {
         let (next, login) = (AtomicUsize::new(0), login.map(Arc::new));
         let requires_leader = config.require_leader;
         let shared = Arc::new(Shared { config, members, is_replica, connections, next, login });
-        Ok(Self { shared, requires_leader, prefers_replicas: false })
+        Ok(Self { shared, requires_leader, prefers_replicas: false, tenant: None })
+    }
+
+    /// The same connections and the same login, for calls to `tenant`.
+    pub(crate) fn selecting(&self, tenant: Option<Arc<Selection>>) -> Self {
+        Self { tenant, ..self.clone() }
+    }
+
+    pub(crate) fn tenant(&self) -> Option<&Selection> {
+        self.tenant.as_deref()
     }
 
     /// The same connections, for calls that require a leader whatever the configuration says.
@@ -166,8 +178,8 @@ impl Pool {
         self.shared.login.as_ref()
     }
 
-    /// Wraps `message` in a request with the metadata that every call carries: the current token and, if a leader is
-    /// required, `hasleader`.
+    /// Wraps `message` in a request with the metadata that every call carries: the current token, the tenant and, if a
+    /// leader is required, `hasleader`.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if self.requires_leader {
@@ -175,6 +187,9 @@ impl Pool {
         }
         if let Some(token) = self.login().and_then(|login| login.token()) {
             request.metadata_mut().insert("token", token);
+        }
+        if let Some(tenant) = &self.tenant {
+            tenant.add_to(&mut request);
         }
         request
     }

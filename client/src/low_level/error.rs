@@ -51,7 +51,8 @@ pub enum ClientError {
     Refused {
         /// gRPC code.
         code: Code,
-        /// The server's message. It has exactly etcd's text, so programs may compare it.
+        /// The server's message. It has exactly etcd's text, so programs may compare it. Only if a limit of a tenant has
+        /// refused the call, the text is followed by [that limit](ClientError::limit) in brackets.
         message: String,
     },
     /// No member has executed the call: no connection could be opened, no login succeeded, or the member has refused to
@@ -87,6 +88,20 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// The limit of a tenant that has refused the call, as the server names it: `tenant=blue limit=quota_bytes`.
+    ///
+    /// ```no_run
+    /// # async fn example(client: daymark_client::Client) {
+    /// if let Err(error) = client.kv().put("jobs/1", "waiting").await {
+    ///     println!("{}", error.limit().unwrap_or("no limit of a tenant"));
+    /// }
+    /// # }
+    /// ```
+    pub fn limit(&self) -> Option<&str> {
+        let (Self::Refused { message, .. } | Self::Unavailable(message)) = self else { return None };
+        message.strip_suffix(']')?.rsplit_once(" [").map(|(_, limit)| limit).filter(|it| it.starts_with("tenant="))
+    }
+
     /// Whether a write that failed with this error may have been executed.
     pub fn outcome_unknown(&self) -> bool {
         match self {
@@ -156,6 +171,10 @@ fn describe(status: &Status) -> String {
             text.push_str(&words);
         }
     }
+    // Programs construct and match `ClientError` with all its fields, so the text is the only place for the trailer.
+    if let Some(limit) = status.metadata().get("daymark-limit").and_then(|limit| limit.to_str().ok()) {
+        text.push_str(&format!(" [{limit}]"));
+    }
     text
 }
 
@@ -170,5 +189,15 @@ mod tests {
         let refused = ClientError::from(Status::invalid_argument("etcdserver: key is not provided"));
         assert!(!refused.outcome_unknown());
         assert_eq!(refused.to_string(), "etcdserver: key is not provided (InvalidArgument)");
+    }
+
+    #[test]
+    fn a_refusal_by_a_tenants_limit_names_it() {
+        let mut status = Status::resource_exhausted("etcdserver: too many requests");
+        assert_eq!(ClientError::from(status.clone()).limit(), None);
+        status.metadata_mut().insert("daymark-limit", "tenant=blue limit=weight".parse().expect("ASCII"));
+        let error = ClientError::from(status);
+        assert_eq!(error.limit(), Some("tenant=blue limit=weight"));
+        assert!(error.is_transient() && error.to_string().contains("too many requests [tenant=blue"), "{error}");
     }
 }

@@ -9,7 +9,7 @@ use std::{
 
 use daymark_api::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use tonic::{
-    Code,
+    Code, Request,
     metadata::{Ascii, MetadataValue},
 };
 
@@ -18,6 +18,7 @@ use super::{
     config::{Credentials, REQUEST_TIMEOUT},
     error::{ClientError, Result},
     retry,
+    tenant::{self, Selection},
 };
 
 /// The server's answer to a login while authentication is off. Calls then need no token.
@@ -33,6 +34,8 @@ pub(crate) struct Generation(u64);
 pub(crate) struct Login {
     /// `None` if the client was created with a token, which cannot be renewed.
     credentials: Option<Credentials>,
+    /// The tenant whose users the login tries first.
+    tenant: Option<Arc<Selection>>,
     token: Mutex<Token>,
     /// Locked during a login. Has the time and the error of the last failed login.
     under_way: Arc<tokio::sync::Mutex<Option<(Instant, ClientError)>>>,
@@ -54,8 +57,8 @@ impl std::fmt::Debug for Token {
 
 impl Login {
     /// Creates a login that has no token yet, and gets one with `credentials` when it is first needed.
-    pub(crate) fn new(credentials: Credentials) -> Self {
-        Self { credentials: Some(credentials), token: Mutex::default(), under_way: Arc::default() }
+    pub(crate) fn new(credentials: Credentials, tenant: Option<Arc<Selection>>) -> Self {
+        Self { credentials: Some(credentials), tenant, token: Mutex::default(), under_way: Arc::default() }
     }
 
     /// Uses a token that the program has supplied, and that cannot be renewed. Fails if the token is not a valid header
@@ -63,7 +66,7 @@ impl Login {
     pub(crate) fn with_token(token: &str) -> Result<Self> {
         let value = token_value(token).map_err(|_| ClientError::Config("a token that is no header".to_owned()))?;
         let token = Mutex::new(Token { generation: 1, value: Some(value) });
-        Ok(Self { credentials: None, token, under_way: Arc::default() })
+        Ok(Self { credentials: None, tenant: None, token, under_way: Arc::default() })
     }
 
     /// The token to send with calls. `None` before the first login, and while authentication is off.
@@ -114,20 +117,31 @@ impl Login {
     }
 
     async fn log_in(&self, pool: &Pool) -> Result<()> {
-        let value = self.authenticate(pool).await?;
+        let value = match self.authenticate(pool, self.tenant.as_deref()).await {
+            // Root of the cluster may use every tenant, but is no user there. The tenant's refusal is the better error.
+            Err(error) if self.tenant.is_some() && is_refusal(&error) => match self.authenticate(pool, None).await {
+                Ok(Some(token)) => Some(token),
+                Err(outside) if !is_refusal(&outside) => return Err(outside),
+                _ => return Err(error),
+            },
+            outcome => outcome?,
+        };
         let mut token = self.token.lock().expect("nobody panics while holding it");
         *token = Token { generation: token.generation + 1, value };
         Ok(())
     }
 
-    async fn authenticate(&self, pool: &Pool) -> Result<Option<MetadataValue<Ascii>>> {
+    async fn authenticate(&self, pool: &Pool, tenant: Option<&Selection>) -> Result<Option<MetadataValue<Ascii>>> {
         let Some(Credentials { user, password }) = &self.credentials else {
             let message = "etcdserver: invalid auth token".to_owned();
             return Err(ClientError::Refused { code: Code::Unauthenticated, message });
         };
         let call = |route: Route| {
-            let message = AuthenticateRequest { name: user.clone(), password: password.clone() };
-            retry::answer(async move { AuthClient::new(route.channel).authenticate(message).await })
+            let mut request = Request::new(AuthenticateRequest { name: user.clone(), password: password.clone() });
+            if let Some(tenant) = tenant {
+                tenant.add_to(&mut request);
+            }
+            retry::answer(async move { AuthClient::new(route.channel).authenticate(request).await })
         };
         let mut attempt = 0;
         loop {
@@ -151,11 +165,16 @@ impl Login {
 /// Whether to repeat a login that failed with this error. A second login does no harm.
 fn may_pass(error: &ClientError) -> bool {
     match error {
-        ClientError::Unavailable(_) => true,
+        ClientError::Unavailable(_) => !tenant::is_suspended(error),
         // The server answers with `DeadlineExceeded` while there is no leader.
-        ClientError::Refused { code, message } => message == BUSY || *code == Code::DeadlineExceeded,
+        ClientError::Refused { code, message } => message.starts_with(BUSY) || *code == Code::DeadlineExceeded,
         _ => false,
     }
+}
+
+/// Whether the server has decided against a login.
+fn is_refusal(error: &ClientError) -> bool {
+    tenant::is_suspended(error) || (matches!(error, ClientError::Refused { .. }) && !may_pass(error))
 }
 
 fn token_value(token: &str) -> Result<MetadataValue<Ascii>> {
@@ -200,7 +219,7 @@ mod tests {
 
     #[test]
     fn neither_password_nor_token_is_shown() {
-        let login = Login::new(Credentials { user: "alice".into(), password: "hunter2".into() });
+        let login = Login::new(Credentials { user: "alice".into(), password: "hunter2".into() }, None);
         *login.token.lock().expect("free") = Token { generation: 1, value: token_value("s3cret.1").ok() };
         let shown = format!("{login:?} {:?}", login.token());
         assert!(shown.contains("alice") && !shown.contains("hunter2") && !shown.contains("s3cret"), "{shown}");

@@ -21,5 +21,6 @@ pub mod maintenance;
 pub(crate) mod member;
 pub mod raw;
 pub(crate) mod retry;
+pub mod tenant;
 pub mod txn;
 pub mod watch;

@@ -51,12 +51,19 @@ where
 }
 
 /// Logs in if the client has a user but no token yet, and runs `attempt`. If the server refuses the token, logs in
-/// again and runs `attempt` once more.
+/// again and runs `attempt` once more. Before the first call to a tenant, checks that the server has tenants.
 pub(crate) async fn with_token<T, F, Fut>(pool: &Pool, attempt: F) -> Result<T>
 where
     F: Fn() -> Fut,
     Fut: Future<Output = Result<T>>,
 {
+    let attempt = || async {
+        if let Some(tenant) = pool.tenant().filter(|tenant| !tenant.is_obeyed()) {
+            // The future is boxed, because it is large and rarely needed.
+            Box::pin(tenant.check(pool)).await.map_err(not_sent)?;
+        }
+        attempt().await
+    };
     let Some(login) = pool.login() else { return attempt().await };
     let used = login.ensure(pool).await.map_err(not_sent)?;
     match attempt().await {
@@ -68,8 +75,8 @@ where
     }
 }
 
-/// The error of a call whose login has failed. The outcome of the login may be unknown, but the call was certainly not
-/// sent.
+/// The error of a call whose login, or whose check of the tenant, has failed. The outcome of that may be unknown, but
+/// the call was certainly not sent.
 fn not_sent(error: ClientError) -> ClientError {
     if error.outcome_unknown() { ClientError::Unreachable(format!("no login: {error}")) } else { error }
 }

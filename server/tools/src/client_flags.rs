@@ -7,6 +7,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Read, Write};
+use std::marker::PhantomData;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,27 +15,45 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use daymark_client::config::{Config, Tls};
-use daymark_client::{Client, ClientError};
+use daymark_client::{Client, ClientError, tenant};
 use daymark_core::values;
 
 /// How long a member may take to answer a TLS handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Creates a client that authenticates with `token` if there is one, and otherwise as `config` says. Must be called
-/// within a tokio runtime.
-pub fn new_client(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
-    match token {
-        Some(token) => Client::with_token(config, token),
-        None => Client::new(config),
-    }
+/// The id of `--tenant` among the arguments of a command.
+const TENANT_ID: &str = "selected_tenant";
+
+/// What a client needs beside its [`Config`].
+#[derive(Copy, Clone, Default)]
+pub struct Caller<'a> {
+    /// A token that takes the place of the configuration's user.
+    pub token: Option<&'a str>,
+    /// The tenant that the calls go to.
+    pub tenant: Option<&'a str>,
 }
 
-/// The flags that etcdctl has for every command.
+/// Creates a client. Must be called within a tokio runtime.
+pub fn new_client(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
+    let mut builder = Client::builder(config);
+    if let Some(token) = caller.token {
+        builder = builder.token(token);
+    }
+    if let Some(tenant) = caller.tenant {
+        builder = builder.tenant(tenant);
+    }
+    builder.build()
+}
+
+/// The flags that etcdctl has for every command, and `--tenant`.
 #[derive(Args, Clone, Debug)]
 pub struct ClientFlags {
     /// Client addresses of members, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
+    /// Work inside this tenant. --user is one of its users, or root of the cluster.
+    #[arg(id = TENANT_ID, long = "tenant", value_name = "NAME")]
+    tenant: Option<String>,
     /// CA certificates for the member, PEM. Enables TLS.
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
@@ -98,6 +117,17 @@ impl ClientFlags {
         self.command_timeout
     }
 
+    /// Returns the value of `--tenant`, if it is given.
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    /// The same flags with another value of `--tenant`.
+    #[must_use]
+    pub fn with_tenant(&self, tenant: Option<&str>) -> Self {
+        Self { tenant: tenant.map(str::to_owned), ..self.clone() }
+    }
+
     /// Whether `--hex` is given. Only the commands for keys and leases obey it.
     pub fn is_hex(&self) -> bool {
         self.hex == Some(true)
@@ -137,13 +167,13 @@ impl ClientFlags {
 
     /// Creates a client for all members in `--endpoints`. Must be called within a tokio runtime.
     pub fn client(&self) -> anyhow::Result<Client> {
-        let (config, token) = self.settings()?;
-        Ok(new_client(config, token)?)
+        let (config, caller) = self.settings()?;
+        Ok(new_client(config, caller)?)
     }
 
-    /// Returns the configuration for a client, and the value of `--auth-jwt-token` if that flag is given. With a token,
+    /// Returns the configuration for a client, and the values of `--auth-jwt-token` and `--tenant`. With a token,
     /// `--user` is ignored. If `--user` is given without a password, this prompts for the password on the terminal.
-    pub fn settings(&self) -> anyhow::Result<(Config, Option<&str>)> {
+    pub fn settings(&self) -> anyhow::Result<(Config, Caller<'_>)> {
         ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
         let mut config = Config::new(self.endpoints.iter().map(|endpoint| endpoint.trim()));
         config.tls = self.tls()?;
@@ -156,12 +186,12 @@ impl ClientFlags {
             *setting = given.unwrap_or(*setting);
         }
         if let Some(token) = self.auth_jwt_token.as_deref().filter(|token| !token.is_empty()) {
-            return Ok((config, Some(token)));
+            return Ok((config, Caller { token: Some(token), tenant: self.tenant() }));
         }
         if let Some((user, password)) = self.credentials()? {
             config = config.with_user(user, password);
         }
-        Ok((config, None))
+        Ok((config, Caller { token: None, tenant: self.tenant() }))
     }
 
     /// Returns the TLS settings, or `None` if neither a flag nor the scheme of the first endpoint asks for TLS.
@@ -215,6 +245,13 @@ impl ClientFlags {
             || matches!(self.tls(), Ok(None)) || self.endpoint().is_ok_and(|endpoint| endpoint.starts_with("http://"));
         let remedy = if says("user name is empty") {
             "the cluster has users: give --user name:password"
+        } else if tenant::is_unknown(&error) {
+            "check the name with `daymark tenant list`; a tenant that is not open needs its certificate, or --user with \
+             one of its users or root of the cluster"
+        } else if says("the tenant is suspended") {
+            "root of the cluster ends that with `daymark tenant resume`"
+        } else if error.limit().is_some() {
+            "a limit of the tenant is reached; root of the cluster raises it with `daymark tenant update`"
         } else if says("permission denied") {
             who_may
         } else if is_broken && !is_plain() && self.cert.is_none() && (says("closed") || says("demands a cert")) {
@@ -238,6 +275,9 @@ pub struct TargetFlags {
     /// Client addresses of its members, separated by commas.
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',', required = true)]
     to: Vec<String>,
+    /// The tenant there. Default: none, also with --tenant.
+    #[arg(long, value_name = "NAME")]
+    to_tenant: Option<String>,
     /// Its CA certificates. Default: --cacert.
     #[arg(long, value_name = "FILE")]
     to_cacert: Option<PathBuf>,
@@ -253,6 +293,22 @@ pub struct TargetFlags {
 }
 
 impl TargetFlags {
+    /// Returns the value of `--to-tenant`, if it is given.
+    pub fn tenant(&self) -> Option<&str> {
+        self.to_tenant.as_deref()
+    }
+
+    /// The same flags with another value of `--to-tenant`.
+    #[must_use]
+    pub fn with_tenant(&self, tenant: Option<&str>) -> Self {
+        Self { to_tenant: tenant.map(str::to_owned), ..self.clone() }
+    }
+
+    /// Returns the caller in the target cluster. It has the token of `first`, unless `--to-user` is given.
+    pub fn caller<'a>(&'a self, first: Caller<'a>) -> Caller<'a> {
+        Caller { token: first.token.filter(|_| self.to_user.is_none()), tenant: self.tenant() }
+    }
+
     /// Returns the configuration for a client of the target cluster. `first` is the configuration for the source
     /// cluster. Every setting that is not given by a `--to-*` flag is copied from `first`.
     pub fn settings(&self, first: &Config) -> anyhow::Result<Config> {
@@ -351,14 +407,16 @@ fn gives(argument: &OsStr, flag: &str, short: Option<char>) -> bool {
 }
 
 /// Accepts the flags of `T`, but hides them from `--help` and ignores their values. etcd's tools accept the connection
-/// flags even for commands that do not connect, so scripts and aliases often pass these flags.
+/// flags even for commands that do not connect, so scripts and aliases often pass these flags. `--tenant` is left out:
+/// whoever gives it expects an effect.
 #[derive(Clone, Debug)]
-pub struct WithoutEffect<T>(#[allow(dead_code, reason = "that they can be read is all")] T);
+pub struct WithoutEffect<T>(PhantomData<T>);
 
 impl<T: Args> Args for WithoutEffect<T> {
     fn augment_args(command: Command) -> Command {
         let known = T::augment_args(Command::new(""));
-        command.args(known.get_arguments().map(|argument| argument.clone().hide(true)))
+        let ignored = known.get_arguments().filter(|argument| argument.get_id() != TENANT_ID);
+        command.args(ignored.map(|argument| argument.clone().hide(true)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -366,12 +424,12 @@ impl<T: Args> Args for WithoutEffect<T> {
     }
 }
 
-impl<T: FromArgMatches> FromArgMatches for WithoutEffect<T> {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        T::from_arg_matches(matches).map(Self)
+impl<T> FromArgMatches for WithoutEffect<T> {
+    fn from_arg_matches(_: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(PhantomData))
     }
 
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0.update_from_arg_matches(matches)
+    fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
+        Ok(())
     }
 }

@@ -12,7 +12,7 @@ use daymark_client::kv::GetOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::client_flags::new_client;
+use crate::client_flags::{Caller, new_client};
 
 /// The smallest possible key. It is used for reads in which the key does not matter, such as a read that only fetches
 /// the response header.
@@ -26,9 +26,9 @@ pub const LEASE_CALLS_MAX: usize = 64;
 pub const ENDED_LEASE_TTL_SECS: i64 = 60;
 
 /// Creates a client that requires a leader, so that a watch moves to another member if its current member is cut off
-/// from the cluster. If there is a `token`, the client authenticates with it. Must be called within a tokio runtime.
-pub fn connect(config: Config, token: Option<&str>) -> Result<Client, ClientError> {
-    new_client(Config { require_leader: true, ..config }, token)
+/// from the cluster. Must be called within a tokio runtime.
+pub fn connect(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
+    new_client(Config { require_leader: true, ..config }, caller)
 }
 
 /// Makes a linearizable read and returns the response header, which has the cluster id and the current revision.

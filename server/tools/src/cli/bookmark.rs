@@ -108,7 +108,7 @@ impl BookmarkArgs {
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let done = runtime.block_on(async {
-            let (mut config, token) = self.reach.settings()?;
+            let (mut config, caller) = self.reach.settings()?;
             // Moving a bookmark far back takes as long as reading that history.
             if matches!(
                 self.command,
@@ -116,7 +116,7 @@ impl BookmarkArgs {
             ) {
                 config.request_timeout = None;
             }
-            let bookmarks = new_client(config, token)?.bookmarks();
+            let bookmarks = new_client(config, caller)?.bookmarks();
             self.reach.within_timeout(self.execute(&bookmarks)).await?
         });
         // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.

@@ -15,7 +15,7 @@ use daymark_state::published::members::name;
 use futures_util::future::{join_all, select_ok};
 
 use super::output::Form;
-use crate::client_flags::{ClientFlags, new_client};
+use crate::client_flags::{Caller, ClientFlags, new_client};
 
 /// The default of `--command-timeout`, as in etcdctl.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,10 +35,11 @@ impl ConnectionArgs {
     /// exit code. If the command fails with a `ClientError`, this function adds a remedy for the operator where one is
     /// known.
     pub fn run(&self, command: impl AsyncFnOnce(&Connection) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-        let (mut config, token) = self.flags.settings()?;
+        let (mut config, caller) = self.flags.settings()?;
         let timeout = self.flags.command_timeout().unwrap_or(ANSWER_TIMEOUT);
         (config.request_timeout, config.read_retries) = (Some(timeout), 0);
-        let connection = Connection { config, token: token.map(str::to_owned), timeout };
+        let (token, tenant) = (caller.token.map(str::to_owned), caller.tenant.map(str::to_owned));
+        let connection = Connection { config, token, tenant, timeout };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let outcome = runtime.block_on(command(&connection));
         // A lookup of a host name may still block. Dropping the runtime would wait for it.
@@ -61,6 +62,7 @@ impl ConnectionArgs {
 pub struct Connection {
     config: Config,
     token: Option<String>,
+    tenant: Option<String>,
     /// How long a member may take to answer.
     pub timeout: Duration,
 }
@@ -74,10 +76,16 @@ impl Connection {
     /// Creates a client that talks only to the member at `endpoint`. The client logs in if the flags name a user.
     pub fn client(&self, endpoint: &str) -> Result<Client, ClientError> {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
-        new_client(config, self.token.as_deref())
+        new_client(config, Caller { token: self.token.as_deref(), tenant: self.tenant() })
+    }
+
+    /// The value of `--tenant`.
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
     }
 
     /// Creates a client for the member at `endpoint`. This client does not log in, because a login needs a quorum.
+    /// It names no tenant.
     pub fn anonymous(&self, endpoint: &str) -> Result<Client, ClientError> {
         Client::new(Config { endpoints: vec![endpoint.to_owned()], credentials: None, ..self.config.clone() })
     }

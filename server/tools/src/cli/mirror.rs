@@ -37,14 +37,14 @@ impl MirrorArgs {
     /// Mirrors until the process is stopped. Returns only with an error, for example if a cluster refuses a request or
     /// `--command-timeout` has passed.
     pub fn run(&self) -> anyhow::Result<()> {
-        let (config, token) = self.source.settings()?;
+        let (config, caller) = self.source.settings()?;
         let target = self.target.settings(&config)?;
         let (prefix, namespace) = (self.prefix.as_bytes(), self.to_namespace.as_bytes());
         // The client library logs outages and retries, so show its log lines.
         tracing_subscriber::fmt().with_writer(|| EscapedStderr).with_target(false).init();
         let mirror = async {
-            let target_token = token.filter(|_| target.credentials.is_none());
-            let (source, target) = (source::connect(config, token)?, source::connect(target, target_token)?);
+            let target_caller = self.target.caller(caller);
+            let (source, target) = (source::connect(config, caller)?, source::connect(target, target_caller)?);
             let copied = [namespace, prefix].concat();
             let (original, copy) = (count(&source, prefix).await?, count(&target, &copied).await?);
             let id = |page: &RangeResponse| page.header.map(|header| header.cluster_id);

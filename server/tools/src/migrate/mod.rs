@@ -106,21 +106,22 @@ impl MigrateArgs {
     }
 
     async fn migrate(&self, runtime: &Background) -> anyhow::Result<()> {
-        let (old, token) = self.source.settings()?;
+        let (old, caller) = self.source.settings()?;
         let new = Config { backoff_max: POLL_INTERVAL, ..self.target.settings(&old)? };
-        let new_token = token.filter(|_| new.credentials.is_none());
+        let new_caller = self.target.caller(caller);
         let clusters = Clusters {
             runtime: runtime.clone(),
             old_endpoints: old.endpoints.clone(),
-            old: source::connect(old, token)?,
-            new: source::connect(new.clone(), new_token)?,
+            old: source::connect(old, caller)?,
+            new: source::connect(new.clone(), new_caller)?,
             new_endpoints: new.endpoints.clone(),
             fence: Cell::default(),
             bookmark_count: Cell::default(),
         };
         // Transactions keep their order only on one connection.
-        let member =
-            |endpoint: &String| source::connect(Config { endpoints: vec![endpoint.clone()], ..new.clone() }, new_token);
+        let member = |endpoint: &String| {
+            source::connect(Config { endpoints: vec![endpoint.clone()], ..new.clone() }, new_caller)
+        };
         let members = new.endpoints.iter().map(member).collect::<Result<_, _>>()?;
 
         let begun = source::header(&clusters.old).await.map_err(|error| self.source.explain(error, NEEDS_ROOT))?;

@@ -46,12 +46,12 @@ impl SessionArgs {
         command: &dyn Fn(Session) -> LocalBoxFuture<'a, anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
         ensure!(self.write_out != Format::Table, "table not supported as output format; use simple, fields or json");
-        let (mut config, token) = self.flags.settings()?;
+        let (mut config, caller) = self.flags.settings()?;
         let timeout = self.flags.command_timeout().unwrap_or(RESPONSE_TIMEOUT);
         config.request_timeout = Some(timeout);
         let printer = Printer::new(self.write_out, self.flags.is_hex());
         let outcome = Background::start()?.wait(async {
-            let client = new_client(config, token)?;
+            let client = new_client(config, caller)?;
             command(Session { client, timeout, printer }).await
         });
         outcome.or_else(|error| match error.downcast::<ClientError>() {
@@ -68,9 +68,9 @@ impl SessionArgs {
 
     fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
         let is_silent = error.outcome_unknown() || matches!(error, ClientError::Unreachable(_));
-        let text = error.to_string();
+        let (text, is_of_tenant) = (error.to_string(), error.limit().is_some());
         let error = self.flags.explain(error, who_may);
-        match REMEDIES.iter().find(|(words, _)| text.contains(words)) {
+        match REMEDIES.iter().find(|(words, _)| text.contains(words) && !is_of_tenant) {
             Some((_, remedy)) => anyhow!("{text}; {remedy}"),
             None if is_silent && error.chain().count() == 1 && !text.ends_with("(Unknown)") => {
                 anyhow!("{text}; check --endpoints, and see `daymark status`")

@@ -1,0 +1,302 @@
+//! The client of the Tenants service, which Daymark has and etcd does not, and the selection of the tenant that a
+//! client's calls go to.
+//!
+//! A tenant is an etcd of its own inside a cluster: keys, revisions, leases, users, alarms, bookmarks and quota.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use daymark_api::daymark::v1::{
+    BranchTenantRequest, DeleteTenantRequest, TenantResponse, UpdateTenantRequest, tenants_client::TenantsClient,
+};
+use tonic::{
+    Code, Request,
+    metadata::{Ascii, MetadataValue},
+    transport::Channel,
+};
+
+pub use daymark_api::daymark::v1::{
+    CreateTenantRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest, ListTenantsResponse,
+    ListedTenant, Tenant, TenantSettings, TenantUsage, list_tenants_request::Order,
+};
+
+use super::{
+    channel::{ANSWER_BYTES_MAX, Pool, Route},
+    error::{ClientError, Result},
+    login::is_token_refused,
+    retry,
+};
+
+/// The text with which a member refuses the calls to a suspended tenant.
+const SUSPENDED: &str = "daymark: the tenant is suspended";
+/// The start of the text with which a member refuses the calls to an unknown or foreign tenant.
+const NO_SUCH_TENANT: &str = "daymark: no such tenant";
+
+/// How often [`Tenants::update`] reads the settings again because somebody else has changed them.
+const UPDATE_ATTEMPTS_MAX: u32 = 8;
+
+/// Creates, changes, copies and deletes tenants. `Client::tenants` returns it. The client must be root of the cluster,
+/// and must not have selected a tenant. etcd, and Daymark up to 0.3.0, refuse all calls as unimplemented.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Error, tenant::TenantSettings};
+/// # async fn example(root: Client) -> Result<(), Error> {
+/// let settings = TenantSettings { client_names: vec!["blue-apiserver".into()], ..Default::default() };
+/// root.tenants().create("blue", settings).await?;
+/// root.in_tenant("blue")?.put("greeting", "hello").await?;
+///
+/// root.tenants().branch("blue", "blue-test", 0, None).await?;
+/// root.tenants().update("blue-test", |settings| settings.open = true).await?;
+/// root.tenants().delete("blue-test").await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Tenants {
+    pool: Pool,
+}
+
+impl Tenants {
+    pub(crate) fn new(pool: Pool) -> Self {
+        Self { pool }
+    }
+
+    /// Creates an empty tenant. A limit of 0 in `settings` selects its default, and a negative one means no limit.
+    pub async fn create(&self, name: &str, settings: TenantSettings) -> Result<Tenant> {
+        let (name, settings) = (name.to_owned(), Some(settings));
+        self.create_with(CreateTenantRequest { name, settings, ..Default::default() }).await
+    }
+
+    /// As [`create`](Self::create), with all options: for a cluster without authentication, or for a tenant whose data
+    /// [`fill`](Self::fill) brings.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, tenant::{CreateTenantRequest, Tenants}};
+    /// # async fn example(tenants: Tenants) -> Result<()> {
+    /// let request = CreateTenantRequest { name: "play".into(), allow_unprotected: true, ..Default::default() };
+    /// tenants.create_with(request).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn create_with(&self, message: CreateTenantRequest) -> Result<Tenant> {
+        let answer = retry::write(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).create(request).await }
+        });
+        tenant_of(answer.await?)
+    }
+
+    /// Returns the tenant with this name and what it uses, or `None` if there is none. While one tenant is being filled
+    /// to replace another, this is the one that serves.
+    pub async fn get(&self, name: &str) -> Result<Option<ListedTenant>> {
+        // The empty name would select all tenants.
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let listed = self.list_with(ListTenantsRequest { name: name.to_owned(), ..Default::default() }).await?.tenants;
+        Ok(listed.into_iter().min_by_key(|listed| listed.tenant.as_ref().is_none_or(|tenant| tenant.filling)))
+    }
+
+    /// Returns all tenants by name, with what they use.
+    pub async fn list(&self) -> Result<Vec<ListedTenant>> {
+        Ok(self.list_with(ListTenantsRequest::default()).await?.tenants)
+    }
+
+    /// Returns some tenants, and the sums over all.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, tenant::{ListTenantsRequest, Order, Tenants}};
+    /// # async fn example(tenants: Tenants) -> Result<()> {
+    /// let request = ListTenantsRequest { order: Order::Largest.into(), limit: 10, ..Default::default() };
+    /// println!("{:?}", tenants.list_with(request).await?.tenants);
+    /// # Ok(()) }
+    /// ```
+    pub async fn list_with(&self, message: ListTenantsRequest) -> Result<ListTenantsResponse> {
+        retry::read(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).list(request).await }
+        })
+        .await
+    }
+
+    /// Reads the settings of a tenant, lets `change` edit them, and stores them. If somebody else changes the tenant
+    /// meanwhile, `change` runs again on the new settings, so neither change is lost.
+    pub async fn update(&self, name: &str, mut change: impl FnMut(&mut TenantSettings)) -> Result<Tenant> {
+        let read = async || {
+            let message = format!("daymark: no tenant has the name {name:?}");
+            let found = self.get(name).await?.and_then(|listed| listed.tenant);
+            found.ok_or(ClientError::Refused { code: Code::NotFound, message })
+        };
+        let (mut tenant, mut attempts) = (read().await?, 1);
+        loop {
+            let mut settings = tenant.settings.clone().unwrap_or_default();
+            change(&mut settings);
+            let (name, version, settings) = (name.to_owned(), tenant.version, Some(settings));
+            match self.send_update(UpdateTenantRequest { name, version, settings, ..Default::default() }).await {
+                Err(error) if !error.outcome_unknown() && attempts < UPDATE_ATTEMPTS_MAX => {
+                    tenant = read().await?;
+                    if tenant.version == version {
+                        return Err(error);
+                    }
+                    attempts += 1;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Gives a tenant another name. Its streams end. Clients that select it by name need the new one.
+    pub async fn rename(&self, name: &str, new_name: &str) -> Result<Tenant> {
+        // The server would keep the name, and report success.
+        if new_name.is_empty() {
+            return Err(ClientError::Config("the new name of the tenant is empty".to_owned()));
+        }
+        let (name, new_name) = (name.to_owned(), new_name.to_owned());
+        self.send_update(UpdateTenantRequest { name, new_name, ..Default::default() }).await
+    }
+
+    async fn send_update(&self, message: UpdateTenantRequest) -> Result<Tenant> {
+        let answer = retry::write(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).update(request).await }
+        });
+        tenant_of(answer.await?)
+    }
+
+    /// Deletes a tenant with all its data, and returns it as it was. The space returns in the background.
+    pub async fn delete(&self, name: &str) -> Result<Tenant> {
+        self.delete_exactly(name, 0).await
+    }
+
+    /// As [`delete`](Self::delete), but only the tenant with this id. It tells a tenant that is being filled from the
+    /// one that it shall replace.
+    pub async fn delete_exactly(&self, name: &str, id: u64) -> Result<Tenant> {
+        let answer = retry::write(&self.pool, |channel| {
+            let request = self.pool.request(DeleteTenantRequest { name: name.to_owned(), id });
+            async move { client(channel).delete(request).await }
+        });
+        tenant_of(answer.await?)
+    }
+
+    /// Creates the tenant `new_name` with the keys that `name` had at `revision`, and with its leases and users. A
+    /// revision of 0 means the current one. Without `settings`, the copy gets those of the original, but no client
+    /// names. The call has no timeout, because its duration grows with the data.
+    pub async fn branch(
+        &self,
+        name: &str,
+        new_name: &str,
+        revision: i64,
+        settings: Option<TenantSettings>,
+    ) -> Result<Tenant> {
+        let message = BranchTenantRequest { name: name.to_owned(), new_name: new_name.to_owned(), revision, settings };
+        let answer = retry::wait(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).branch(request).await }
+        });
+        tenant_of(answer.await?)
+    }
+
+    /// Adds the next part of its data to a tenant that was created with `fill`. Each call needs the version that the
+    /// previous one has returned. A repetition has no further effect, so the call is retried through an election.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, tenant::{CreateTenantRequest, FillChange, FillTenantRequest, Tenants}};
+    /// # async fn example(tenants: Tenants, parts: Vec<Vec<FillChange>>) -> Result<()> {
+    /// let request = CreateTenantRequest { name: "blue".into(), fill: true, ..Default::default() };
+    /// let mut tenant = tenants.create_with(request).await?;
+    /// for changes in parts {
+    ///     let (id, version) = (tenant.id, tenant.version);
+    ///     tenant = tenants.fill(FillTenantRequest { id, version, changes, ..Default::default() }).await?;
+    /// }
+    /// let (id, version) = (tenant.id, tenant.version);
+    /// tenants.fill(FillTenantRequest { id, version, finish: true, ..Default::default() }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn fill(&self, message: FillTenantRequest) -> Result<Tenant> {
+        let mut attempt = 0;
+        loop {
+            let answer = retry::write(&self.pool, |channel| {
+                let request = self.pool.request(message.clone());
+                async move { client(channel).fill(request).await }
+            });
+            match answer.await {
+                Err(error) if error.is_transient() && attempt < self.pool.config().read_retries => attempt += 1,
+                outcome => return tenant_of(outcome?),
+            }
+            // An election takes about a second.
+            tokio::time::sleep(self.pool.backoff(attempt).max(Duration::from_millis(250))).await;
+        }
+    }
+}
+
+fn tenant_of(response: TenantResponse) -> Result<Tenant> {
+    response.tenant.ok_or(ClientError::Protocol("no tenant"))
+}
+
+fn client(channel: Channel) -> TenantsClient<Channel> {
+    TenantsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
+
+/// The tenant that a client names in its calls.
+#[derive(Debug)]
+pub(crate) struct Selection {
+    name: MetadataValue<Ascii>,
+    /// Whether the cluster is known to obey the name.
+    is_obeyed: AtomicBool,
+}
+
+impl Selection {
+    pub(crate) fn new(name: &str) -> Result<Self> {
+        // An empty name must not lead outside the tenants.
+        let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
+        let value = MetadataValue::try_from(name).ok().filter(|_| is_name);
+        let name = value.ok_or_else(|| ClientError::Config(format!("{name:?} cannot be the name of a tenant")))?;
+        Ok(Self { name, is_obeyed: AtomicBool::new(false) })
+    }
+
+    /// Names the tenant in `request`.
+    pub(crate) fn add_to<T>(&self, request: &mut Request<T>) {
+        request.metadata_mut().insert("daymark-tenant", self.name.clone());
+    }
+
+    /// Whether [`Selection::check`] has succeeded.
+    pub(crate) fn is_obeyed(&self) -> bool {
+        self.is_obeyed.load(Ordering::Relaxed)
+    }
+
+    /// Fails if the cluster would ignore the name, as etcd and older versions of Daymark do. A call for the tenant would
+    /// then read or delete the keys of the whole cluster.
+    ///
+    /// Only a server with tenants has their service. Inside a tenant it refuses that service, which is proof enough.
+    /// Once a tenant exists, all members know tenants, so the first proof holds for good.
+    pub(crate) async fn check(&self, pool: &Pool) -> Result<()> {
+        let ask = |route: Route| {
+            let request = pool.request(ListTenantsRequest { limit: 1, serializable: true, ..Default::default() });
+            retry::answer(async move { client(route.channel).list(request).await })
+        };
+        match retry::in_time(pool, retry::until_sent(pool, &ask)).await {
+            Err(ClientError::Refused { code: Code::Unimplemented, .. }) => {
+                let text = "a tenant is selected, but the server has no tenants: it is etcd, or an older Daymark";
+                return Err(ClientError::Config(text.to_owned()));
+            }
+            // This member knows tenants, but the tenant may not exist, and then other members may not know them.
+            Err(error) if is_unknown(&error) || is_token_refused(&error) => return Err(error),
+            Ok(_) | Err(ClientError::Refused { .. }) => {}
+            Err(error) if is_suspended(&error) => {}
+            Err(error) => return Err(error),
+        }
+        self.is_obeyed.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+/// Whether a call was refused because its tenant is suspended.
+pub fn is_suspended(error: &ClientError) -> bool {
+    matches!(error, ClientError::Unavailable(message) if message.starts_with(SUSPENDED))
+}
+
+/// Whether a call was refused because its tenant does not exist, or because the caller may not use it. The server does
+/// not reveal which.
+pub fn is_unknown(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused { message, .. } if message.starts_with(NO_SUCH_TENANT))
+}
