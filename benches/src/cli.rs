@@ -76,6 +76,9 @@ pub struct CommonArgs {
     /// before it, or unix:path. Connections go to them in turn.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
+    /// Load this tenant. It must be open, or --cert must be that of the tenant or of root.
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
     /// CA certificates that verify the servers, PEM. Turns on TLS.
     #[arg(long, value_name = "FILE")]
     pub cacert: Option<PathBuf>,

@@ -117,9 +117,24 @@ impl From<h2::Error> for CallError {
     }
 }
 
+/// A server, and the tenant there.
+#[derive(Clone)]
+pub struct Address {
+    pub dialer: Dialer,
+    /// The value of the header `daymark-tenant`.
+    pub tenant: Option<HeaderValue>,
+}
+
+impl std::fmt::Display for Address {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.dialer.fmt(f)
+    }
+}
+
 /// One HTTP/2 connection, which several clients may share. [`Client::reconnect`] replaces it after it has broken.
 pub struct Connection {
     dialer: Dialer,
+    tenant: Option<HeaderValue>,
     window_bytes: u32,
     current: Mutex<Sender>,
 }
@@ -133,15 +148,16 @@ struct Sender {
 }
 
 impl Connection {
-    /// Connects to the server that `dialer` names.
-    pub async fn open(dialer: &Dialer) -> Result<Arc<Self>, CallError> {
-        Self::open_with_window(dialer, STREAM_WINDOW_BYTES).await
+    /// Connects to the server at `address`.
+    pub async fn open(address: &Address) -> Result<Arc<Self>, CallError> {
+        Self::open_with_window(address, STREAM_WINDOW_BYTES).await
     }
 
     /// As [`Connection::open`], with `window_bytes` as the flow-control window of each stream.
-    pub async fn open_with_window(dialer: &Dialer, window_bytes: u32) -> Result<Arc<Self>, CallError> {
-        let current = Mutex::new(Sender { requests: connect(dialer, window_bytes).await?, generation: 0 });
-        Ok(Arc::new(Self { dialer: dialer.clone(), window_bytes, current }))
+    pub async fn open_with_window(address: &Address, window_bytes: u32) -> Result<Arc<Self>, CallError> {
+        let Address { dialer, tenant } = address.clone();
+        let current = Mutex::new(Sender { requests: connect(&dialer, window_bytes).await?, generation: 0 });
+        Ok(Arc::new(Self { dialer, tenant, window_bytes, current }))
     }
 
     /// Creates a client that uses this connection. If `timeout` is given, its unary calls send it as `grpc-timeout`;
@@ -154,10 +170,13 @@ impl Connection {
     /// The HTTP headers of every request of one method.
     fn head(&self, path: &str) -> Request<()> {
         let uri = Uri::builder().scheme(self.dialer.scheme()).authority(self.dialer.authority()).path_and_query(path);
-        let head = Request::post(uri.build().expect("address and path were checked"))
+        let mut head = Request::post(uri.build().expect("address and path were checked"))
             .version(http::Version::HTTP_2)
             .header("content-type", "application/grpc")
             .header("te", "trailers");
+        if let Some(tenant) = &self.tenant {
+            head = head.header("daymark-tenant", tenant);
+        }
         head.body(()).expect("constant headers are valid")
     }
 }

@@ -1,16 +1,22 @@
 //! The servers that a benchmark runs against. This file turns `--endpoints` and the TLS flags into addresses to connect
 //! to, and fetches each server's status for the report.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use daymark_client::{Client, Config, dial::Dialer};
 use serde::Serialize;
 
-use crate::cli::CommonArgs;
+use crate::{cli::CommonArgs, grpc::Address};
 
-/// Returns a dialer for each of `--endpoints`, in order. Fails if an endpoint or a TLS setting is invalid.
-pub fn addresses(args: &CommonArgs) -> Result<Vec<Dialer>> {
-    let tls = args.tls();
-    args.endpoints.iter().map(|endpoint| Ok(Dialer::new(endpoint, tls.as_ref())?)).collect()
+/// Returns the address of each of `--endpoints`, in order. Fails if an endpoint, a TLS setting or the tenant is invalid.
+pub fn addresses(args: &CommonArgs) -> Result<Vec<Address>> {
+    if args.tenant.is_some() {
+        // A server without tenants would take the load itself. The client library notices that.
+        let asked = std::thread::scope(|scope| scope.spawn(|| status(args)).join());
+        asked.map_err(|_| anyhow!("a thread has panicked"))??;
+    }
+    let (tls, tenant) = (args.tls(), args.tenant.as_deref().map(str::parse).transpose()?);
+    let address = |endpoint| Ok(Address { dialer: Dialer::new(endpoint, tls.as_ref())?, tenant: tenant.clone() });
+    args.endpoints.iter().map(String::as_str).map(address).collect()
 }
 
 /// The status of one server after a run, from etcd's `Status` call.
@@ -29,7 +35,9 @@ pub fn status(args: &CommonArgs) -> Result<Vec<Member>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let config = Config { tls: args.tls(), ..Config::new(&args.endpoints) };
-        let maintenance = Client::new(config)?.maintenance();
+        let client = Client::new(config)?;
+        let maintenance =
+            args.tenant.as_deref().map_or(Ok(client.clone()), |name| client.in_tenant(name))?.maintenance();
         let mut members = Vec::new();
         for endpoint in &args.endpoints {
             let status = maintenance.status(endpoint).await;

@@ -1,37 +1,37 @@
-//! A job store, and a second copy that answers "what if" from a checkpoint. Both run the same placement code, each in
-//! its own namespace. `machines/NAME` holds free CPUs, `pending/JOB` wanted CPUs, and `placed/JOB` a machine.
-//! Usage: `simulator place ENDPOINTS`, `simulator what-if ENDPOINTS REVISION CPUS_OF_A_NEW_MACHINE`
+//! A job store, and a second copy that answers "what if" from a checkpoint. The store is in a tenant, and each
+//! simulation runs the same placement code on a branch of that tenant. `machines/NAME` holds free CPUs, `pending/JOB`
+//! wanted CPUs, and `placed/JOB` a machine. A branch needs root of the cluster: `ETCDCTL_USER=root:PASSWORD`.
+//! Usage: `simulator place ENDPOINTS TENANT`, `simulator what-if ENDPOINTS TENANT REVISION CPUS_OF_A_NEW_MACHINE`
 
-use std::time::Duration;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use daymark_client::{Client, Config, Error, Namespace};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().collect();
-    let [_, role, endpoints, rest @ ..] = &args[..] else { anyhow::bail!("too few arguments") };
-    let client = Client::new(Config::new(endpoints.split(',')))?;
-    let cell = client.namespace("cell/");
+    let [_, role, endpoints, tenant, rest @ ..] = &args[..] else { anyhow::bail!("too few arguments") };
+    let mut config = Config::new(endpoints.split(','));
+    if let Some((user, password)) = std::env::var("ETCDCTL_USER").unwrap_or_default().split_once(':') {
+        config = config.with_user(user, password);
+    }
     let pending = match (role.as_str(), rest) {
-        ("place", []) => place(&cell).await?,
+        ("place", []) => place(&*Client::builder(config).tenant(tenant).build()?).await?,
         ("what-if", [revision, cpus]) => {
-            // Every revision that is not compacted is a checkpoint.
-            let checkpoint = cell.list("").at(revision.parse()?).await?;
-            // The lock gives each simulation the namespace for itself, and its fence stops one that was paused.
-            let lock = client.session(Duration::from_secs(10)).await?.lock("simulator").await?;
-            let copy = client.namespace("simulation/").fenced(&lock);
-            copy.delete_prefix("").await?;
-            for part in checkpoint.chunks(100) {
-                let fill = copy.stm(async |tx| {
-                    part.iter().for_each(|entry| tx.put(&entry.key, &entry.value));
-                    Ok(())
-                });
-                fill.await?;
-            }
-            copy.put_json("machines/new", &cpus.parse::<u32>()?).await?;
-            let pending = place(&copy).await?;
-            lock.release().await;
-            pending
+            let (root, cpus) = (Client::new(config)?, cpus.parse::<u32>()?);
+            let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+            let name = format!("{tenant}-what-if-{now}-{}", std::process::id());
+            // Every revision that is not compacted is a checkpoint. The cluster makes the copy, with all its revision
+            // numbers, and nothing that the simulation does can reach the real jobs or another simulation.
+            root.tenants().branch(tenant, &name, revision.parse()?, None).await?;
+            let branch = root.in_tenant(&name)?;
+            let simulation = async {
+                branch.put_json("machines/new", &cpus).await?;
+                place(&branch).await
+            };
+            let pending = simulation.await;
+            root.tenants().delete(&name).await?;
+            pending?
         }
         _ => anyhow::bail!("expected `place`, or `what-if` with a revision and a number of CPUs"),
     };

@@ -40,6 +40,7 @@ mod robustness;
 mod shell;
 mod snapshots;
 mod startup;
+mod tenant_tools;
 mod tidy;
 mod tls;
 mod top;

@@ -8,7 +8,7 @@ mod encryption;
 mod migration;
 mod mirror;
 mod pairing;
-mod running;
+pub mod running;
 mod store_servers;
 mod stores;
 

@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use daymark_client::{Client, Event};
+use daymark_client::{Client, Event, tenant::CreateTenantRequest};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -17,7 +17,6 @@ against_both!(
     controllers_take_turns_and_finish_all_updates,
     the_scheduler_gives_nothing_twice,
     instances_disappear_with_their_processes,
-    a_simulation_leaves_the_cell_unchanged,
 );
 
 /// Starts an example. `@` in its arguments stands for the endpoints.
@@ -174,20 +173,29 @@ async fn instances_disappear_with_their_processes(program: Program) {
     assert_eq!(tokio::task::spawn_blocking(read).await.unwrap(), ["+ a:1", "- a:1"]);
 }
 
-async fn a_simulation_leaves_the_cell_unchanged(program: Program) {
+/// Only Daymark has branches.
+#[tokio::test]
+async fn a_simulation_leaves_the_cell_unchanged() {
+    crate::members::run(Program::daymark(), simulate).await;
+}
+
+async fn simulate(program: Program) {
     let mut cluster = Cluster::start(&program, 1).await;
-    let cell = cluster.client().namespace("cell/");
+    let request = CreateTenantRequest { name: "cell".into(), allow_unprotected: true, ..Default::default() };
+    cluster.client().tenants().create_with(request).await.unwrap();
+    let cell = cluster.client().in_tenant("cell").unwrap();
     let mut checkpoint = set(&cell, "machines/a", "20").await;
     for job in 0..30 {
         checkpoint = set(&cell, &format!("pending/{job}"), "2").await;
     }
-    let placer = start(&cluster, "simulator place @");
+    let placer = start(&cluster, "simulator place @ cell");
     cluster.restart(0).await;
     assert_eq!(finish(placer).await, "pending jobs: 20\n");
     // The checkpoint does not have this machine.
     set(&cell, "machines/later", "100").await;
     let before = pairs(&cell, "").await;
-    let [small, large] = [10, 30].map(|cpus| start(&cluster, &format!("simulator what-if @ {checkpoint} {cpus}")));
+    let [small, large] = [10, 30].map(|cpus| start(&cluster, &format!("simulator what-if @ cell {checkpoint} {cpus}")));
     assert_eq!([finish(small).await, finish(large).await], ["pending jobs: 15\n", "pending jobs: 5\n"]);
     assert_eq!(pairs(&cell, "").await, before);
+    assert_eq!(cluster.client().tenants().list().await.unwrap().len(), 1, "the branches are deleted");
 }

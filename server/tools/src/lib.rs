@@ -18,3 +18,5 @@ pub mod etcd_snapshot;
 #[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
 pub mod migrate;
 pub mod source;
+#[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
+pub mod tenant_fill;

@@ -22,6 +22,7 @@ pub mod output;
 mod replicas;
 mod restart;
 mod status;
+mod tenant;
 mod top;
 
 use std::ffi::OsString;
@@ -41,7 +42,7 @@ use crate::migrate;
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
 /// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
 /// to the new cluster.
-const LONG_RUNNING: [&[&str]; 3] = [&["backup", "run"], &["migrate"], &["mirror"]];
+const LONG_RUNNING: [&[&str]; 4] = [&["backup", "run"], &["migrate"], &["mirror"], &["tenant", "move"]];
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
@@ -70,6 +71,8 @@ pub enum Command {
     Restart(restart::RestartArgs),
     /// Named bookmarks: a consumer resumes by name and gets the events that it missed.
     Bookmark(bookmark::BookmarkArgs),
+    /// Tenants, each an etcd of its own: create, change, branch, save, restore, move.
+    Tenant(tenant::TenantArgs),
     /// The state of a cluster as one file, in etcd's form.
     #[command(subcommand)]
     Snapshot(etcd_snapshot::cli::SnapshotCommand),
@@ -107,6 +110,7 @@ impl Command {
             Self::Check(arguments) => arguments.run(),
             Self::Restart(arguments) => arguments.run(),
             Self::Bookmark(arguments) => arguments.run().map(done),
+            Self::Tenant(arguments) => arguments.run().map(done),
             Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
             Self::Backup(command) => command.run().map(done),
             Self::Migrate(arguments) => arguments.run().map(done),
@@ -224,9 +228,12 @@ fn with_environment(
     for depth in 0..arguments.len() {
         let Some(inner) = command.find_subcommand(&arguments[depth]) else { break };
         if connects(inner) {
-            let is_long_running = LONG_RUNNING.iter().any(|names| arguments[..=depth] == **names);
-            let variables = variables.into_iter().filter(|(variable, _)| {
-                !is_long_running || client_flags::flag_of(variable).as_deref() != Some("command-timeout")
+            let is_long_running = LONG_RUNNING.iter().any(|names| arguments.get(..names.len()).is_some_and(|it| it == *names));
+            let variables = variables.into_iter().filter(|(variable, _)| match client_flags::flag_of(variable).as_deref() {
+                Some("command-timeout") => !is_long_running,
+                // That command takes its tenant as an argument.
+                Some("tenant") => inner.get_name() != "tenant",
+                _ => true,
             });
             let rest = arguments.split_off(depth);
             arguments.extend(match depth == 0 && data::Command::has_subcommand(inner.get_name()) {
@@ -322,6 +329,7 @@ mod tests {
             let with_flag = completed(&format!("{name} --command-timeout=1h"));
             assert_eq!(with_flag, words(&format!("{name} --user=a --command-timeout=1h")));
         }
+        assert_eq!(completed("tenant move"), words("tenant --user=a move"));
         for name in ["status", "bookmark"] {
             assert_eq!(completed(name), words(&format!("{name} --command-timeout=5s --user=a")));
         }

@@ -8,6 +8,8 @@
 //! The last step is the switch: the command stops all writes to the old cluster, waits until the new one has caught up,
 //! and tells the operator to move the clients. To stop the writes, the command raises the alarm CORRUPT in the old
 //! cluster. This alarm is the only means in etcd that also stops deletes and the expiry of leases.
+//!
+//! Either side may be a tenant. `daymark tenant move` is this migration, with the additions in the module `tenants`.
 
 mod backlog;
 mod bookmarks;
@@ -15,6 +17,7 @@ mod compare;
 mod leases;
 mod pace;
 mod replay;
+mod tenants;
 mod transaction;
 mod users;
 
@@ -23,22 +26,25 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
-use daymark_client::{Client, ClientError, Config};
+use daymark_client::{Client, ClientError, Config, tenant::is_unknown};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use self::backlog::{Backlog, WatchedHistory};
 use self::replay::Replay;
+use self::tenants::Arrival;
+pub use self::tenants::NewTenant;
 use self::users::Users;
 use crate::blocking::Background;
-use crate::client_flags::{ClientFlags, TargetFlags};
+use crate::client_flags::{Caller, ClientFlags, TargetFlags};
+use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
-use crate::source;
+use crate::{source, tenant_fill};
 
 /// The advice in the error message when the new cluster is not a copy of the old one.
 const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";
@@ -66,16 +72,23 @@ pub struct MigrateArgs {
     /// Save a snapshot here, and wait for a new cluster that is restored from it. Without it, continue a migration.
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
-    /// Switch as soon as the new cluster has caught up. Default: when the line "switch" is typed.
-    #[arg(long)]
-    switch: bool,
-    /// A shell command that leads the clients to the new cluster. It runs right after the switch.
-    #[arg(long, value_name = "COMMAND")]
-    then: Option<String>,
+    #[command(flatten)]
+    switch: SwitchFlags,
     #[command(flatten, next_help_heading = "New cluster")]
     target: TargetFlags,
     #[command(flatten, next_help_heading = "Old cluster")]
     source: ClientFlags,
+}
+
+/// The flags for the end of a migration.
+#[derive(Args, Clone, Debug)]
+pub struct SwitchFlags {
+    /// Switch as soon as the new cluster has caught up. Default: when the line "switch" is typed.
+    #[arg(long = "switch")]
+    at_once: bool,
+    /// A shell command that leads the clients to the new cluster. It runs right after the switch.
+    #[arg(long, value_name = "COMMAND")]
+    then: Option<String>,
 }
 
 /// The two clusters.
@@ -89,6 +102,8 @@ struct Clusters {
     fence: Cell<Option<AlarmMember>>,
     /// The number of bookmarks that the switch has to copy.
     bookmark_count: Cell<usize>,
+    /// Whether the command is `daymark tenant move`.
+    is_tenant_move: bool,
 }
 
 impl MigrateArgs {
@@ -99,24 +114,45 @@ impl MigrateArgs {
     /// command given with `--then`. That shell command runs after the switch, when the clients must move to the new
     /// cluster.
     pub fn run(&self) -> anyhow::Result<()> {
+        self.run_into(None)
+    }
+
+    /// The arguments of `daymark tenant move`. `target` must name a tenant.
+    pub fn of_tenant(source: ClientFlags, target: TargetFlags, switch: SwitchFlags) -> Self {
+        Self { snapshot: None, switch, target, source }
+    }
+
+    /// As [`run`](Self::run), but creates the `new` tenant from the snapshot instead of waiting for a restore.
+    pub fn move_into(&self, new: &NewTenant<'_>) -> anyhow::Result<()> {
+        self.run_into(Some(new)).map_err(|error| {
+            // The remedies are written for the flags of `daymark migrate`.
+            let text = format!("{:#}", tenant_fill::explain(&self.source, error))
+                .replace("remove its data, and start again with --snapshot", "delete the new tenant, and start again")
+                .replace("without --snapshot", "with --resume");
+            anyhow!(text)
+        })
+    }
+
+    fn run_into(&self, tenant: Option<&NewTenant<'_>>) -> anyhow::Result<()> {
         let runtime = Background::start()?;
-        runtime.wait(self.source.within_timeout(self.migrate(&runtime))).context(
+        runtime.wait(self.source.within_timeout(self.migrate(&runtime, tenant))).context(
             "not switched; if the switch had begun, the old cluster refuses writes until daymark alarm disarm",
         )?
     }
 
-    async fn migrate(&self, runtime: &Background) -> anyhow::Result<()> {
+    async fn migrate(&self, runtime: &Background, tenant: Option<&NewTenant<'_>>) -> anyhow::Result<()> {
         let (old, caller) = self.source.settings()?;
         let new = Config { backoff_max: POLL_INTERVAL, ..self.target.settings(&old)? };
         let new_caller = self.target.caller(caller);
         let clusters = Clusters {
             runtime: runtime.clone(),
             old_endpoints: old.endpoints.clone(),
-            old: source::connect(old, caller)?,
+            old: source::connect(old.clone(), caller)?,
             new: source::connect(new.clone(), new_caller)?,
             new_endpoints: new.endpoints.clone(),
             fence: Cell::default(),
             bookmark_count: Cell::default(),
+            is_tenant_move: tenant.is_some(),
         };
         // Transactions keep their order only on one connection.
         let member = |endpoint: &String| {
@@ -125,8 +161,15 @@ impl MigrateArgs {
         let members = new.endpoints.iter().map(member).collect::<Result<_, _>>()?;
 
         let begun = source::header(&clusters.old).await.map_err(|error| self.source.explain(error, NEEDS_ROOT))?;
+        tenants::check_none(&clusters.old).await?;
+        let mut arrival = None;
+        if let Some((tenant, name)) = tenant.zip(new_caller.tenant) {
+            let root = |config, caller| source::connect(config, Caller { tenant: None, ..caller });
+            let old = Some(root(old, caller)?).zip(caller.tenant);
+            arrival = Some(Arrival::plan(root(new.clone(), new_caller)?, name, tenant, old).await?);
+        }
         let (mut users, mut saved) = (Users::default(), None);
-        if let Some(path) = &self.snapshot {
+        if self.snapshot.is_some() || tenant.is_some_and(|tenant| !tenant.exists) {
             let alarms = clusters.old.maintenance().alarm_list().await?.alarms;
             ensure!(
                 alarms.is_empty(),
@@ -134,10 +177,17 @@ impl MigrateArgs {
             );
             // The watch begins first, so a compaction during the restore does no harm.
             let backlog = Backlog::after(&clusters.old, begun.cluster_id, begun.revision).await?;
-            let file = clusters.save(path).await?;
+            let file = match &self.snapshot {
+                Some(path) => clusters.save(path).await?,
+                None => clusters.download(&clusters.old, &clusters.old_endpoints).await?,
+            };
             users = Users::copied(file.auth()?);
             saved = Some((backlog, file.revision()?));
-            errln!("{}", next_steps(path));
+            if let Some(arrival) = &arrival {
+                arrival.fill(runtime, file).await?;
+            } else if let Some(path) = &self.snapshot {
+                errln!("{}", next_steps(path, new_caller.tenant));
+            }
         }
         let found = clusters.wait_for_new(saved.is_some()).await?;
         ensure!(found.cluster_id != begun.cluster_id, "--to and --endpoints lead to the same cluster");
@@ -186,11 +236,13 @@ impl MigrateArgs {
                 return Err(error.context("not switched"));
             }
         };
+        if let Some(arrival) = &arrival {
+            arrival.finish().await;
+        }
         let (revision, pause) = (*applied.borrow(), paused_at.elapsed().as_secs_f64());
-        outln!(
-            "switched at revision {revision} after {pause:.2} s: lead the clients to the new cluster, and stop the old one"
-        );
-        self.then.as_deref().map_or(Ok(()), run_command)
+        let end = if caller.tenant.is_some() { "delete the old tenant" } else { "stop the old one" };
+        outln!("switched at revision {revision} after {pause:.2} s: lead the clients to the new cluster, and {end}");
+        self.switch.then.as_deref().map_or(Ok(()), run_command)
     }
 
     /// Waits for the operator's order to switch, stops the writes of the old cluster, and waits until the new cluster
@@ -205,7 +257,7 @@ impl MigrateArgs {
         history: &WatchedHistory,
         mut compared: Option<u64>,
     ) -> anyhow::Result<Instant> {
-        let mut orders = (!self.switch).then(orders);
+        let mut orders = (!self.switch.at_once).then(orders);
         loop {
             let attempt = async {
                 clusters.compare_if_due(&mut applied, history, &mut compared).await?;
@@ -213,7 +265,8 @@ impl MigrateArgs {
                 if let Some(mut orders) = orders.take() {
                     errln!("ready: type switch to stop the writes of the old cluster and end the migration");
                     if orders.recv().await.is_none() {
-                        errln!("standard input has ended; to switch, start again with --switch and no --snapshot");
+                        let resume = if clusters.is_tenant_move { "--resume" } else { "no --snapshot" };
+                        errln!("standard input has ended; to switch, start again with --switch and {resume}");
                         std::future::pending::<()>().await;
                     }
                     clusters.compare_if_due(&mut applied, history, &mut compared).await?;
@@ -257,6 +310,17 @@ impl Clusters {
         tokio::task::spawn_blocking(save).await?
     }
 
+    /// Downloads a snapshot of `cluster` into a temporary file, and opens it.
+    async fn download(&self, cluster: &Client, endpoints: &[String]) -> anyhow::Result<EtcdFile> {
+        let receive = self.snapshot(cluster, endpoints).await?;
+        let download = move || {
+            let file = TemporaryFile::create(&std::env::temp_dir())?;
+            receive(&mut |piece, _| file.write(piece))?;
+            Ok(file.open(Checksum::Ignored)?.0)
+        };
+        tokio::task::spawn_blocking(download).await?
+    }
+
     /// A blocking function that receives a current snapshot of `cluster` from one of its `endpoints`.
     async fn snapshot(
         &self,
@@ -271,9 +335,11 @@ impl Clusters {
     /// Returns the header of the new cluster's first response. With `may_wait`, retries until that cluster is up.
     async fn wait_for_new(&self, may_wait: bool) -> anyhow::Result<ResponseHeader> {
         let mut reported_at = Instant::now();
+        // A tenant is unknown until the operator has restored it.
+        let is_awaited = |error: &anyhow::Error| !self.is_tenant_move && error.downcast_ref().is_some_and(is_unknown);
         loop {
             match source::header(&self.new).await.context("the new cluster") {
-                Err(error) if may_wait && is_transient(&error) => {
+                Err(error) if may_wait && (is_transient(&error) || is_awaited(&error)) => {
                     if reported_at.elapsed() >= 6 * REPORT_INTERVAL {
                         errln!("still waiting for {error:#}");
                         reported_at = Instant::now();
@@ -333,6 +399,7 @@ impl Clusters {
 
     /// Makes one attempt at the switch. Returns the time at which the writes of the old cluster were stopped.
     async fn switch(&self, applied: &mut watch::Receiver<i64>, users: &mut Users) -> anyhow::Result<Instant> {
+        tenants::check_none(&self.old).await?;
         users.copy(self).await?;
         self.bookmark_count.set(bookmarks::prepare(&self.old, &self.new).await?);
         while !self.catches_up(applied, LAG_MAX).await? {}
@@ -397,12 +464,18 @@ fn with_remedy(error: anyhow::Error) -> anyhow::Error {
     if error.is::<ClientError>() { error } else { error.context(START_AGAIN) }
 }
 
-fn next_steps(snapshot: &Path) -> String {
+fn next_steps(snapshot: &Path, tenant: Option<&str>) -> String {
+    let file = daymark_core::text::shell_word(snapshot.as_os_str().as_encoded_bytes());
+    if let Some(name) = tenant {
+        return format!(
+            "saved {file}. Leave this running. In the new cluster, run\n\n  daymark tenant restore {name} {file}\n\nKeep \
+             clients away from that tenant. Waiting for the new cluster."
+        );
+    }
     format!(
-        "saved {0}. Leave this running. For each new member, run\n\n  daymark snapshot restore {0} --data-dir DIR --name NAME \
+        "saved {file}. Leave this running. For each new member, run\n\n  daymark snapshot restore {file} --data-dir DIR --name NAME \
          --initial-advertise-peer-urls URL --initial-cluster MEMBERS\n\nor the same with etcdutl, and start it. Keep clients \
-         away from it. Waiting for the new cluster.",
-        daymark_core::text::shell_word(snapshot.as_os_str().as_encoded_bytes())
+         away from it. Waiting for the new cluster."
     )
 }
 

@@ -16,8 +16,6 @@ use prost::Message;
 
 use super::Clusters;
 use super::START_AGAIN;
-use crate::etcd_snapshot::input::TemporaryFile;
-use crate::etcd_snapshot::reader::Checksum;
 use crate::source;
 
 /// The users and roles that the new cluster is known to have.
@@ -79,13 +77,8 @@ impl Users {
 
 /// Reads the users and roles of `cluster` from a snapshot. No other call shows whether a user has a password.
 async fn read_auth(clusters: &Clusters, cluster: &Client, endpoints: &[String]) -> anyhow::Result<StoredAuth> {
-    let receive = clusters.snapshot(cluster, endpoints).await?;
-    let read = move || {
-        let file = TemporaryFile::create(&std::env::temp_dir())?;
-        receive(&mut |piece, _| file.write(piece))?;
-        file.open(Checksum::Ignored)?.0.auth()
-    };
-    tokio::task::spawn_blocking(read).await?
+    let file = clusters.download(cluster, endpoints).await?;
+    tokio::task::spawn_blocking(move || file.auth()).await?
 }
 
 /// Adds and changes users in `cluster`, which has those of `present`, until it has all of `wanted`.

@@ -1,0 +1,376 @@
+//! `daymark tenant`: creates, changes, copies, saves, restores, moves and deletes tenants, as root of a running cluster.
+//! A tenant is an etcd of its own inside the cluster. See `docs/tenant-lifecycle.md`.
+
+mod settings;
+mod view;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand, ValueEnum};
+use daymark_client::Client;
+use daymark_client::tenant::{CreateTenantRequest, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use self::settings::SettingsFlags;
+use super::output::Form;
+use crate::blocking::Background;
+use crate::client_flags::{ClientFlags, TargetFlags, new_client};
+use crate::etcd_snapshot::import::Numbering;
+use crate::etcd_snapshot::output::Output;
+use crate::etcd_snapshot::reader::Checksum;
+use crate::etcd_snapshot::{input, save};
+use crate::migrate::{MigrateArgs, NewTenant, SwitchFlags};
+use crate::source;
+use crate::tenant_fill::{self, Destination};
+
+/// The warning before a restore that sets the revision of a tenant back.
+const GOES_BACK: &str = "\
+warning: the revision goes back to that of the file. Clients that go on and have seen later ones, as Kubernetes has, miss
+events and are not told. Unless all clients start anew, restore with --bump-revision 1000000000.";
+
+#[derive(Args)]
+#[command(mut_arg("selected_tenant", |flag| flag.hide(true)))]
+pub struct TenantArgs {
+    #[command(subcommand)]
+    command: Command,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value = "simple", global = true)]
+    write_out: Form,
+    #[command(flatten, next_help_heading = "Connection")]
+    reach: ClientFlags,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create an empty tenant.
+    Create {
+        /// Lower-case letters, digits, '-', '_' and '.'.
+        name: String,
+        #[command(flatten)]
+        new: NewFlags,
+    },
+    /// Show the tenants, and what they use.
+    List {
+        /// The order. All but name begin with the greatest.
+        #[arg(long, value_enum, default_value = "name")]
+        sort: Sort,
+        /// Show at most this many.
+        #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
+        limit: Option<i64>,
+    },
+    /// Show the settings of a tenant, and what it uses.
+    Show { name: String },
+    /// Change settings. The others stay.
+    Update {
+        name: String,
+        /// Clients whose certificate has this common name no longer reach the tenant. May be repeated.
+        #[arg(long, value_name = "NAME")]
+        remove_client_name: Vec<String>,
+        #[command(flatten)]
+        settings: SettingsFlags,
+    },
+    /// Refuse the calls of a tenant, and stop the clocks of its leases.
+    Suspend { name: String },
+    /// Let a suspended tenant serve again.
+    Resume { name: String },
+    /// Give a tenant another name. Its certificates still reach it.
+    Rename { name: String, new_name: String },
+    /// Delete a tenant with all its data.
+    Delete {
+        name: String,
+        /// Delete only what an interrupted restore, move or branch has left under this name.
+        #[arg(long)]
+        unfinished: bool,
+    },
+    /// Copy the keys, leases and users of a tenant into a new one. It gets the same settings, but no client names.
+    Branch {
+        name: String,
+        new_name: String,
+        /// Copy the keys of this revision, which must not be compacted. Default: the current one.
+        #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+        revision: Option<i64>,
+        #[command(flatten)]
+        settings: SettingsFlags,
+    },
+    /// Save a tenant to a snapshot file, which etcd can restore, too.
+    Save {
+        name: String,
+        /// The output: a file, which is replaced, a pipe, or - for standard output.
+        file: PathBuf,
+    },
+    /// Create a tenant from a snapshot of etcd or of a tenant, while the cluster serves.
+    Restore(RestoreArgs),
+    /// Move a running tenant to another cluster, or a running etcd into a tenant, with every revision.
+    Move(Box<MoveArgs>),
+}
+
+#[derive(ValueEnum, Copy, Clone)]
+enum Sort {
+    Name,
+    /// By bytes.
+    Largest,
+    /// By recent requests a second.
+    Busiest,
+    /// By watchers that are behind, then by the bytes that bookmarks hold.
+    Lagging,
+    /// By the share of the quota that is used.
+    Fullest,
+}
+
+/// The flags of a command that may create the first tenant of a cluster.
+#[derive(Args)]
+struct NewFlags {
+    /// Allow tenants although the cluster has no authentication, so that anybody may use and delete all of them.
+    #[arg(long)]
+    allow_unprotected: bool,
+    #[command(flatten)]
+    settings: SettingsFlags,
+}
+
+#[derive(Args)]
+struct RestoreArgs {
+    name: String,
+    /// The file, a pipe, or - for standard input.
+    file: PathBuf,
+    /// Take the place and the settings of the tenant with this name, which serves until then. Its data is deleted.
+    #[arg(long)]
+    replace: bool,
+    /// Raise the revision by so much and mark all earlier ones as compacted, so that running clients read again.
+    #[arg(long, value_name = "REVISIONS", value_parser = clap::value_parser!(i64).range(1..))]
+    bump_revision: Option<i64>,
+    /// Accept a file without a checksum, such as member/snap/db of a stopped etcd.
+    #[arg(long)]
+    skip_hash_check: bool,
+    #[command(flatten)]
+    new: NewFlags,
+}
+
+#[derive(Args)]
+#[command(mut_arg("to_tenant", |flag| flag.help("The name of the tenant there. Default: NAME")))]
+struct MoveArgs {
+    name: String,
+    /// --endpoints is an etcd, or a Daymark without tenants. All its data becomes the tenant NAME.
+    #[arg(long)]
+    from_cluster: bool,
+    /// Continue a move that was stopped after the new tenant was complete.
+    #[arg(long)]
+    resume: bool,
+    #[command(flatten)]
+    switch: SwitchFlags,
+    #[command(flatten)]
+    new: NewFlags,
+    #[command(flatten, next_help_heading = "New cluster")]
+    target: TargetFlags,
+}
+
+/// The cluster, as its root sees it.
+struct Cluster {
+    runtime: Background,
+    root: Client,
+    endpoints: Vec<String>,
+}
+
+impl TenantArgs {
+    /// Runs the sub-command. The result goes to stdout, and progress to stderr.
+    pub fn run(&self) -> anyhow::Result<()> {
+        ensure!(self.reach.tenant().is_none(), "`daymark tenant` works outside the tenants: leave out --tenant");
+        if let Command::Move(arguments) = &self.command {
+            return arguments.run(&self.reach);
+        }
+        let (runtime, (config, caller)) = (Background::start()?, self.reach.settings()?);
+        let done = runtime.wait(self.reach.within_timeout(async {
+            let (runtime, endpoints) = (runtime.clone(), config.endpoints.clone());
+            self.execute(&Cluster { runtime, endpoints, root: new_client(config, caller)? }).await
+        }));
+        done?.map_err(|error| tenant_fill::explain(&self.reach, error))
+    }
+
+    async fn execute(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let tenants = cluster.root.tenants();
+        let (text, tenant) = match &self.command {
+            Command::Create { name, new } => {
+                let (settings, allow_unprotected) = (Some(new.settings()), new.allow_unprotected);
+                let request =
+                    CreateTenantRequest { name: name.clone(), settings, allow_unprotected, ..Default::default() };
+                let tenant = tenants.create_with(request).await?;
+                (format!("created tenant {name}; access: {}", view::access(&settings_of(&tenant))), tenant)
+            }
+            Command::List { sort, limit } => return self.list(cluster, *sort, limit.unwrap_or(0)).await,
+            Command::Show { name } => {
+                let listed = cluster.find(name).await?;
+                return self.write_out.print(&view::details(&listed), &view::json(&listed));
+            }
+            Command::Update { name, remove_client_name, settings } => {
+                (format!("updated tenant {name}"), cluster.update(name, remove_client_name, settings).await?)
+            }
+            Command::Suspend { name } => {
+                cluster.find(name).await?;
+                (format!("suspended tenant {name}"), tenants.update(name, |it| it.suspended = true).await?)
+            }
+            Command::Resume { name } => {
+                cluster.find(name).await?;
+                (format!("resumed tenant {name}"), tenants.update(name, |it| it.suspended = false).await?)
+            }
+            Command::Rename { name, new_name } => {
+                cluster.find(name).await?;
+                (format!("renamed tenant {name} to {new_name}"), tenants.rename(name, new_name).await?)
+            }
+            Command::Delete { name, unfinished } => {
+                let what = if *unfinished { "the unfinished tenant" } else { "tenant" };
+                (format!("deleted {what} {name}"), cluster.delete(name, *unfinished).await?)
+            }
+            Command::Branch { name, new_name, revision, settings } => {
+                let original = settings_of(&cluster.find(name).await?.tenant.unwrap_or_default());
+                let inherited = TenantSettings { client_names: Vec::new(), suspended: false, ..original };
+                let settings = Some(settings.applied_to(inherited));
+                let tenant = tenants.branch(name, new_name, revision.unwrap_or(0), settings).await?;
+                let at = revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
+                let access = view::access(&settings_of(&tenant));
+                (format!("created tenant {new_name} from {name}{at}; access: {access}"), tenant)
+            }
+            Command::Save { name, file } => {
+                let tenant = cluster.find(name).await?.tenant.unwrap_or_default();
+                let text = format!("saved tenant {name} at {}", file.display());
+                if !cluster.save(name, file).await? {
+                    errln!("{text}");
+                    return Ok(());
+                }
+                (text, tenant)
+            }
+            Command::Restore(arguments) => {
+                let (tenant, revision) = arguments.run(cluster).await?;
+                let access = view::access(&settings_of(&tenant));
+                (format!("restored tenant {} at revision {revision}; access: {access}", tenant.name), tenant)
+            }
+            Command::Move(_) => unreachable!("it has its own clients"),
+        };
+        self.write_out.print(&(text + "\n"), &view::json(&ListedTenant { tenant: Some(tenant), usage: None }))
+    }
+
+    async fn list(&self, cluster: &Cluster, sort: Sort, limit: i64) -> anyhow::Result<()> {
+        let order = match sort {
+            Sort::Name => Order::Name,
+            Sort::Largest => Order::Largest,
+            Sort::Busiest => Order::Busiest,
+            Sort::Lagging => Order::Lagging,
+            Sort::Fullest => Order::Fullest,
+        };
+        let request = ListTenantsRequest { order: order.into(), limit, ..Default::default() };
+        let list = cluster.root.tenants().list_with(request).await?;
+        let tenants: Vec<_> = list.tenants.iter().map(view::json).collect();
+        let json =
+            json!({ "tenants": tenants, "count": list.count, "bytes": list.bytes, "quota_bytes": list.quota_bytes });
+        self.write_out.print(&view::table(&list), &json)
+    }
+}
+
+impl Cluster {
+    async fn find(&self, name: &str) -> anyhow::Result<ListedTenant> {
+        let found = self.root.tenants().get(name).await?;
+        found.with_context(|| format!("no tenant has the name {name:?}; `daymark tenant list` shows all"))
+    }
+
+    async fn update(&self, name: &str, removed: &[String], flags: &SettingsFlags) -> anyhow::Result<Tenant> {
+        ensure!(!flags.is_empty() || !removed.is_empty(), "no setting is given; see `daymark tenant update --help`");
+        // After a typing error, the operator would believe that a certificate is locked out.
+        let known = settings_of(&self.find(name).await?.tenant.unwrap_or_default()).client_names;
+        if let Some(unknown) = removed.iter().find(|client| !known.contains(client)) {
+            bail!("{unknown:?} is no client name of {name}, which has {known:?}");
+        }
+        let change = |settings: &mut TenantSettings| {
+            settings.client_names.retain(|client| !removed.contains(client));
+            *settings = flags.applied_to(settings.clone());
+        };
+        Ok(self.root.tenants().update(name, change).await?)
+    }
+
+    async fn delete(&self, name: &str, is_unfinished: bool) -> anyhow::Result<Tenant> {
+        let (tenants, mut found) = (self.root.tenants(), self.find(name).await?.tenant);
+        if is_unfinished {
+            let named = tenants.list_with(ListTenantsRequest { name: name.to_owned(), ..Default::default() }).await?;
+            found = named.tenants.into_iter().filter_map(|listed| listed.tenant).find(|tenant| tenant.filling);
+        }
+        let id = found.with_context(|| format!("the tenant {name} is complete, so nothing was deleted"))?.id;
+        Ok(tenants.delete_exactly(name, id).await?)
+    }
+
+    /// Saves a snapshot that has the current revision of a tenant. Returns false if the output is a stream, which may be
+    /// standard output.
+    async fn save(&self, name: &str, path: &Path) -> anyhow::Result<bool> {
+        let (runtime, client, path) = (self.runtime.clone(), self.root.in_tenant(name)?, path.to_owned());
+        let endpoint = source::member_with(&client, &self.endpoints, &source::header(&client).await?).await?;
+        let download = move || {
+            let output = Output::open(&path)?;
+            let is_file = output.dir().is_some();
+            save::save_to(output, |write| runtime.wait(save::receive(&client, &endpoint, write))).map(|_| is_file)
+        };
+        spawn_blocking(download).await?
+    }
+}
+
+impl NewFlags {
+    fn settings(&self) -> TenantSettings {
+        self.settings.applied_to(TenantSettings::default())
+    }
+}
+
+impl RestoreArgs {
+    /// Returns the restored tenant and its revision.
+    async fn run(&self, cluster: &Cluster) -> anyhow::Result<(Tenant, i64)> {
+        let name = &self.name;
+        let existing = cluster.root.tenants().get(name).await?.and_then(|listed| listed.tenant);
+        let replace = existing.is_some_and(|tenant| !tenant.filling);
+        ensure!(
+            self.replace || !replace,
+            "the tenant {name} exists; choose another name, or give --replace to delete its data"
+        );
+        ensure!(
+            !replace || self.new.settings.is_empty(),
+            "the settings of {name} stay with --replace; change them with `daymark tenant update`"
+        );
+        if replace && self.bump_revision.is_none() {
+            errln!("{GOES_BACK}");
+        }
+        let (settings, allow_unprotected) = (self.new.settings(), self.new.allow_unprotected);
+        let destination = Destination { name: name.clone(), settings, replace, allow_unprotected };
+        let checksum = if self.skip_hash_check { Checksum::Ignored } else { Checksum::Required };
+        let numbering = self.bump_revision.map_or(Numbering::Keep, Numbering::RaiseBy);
+        let (runtime, root, path) = (cluster.runtime.clone(), cluster.root.clone(), self.file.clone());
+        let restore = move || {
+            let (file, _) = input::open(&path, &std::env::temp_dir(), checksum)?;
+            ensure!(
+                !file.buckets.iter().any(|bucket| String::from_utf8_lossy(&bucket.name).contains("tenant")),
+                "{} has a whole cluster with tenants, which one tenant cannot hold. Restore it with `daymark snapshot \
+                 restore`, start that member, and take the tenant from it with `daymark tenant save`",
+                path.display()
+            );
+            tenant_fill::fill(&runtime, &root, &destination, &file, None, numbering)
+        };
+        let (tenant, revision) = spawn_blocking(restore).await??;
+        // The restore is complete even if this call fails.
+        let usage = cluster.find(name).await.ok().and_then(|listed| listed.usage).unwrap_or_default();
+        if (1..=usage.bytes).contains(&settings_of(&tenant).quota_bytes) {
+            let size = view::size(usage.bytes);
+            errln!(
+                "warning: its {size} exceed its quota; raise that with `daymark tenant update {name} --quota-bytes`"
+            );
+        }
+        Ok((tenant, revision))
+    }
+}
+
+impl MoveArgs {
+    fn run(&self, reach: &ClientFlags) -> anyhow::Result<()> {
+        let source = reach.with_tenant((!self.from_cluster).then_some(&self.name));
+        let target = self.target.with_tenant(self.target.tenant().or(Some(&self.name)));
+        let settings = |original| self.new.settings.applied_to(original);
+        let new = NewTenant { settings: &settings, allow_unprotected: self.new.allow_unprotected, exists: self.resume };
+        MigrateArgs::of_tenant(source, target, self.switch.clone()).move_into(&new)
+    }
+}
+
+fn settings_of(tenant: &Tenant) -> TenantSettings {
+    tenant.settings.clone().unwrap_or_default()
+}
