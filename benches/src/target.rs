@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::{cli::CommonArgs, grpc::Address};
 
-/// Returns the address of each of `--endpoints`, in order. Fails if an endpoint, a TLS setting or the tenant is invalid.
+/// Returns the address of each of `--endpoints`, in order. Fails for a bad endpoint, TLS setting or tenant.
 pub fn addresses(args: &CommonArgs) -> Result<Vec<Address>> {
     if args.tenant.is_some() {
         // A server without tenants would take the load itself. The client library notices that.

@@ -51,8 +51,8 @@ pub enum ClientError {
     Refused {
         /// gRPC code.
         code: Code,
-        /// The server's message. It has exactly etcd's text, so programs may compare it. Only if a limit of a tenant has
-        /// refused the call, the text is followed by [that limit](ClientError::limit) in brackets.
+        /// The server's message. It has exactly etcd's text, so programs may compare it. Only if a tenant's limit
+        /// has refused the call, the text is followed by [that limit](ClientError::limit) in brackets.
         message: String,
     },
     /// No member has executed the call: no connection could be opened, no login succeeded, or the member has refused to

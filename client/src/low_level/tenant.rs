@@ -264,8 +264,8 @@ impl Selection {
         self.is_obeyed.load(Ordering::Relaxed)
     }
 
-    /// Fails if the cluster would ignore the name, as etcd and older versions of Daymark do. A call for the tenant would
-    /// then read or delete the keys of the whole cluster.
+    /// Fails if the cluster would ignore the name, as etcd and older versions of Daymark do. A call for the tenant
+    /// would then read or delete the keys of the whole cluster.
     ///
     /// Only a server with tenants has their service. Inside a tenant it refuses that service, which is proof enough.
     /// Once a tenant exists, all members know tenants, so the first proof holds for good.

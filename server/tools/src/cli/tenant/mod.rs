@@ -1,4 +1,4 @@
-//! `daymark tenant`: creates, changes, copies, saves, restores, moves and deletes tenants, as root of a running cluster.
+//! `daymark tenant`: creates, changes, copies, saves, restores, moves and deletes tenants, as root of a cluster.
 //! A tenant is an etcd of its own inside the cluster. See `docs/tenant-lifecycle.md`.
 
 mod settings;
@@ -296,8 +296,8 @@ impl Cluster {
         Ok(tenants.delete_exactly(name, id).await?)
     }
 
-    /// Saves a snapshot that has the current revision of a tenant. Returns false if the output is a stream, which may be
-    /// standard output.
+    /// Saves a snapshot that has the current revision of a tenant. Returns false if the output is a stream, which may
+    /// be standard output.
     async fn save(&self, name: &str, path: &Path) -> anyhow::Result<bool> {
         let (runtime, client, path) = (self.runtime.clone(), self.root.in_tenant(name)?, path.to_owned());
         let endpoint = source::member_with(&client, &self.endpoints, &source::header(&client).await?).await?;

@@ -33,7 +33,7 @@ pub struct SettingsFlags {
     /// Its share of writes while the cluster is saturated, from 1 to 16. Default: 1.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..=16))]
     weight: Option<i64>,
-    /// Automatic compaction keeps the history of this many seconds; none turns it off. Default: as the leader's flags say.
+    /// Automatic compaction keeps the history of this many seconds; none turns it off. Default: the leader's flags.
     #[arg(long, value_name = "LIMIT", value_parser = limit, conflicts_with = "keep_revisions")]
     keep_seconds: Option<i64>,
     /// Automatic compaction keeps this many revisions.

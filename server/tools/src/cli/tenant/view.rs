@@ -106,7 +106,8 @@ pub fn json(listed: &ListedTenant) -> Value {
     });
     json!({
         "name": tenant.name, "id": tenant.id, "state": state, "version": tenant.version, "replaces": tenant.replaces,
-        "created_unix_seconds": tenant.created_unix_seconds, "kamaji": tenant.kamaji, "settings": settings, "usage": usage,
+        "created_unix_seconds": tenant.created_unix_seconds, "kamaji": tenant.kamaji,
+        "settings": settings, "usage": usage,
     })
 }
 
