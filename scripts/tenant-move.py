@@ -19,7 +19,17 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from apiserver import CONFIG_MAPS, DATA_BYTES, ApiServer, Certificates, Change, TlsMember, change_of, metric, request
+from apiserver import (
+    CONFIG_MAPS,
+    DATA_BYTES,
+    ApiServer,
+    Certificates,
+    Change,
+    TlsMember,
+    change_of,
+    metric,
+    request,
+)
 from members import Server, clean_up_at_sigterm, default_daymark, machine, run
 
 KUBE_APISERVER = os.path.expanduser("~/.cache/daymark-tools/kube-apiserver-1.34.3/kube-apiserver")
