@@ -20,7 +20,7 @@ pub mod limits;
 pub use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION, VERSION};
 pub use daymark_core::{budget, command, error, machine, request, rpc, version};
 pub use daymark_member::{
-    access, background, bootstrap, config, frontend, logging, member, peers, pool, propose, read, services,
+    access, background, bootstrap, config, frontend, logging, member, peers, pool, propose, read, services, tenants,
 };
 pub use daymark_net as net;
 pub use daymark_state::{apply, auth, check, matcher, published, query, watch};

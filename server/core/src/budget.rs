@@ -18,18 +18,41 @@ pub struct Budget {
     bytes_max: usize,
     each_bytes_max: usize,
     used: AtomicUsize,
+    /// The budget of which this one is a part.
+    whole: Option<Arc<Budget>>,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { bytes_max: usize::MAX, each_bytes_max: usize::MAX, used: AtomicUsize::new(0) }
+        Self { bytes_max: usize::MAX, each_bytes_max: usize::MAX, used: AtomicUsize::new(0), whole: None }
     }
 }
 
 impl Budget {
     /// Creates a budget that allows `bytes_max` for all replies together, and `each_bytes_max` for a single reply.
     pub fn new(bytes_max: usize, each_bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, each_bytes_max: each_bytes_max.min(bytes_max), used: AtomicUsize::new(0) })
+        Arc::new(Self {
+            bytes_max,
+            each_bytes_max: each_bytes_max.min(bytes_max),
+            used: AtomicUsize::new(0),
+            whole: None,
+        })
+    }
+
+    /// Creates a budget for one tenant, who may take a quarter of this one. Its shares count in both.
+    pub fn quarter(self: &Arc<Self>) -> Arc<Self> {
+        let bytes_max = self.bytes_max / 4;
+        let each_bytes_max = self.each_bytes_max.min(bytes_max);
+        Arc::new(Self { bytes_max, each_bytes_max, used: AtomicUsize::new(0), whole: Some(self.clone()) })
+    }
+
+    /// This budget, and the one of which it is a part.
+    fn levels(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.whole.as_deref())
+    }
+
+    fn release(&self, bytes: usize) {
+        self.levels().for_each(|level| _ = level.used.fetch_sub(bytes, Ordering::Relaxed));
     }
 
     /// Returns a share of zero bytes, for a reply that is about to be built.
@@ -95,10 +118,15 @@ impl Share {
         if self.bytes.saturating_add(bytes) > budget.each_bytes_max {
             return Err(Error::AnswerTooLarge(budget.each_bytes_max));
         }
-        let used = budget.used.fetch_add(bytes, Ordering::Relaxed);
-        if used.saturating_add(bytes) > budget.bytes_max {
-            budget.used.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(Error::AnswersTooLarge(budget.bytes_max));
+        let mut exceeded = None;
+        for level in budget.levels() {
+            if level.used.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > level.bytes_max {
+                exceeded = Some(level.bytes_max);
+            }
+        }
+        if let Some(bytes_max) = exceeded {
+            budget.release(bytes);
+            return Err(Error::AnswersTooLarge(bytes_max));
         }
         self.bytes += bytes;
         Ok(())
@@ -108,19 +136,19 @@ impl Share {
     pub fn shrink(&mut self, bytes: usize) {
         assert!(bytes <= self.bytes, "a share returns at most what it has");
         self.bytes -= bytes;
-        self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
+        self.budget.release(bytes);
     }
 
     /// Reserves `bytes` more without checking the limits. This is for a reply that is already in memory.
     pub fn grow_unchecked(&mut self, bytes: usize) {
-        self.budget.used.fetch_add(bytes, Ordering::Relaxed);
+        self.budget.levels().for_each(|level| _ = level.used.fetch_add(bytes, Ordering::Relaxed));
         self.bytes += bytes;
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.release(self.bytes);
     }
 }
 

@@ -8,7 +8,7 @@
 //! ```text
 //! batch   = format (u8 = 1), command*
 //! command = kind (u8), flags (u8), [user (varint length, bytes), auth revision (varint)] if flags & 1,
-//!           length (varint), protobuf message
+//!           [tenant id (varint)] if flags & 2, length (varint), protobuf message
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
@@ -24,6 +24,7 @@ use crate::error::Error;
 pub const FORMAT: u8 = 1;
 
 const FLAG_IDENTITY: u8 = 1;
+const FLAG_TENANT: u8 = 2;
 
 /// The first byte of an encoded command, which says what message follows. Most kinds are named after a request of the
 /// API and carry that request as their message. Bookmarks are Daymark's extension: named positions from which a watch
@@ -69,6 +70,8 @@ pub enum Kind {
     BookmarkTick = 43,
     /// Moves a bookmark back, and carries the events that it then needs.
     BookmarkRewind = 44,
+    /// Changes the directory of tenants, or fills one.
+    Tenants = 50,
 }
 
 /// The command by which the leader revokes expired leases and deletes their keys.
@@ -198,6 +201,35 @@ pub struct FormatStep {
     pub large_keys: Vec<Bytes>,
 }
 
+/// The command that creates, changes, fills or deletes a tenant.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct TenantCommand {
+    /// Who has asked for it, for the log of every member.
+    #[prost(string, tag = "1")]
+    pub actor: String,
+    /// The proposer's time, in seconds since 1970.
+    #[prost(int64, tag = "2")]
+    pub unix_secs: i64,
+    /// Whether the Kamaji mode creates the tenant.
+    #[prost(bool, tag = "3")]
+    pub kamaji: bool,
+    #[prost(oneof = "TenantChange", tags = "10, 11, 12, 13")]
+    pub change: Option<TenantChange>,
+}
+
+/// What a [`TenantCommand`] does. The proposer has validated the request, and has filled in the defaults of settings.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum TenantChange {
+    #[prost(message, tag = "10")]
+    Create(v1::CreateTenantRequest),
+    #[prost(message, tag = "11")]
+    Update(v1::UpdateTenantRequest),
+    #[prost(message, tag = "12")]
+    Delete(v1::DeleteTenantRequest),
+    #[prost(message, tag = "13")]
+    Fill(v1::FillTenantRequest),
+}
+
 /// A decoded command with its message. [`Kind`] describes the variants.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant)] // Only the commands of one batch exist at a time.
@@ -216,6 +248,9 @@ pub enum Command {
     Format(FormatStep),
     Auth(AuthCommand),
     Bookmark(BookmarkCommand),
+    Tenants(Box<TenantCommand>),
+    /// A command for the state of the tenant with this id.
+    InTenant(u64, Box<Command>),
 }
 
 /// A command that changes bookmarks, which are named positions from which a watch can resume.
@@ -278,6 +313,11 @@ pub fn begin(batch: &mut Vec<u8>) {
 /// because `BytesMut` is slower at writing the single bytes of varints. `identity` is the caller, or `None` if the
 /// command has no authenticated user.
 pub fn append(batch: &mut Vec<u8>, kind: Kind, identity: Option<&Identity>, message: &impl Message) {
+    append_in(batch, 0, kind, identity, message);
+}
+
+/// As [`append`], for the tenant with the id `tenant`. 0 is the store outside the tenants.
+pub fn append_in(batch: &mut Vec<u8>, tenant: u64, kind: Kind, identity: Option<&Identity>, message: &impl Message) {
     if batch.is_empty() {
         begin(batch);
     }
@@ -287,16 +327,20 @@ pub fn append(batch: &mut Vec<u8>, kind: Kind, identity: Option<&Identity>, mess
         let length = identity.user.len();
         encoded_len_varint(length as u64) + length + encoded_len_varint(identity.auth_revision)
     });
-    batch.reserve(2 + identity_bytes + encoded_len_varint(length as u64) + length);
+    let (tenant_flag, tenant_bytes) = if tenant == 0 { (0, 0) } else { (FLAG_TENANT, encoded_len_varint(tenant)) };
+    batch.reserve(2 + identity_bytes + tenant_bytes + encoded_len_varint(length as u64) + length);
     batch.put_u8(kind as u8);
     match identity {
         Some(identity) => {
-            batch.put_u8(FLAG_IDENTITY);
+            batch.put_u8(FLAG_IDENTITY | tenant_flag);
             prost::encoding::encode_varint(identity.user.len() as u64, batch);
             batch.put_slice(&identity.user);
             prost::encoding::encode_varint(identity.auth_revision, batch);
         }
-        None => batch.put_u8(0),
+        None => batch.put_u8(tenant_flag),
+    }
+    if tenant != 0 {
+        prost::encoding::encode_varint(tenant, batch);
     }
     prost::encoding::encode_varint(length as u64, batch);
     message.encode_raw(batch);
@@ -371,6 +415,9 @@ fn first_command_bytes(commands: &[u8]) -> Option<usize> {
         skip(&mut rest)?;
         prost::encoding::decode_varint(&mut rest).ok()?;
     }
+    if head[1] & FLAG_TENANT != 0 {
+        prost::encoding::decode_varint(&mut rest).ok()?;
+    }
     skip(&mut rest)?;
     Some(commands.len() - rest.len())
 }
@@ -393,8 +440,17 @@ fn decode_one(batch: &mut Bytes) -> Result<(Option<Identity>, Command), Error> {
     } else {
         None
     };
-    let message = take(batch)?;
-    let command = match kind {
+    if flags & FLAG_TENANT == 0 {
+        return Ok((identity, parse_command(kind, take(batch)?)?));
+    }
+    // Copied, or the events of each tenant would keep the commands of all others in memory.
+    let (tenant, message) = (varint(batch)?, Bytes::copy_from_slice(&take(batch)?));
+    Ok((identity, Command::InTenant(tenant, Box::new(parse_command(kind, message)?))))
+}
+
+#[inline(always)]
+fn parse_command(kind: u8, message: Bytes) -> Result<Command, Error> {
+    Ok(match kind {
         1 => Command::Put(parse(message)?),
         2 => Command::DeleteRange(parse(message)?),
         3 => Command::Txn(parse(message)?),
@@ -413,9 +469,9 @@ fn decode_one(batch: &mut Bytes) -> Result<(Option<Identity>, Command), Error> {
         42 => Command::Bookmark(BookmarkCommand::Delete(parse(message)?)),
         43 => Command::Bookmark(BookmarkCommand::Tick(parse(message)?)),
         44 => Command::Bookmark(BookmarkCommand::Rewind(parse(message)?)),
+        50 => Command::Tenants(parse(message)?),
         other => return Err(broken(format!("command of unknown kind {other}"))),
-    };
-    Ok((identity, command))
+    })
 }
 
 fn parse_auth(kind: u8, message: Bytes) -> Result<AuthCommand, Error> {

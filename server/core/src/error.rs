@@ -25,6 +25,14 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
+/// A refusal by a limit of a tenant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limited {
+    pub error: Error,
+    /// Names the tenant and the setting, as in `tenant=blue limit=quota_bytes`.
+    pub whose: String,
+}
+
 macro_rules! errors {
     ($($(#[$doc:meta])* $name:ident, $code:ident, $text:expr;)*) => {
         /// Why a request was refused or has failed.
@@ -54,6 +62,11 @@ macro_rules! errors {
             /// The Lock or Election service has called another service, and that call has failed. Contains the error of
             /// the call. As in etcd, the code becomes `Unknown`.
             Inner(Box<Error>),
+            /// One of a tenant's own limits has caused the error. Code and text are those of the error itself, because
+            /// clients compare them.
+            Limited(Box<Limited>),
+            /// The settings or the data for a tenant are not valid. Contains what is wrong.
+            TenantInvalid(String),
             /// The client has violated gRPC's framing. Contains what is wrong. The error ends only this call.
             Protocol(String),
             /// Storage has failed or an invariant is broken, so the member stops. Contains the cause.
@@ -73,6 +86,8 @@ macro_rules! errors {
                     $(Self::$name => Code::$code,)*
                     Self::UnknownMethod(_) | Self::Compression(_) => Code::Unimplemented,
                     Self::Inner(_) | Self::File(_) => Code::Unknown,
+                    Self::Limited(limited) => limited.error.code(),
+                    Self::TenantInvalid(_) => Code::InvalidArgument,
                     Self::Malformed(_) | Self::Protocol(_) | Self::Internal(_) => Code::Internal,
                     Self::MessageTooLarge(..)
                     | Self::InflatedTooLarge(_)
@@ -126,6 +141,8 @@ macro_rules! errors {
                     )
                     .into(),
                     Self::Inner(error) => error.text(),
+                    Self::Limited(limited) => limited.error.text(),
+                    Self::TenantInvalid(what) => format!("daymark: not valid for a tenant: {what}").into(),
                     Self::File(what) | Self::Protocol(what) | Self::Internal(what) => what.clone().into(),
                 }
             }
@@ -265,6 +282,22 @@ errors! {
     BookmarkTooFarBack, OutOfRange, "daymark: the events after this revision exceed the maximum lag of the bookmark, or 16 MiB in one revision: raise the maximum, or list its range";
     BookmarksHoldTooMuch, ResourceExhausted, "daymark: the quota has no room for the past events of this bookmark: advance or delete others, or list its range";
     BookmarkOriginNotEverywhere, FailedPrecondition, "daymark: a start in the past, an owner or an id of a bookmark first needs all members to run, in version 0.3.0 or later";
+    /// The same for an unknown tenant as for that of somebody else, so that nobody learns which exist.
+    NoSuchTenant, PermissionDenied, "daymark: no such tenant, or the caller may not use it";
+    TenantSuspended, Unavailable, "daymark: the tenant is suspended";
+    /// Ends the streams of a tenant whose clients have to be selected anew. Nothing was written.
+    TenantChanged, Unavailable, "daymark: the tenant has changed: try again";
+    NotInTenant, PermissionDenied, "daymark: this call concerns the whole cluster, and is not served in a tenant";
+    TenantNotFound, NotFound, "daymark: tenant not found";
+    TenantExists, FailedPrecondition, "daymark: a tenant with this name exists";
+    TenantVersion, FailedPrecondition, "daymark: the tenant has another version: read it again";
+    TenantNotFilling, FailedPrecondition, "daymark: the tenant is not being filled";
+    TenantsUnprotected, FailedPrecondition, "daymark: tenants need authentication outside them, or anybody may use and delete all of them";
+    TenantsNotEverywhere, FailedPrecondition, "daymark: the first tenant needs all members to run, in a version that has tenants";
+    ClientNameIsUser, FailedPrecondition, "daymark: the client name of a tenant cannot also be a user outside the tenants";
+    TooManyTenants, ResourceExhausted, "daymark: there are 100000 tenants: delete some";
+    TooManyLeases, ResourceExhausted, "daymark: the tenant has too many leases: revoke some";
+    TooManyConnections, Unavailable, "daymark: the tenant has too many connections to this member: close some";
     /// A snapshot would fill the disk.
     NoSpaceForSnapshot, ResourceExhausted, "daymark: the disk has not enough room to make a snapshot: free some, or back up with less history after a compaction";
     /// A defragmentation would fill the disk.

@@ -5,13 +5,14 @@
 //! returns a [`Reply`]. A streaming call pushes its responses into a [`Sink`], from which the transport takes them. A
 //! call stays on the thread that serves its connection, so sinks and request streams are not `Send`.
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -44,6 +45,21 @@ pub struct Context {
     pub requires_leader: bool,
     /// The metadata `client-api-version`. `Err` holds the raw bytes of a value that is not UTF-8.
     pub client_api_version: Option<Result<String, Bytes>>,
+    /// What may select a tenant; `None` if there is nothing of the kind.
+    pub route: Option<Arc<Route>>,
+}
+
+/// What a connection says about the tenant that it wants. Its calls share one route for as long as they say the same.
+#[derive(Debug, Default)]
+pub struct Route {
+    /// The name in the header `daymark-tenant`, or else in the host name. It grants nothing.
+    pub name: Option<Box<str>>,
+    /// The host name, if `name` comes from it.
+    pub host: Option<Box<str>>,
+    /// The common name of the connection's verified certificate, even where that identifies no user.
+    pub client_name: Option<Arc<str>>,
+    /// Belongs to the code that selects tenants. It is dropped with the route, which is how connections are counted.
+    pub seat: Mutex<Option<Box<dyn Any + Send>>>,
 }
 
 impl std::fmt::Debug for Context {
@@ -77,13 +93,30 @@ pub type MessageParts = SmallVec<[Bytes; 3]>;
 pub struct Backlog {
     bytes: AtomicUsize,
     bytes_max: usize,
+    /// The backlog of which this one is a part.
+    whole: Option<Arc<Backlog>>,
 }
 
 impl Backlog {
     /// Creates an empty backlog. While the count is `bytes_max` or more, each sink of the backlog has room for only one
     /// message at a time.
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes: AtomicUsize::new(0), bytes_max })
+        Arc::new(Self { bytes: AtomicUsize::new(0), bytes_max, whole: None })
+    }
+
+    /// Creates a backlog for one tenant, who may take a quarter of this one. Its bytes count in both.
+    pub fn quarter(self: &Arc<Self>) -> Arc<Self> {
+        Arc::new(Self { bytes: AtomicUsize::new(0), bytes_max: self.bytes_max / 4, whole: Some(self.clone()) })
+    }
+
+    fn add(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.whole.iter().for_each(|whole| _ = whole.bytes.fetch_add(bytes, Ordering::Relaxed));
+    }
+
+    fn remove(&self, bytes: usize) {
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.whole.iter().for_each(|whole| _ = whole.bytes.fetch_sub(bytes, Ordering::Relaxed));
     }
 
     /// The bytes that are counted at the moment.
@@ -93,13 +126,14 @@ impl Backlog {
 
     /// Adds the size of `bytes` to the count, until the last clone of the returned `Bytes` is dropped.
     pub fn count(self: &Arc<Self>, bytes: Vec<u8>) -> Bytes {
-        self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+        self.add(bytes.len());
         Bytes::from_owner(Counted { bytes, backlog: self.clone() })
     }
 
     /// How many bytes may be added before the limit is reached.
     pub fn room(&self) -> usize {
-        self.bytes_max.saturating_sub(self.bytes())
+        let room = |backlog: &Self| backlog.bytes_max.saturating_sub(backlog.bytes());
+        room(self).min(self.whole.as_deref().map_or(usize::MAX, room))
     }
 }
 
@@ -116,7 +150,7 @@ impl AsRef<[u8]> for Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.backlog.bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.backlog.remove(self.bytes.len());
     }
 }
 
@@ -176,7 +210,7 @@ impl SinkState {
 
     fn forget_message(&self, parts: &MessageParts) {
         if let Some(backlog) = &self.backlog {
-            backlog.bytes.fetch_sub(message_bytes(parts), Ordering::Relaxed);
+            backlog.remove(message_bytes(parts));
         }
     }
 
@@ -277,7 +311,7 @@ impl Sink {
             state.queued_bytes += bytes;
             state.pushed_bytes += bytes - message_bytes(&parts);
             if let Some(backlog) = &state.backlog {
-                backlog.bytes.fetch_add(message_bytes(&parts), Ordering::Relaxed);
+                backlog.add(message_bytes(&parts));
             }
             state.queue.push_back(parts);
             state.reader.take()

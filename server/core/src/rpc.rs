@@ -169,6 +169,12 @@ rpcs! {
         BookmarkList "daymark.v1.Bookmarks" "List" (v1::ListRequest) -> v1::ListResponse;
         BookmarkDelete "daymark.v1.Bookmarks" "Delete" (v1::DeleteRequest) -> v1::DeleteResponse;
         BookmarkRewind "daymark.v1.Bookmarks" "Rewind" (v1::RewindRequest) -> v1::RewindResponse;
+        TenantCreate "daymark.v1.Tenants" "Create" (Box<v1::CreateTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantUpdate "daymark.v1.Tenants" "Update" (Box<v1::UpdateTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantDelete "daymark.v1.Tenants" "Delete" (Box<v1::DeleteTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantList "daymark.v1.Tenants" "List" (Box<v1::ListTenantsRequest>) -> Box<v1::ListTenantsResponse>;
+        TenantBranch "daymark.v1.Tenants" "Branch" (Box<v1::BranchTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantFill "daymark.v1.Tenants" "Fill" (Box<v1::FillTenantRequest>) -> Box<v1::TenantResponse>;
         Top "daymark.v1.Load" "Top" (v1::TopRequest) -> Box<v1::TopResponse>;
     }
     others {

@@ -20,6 +20,8 @@ pub struct Client {
     pub peer: Option<SocketAddr>,
     /// Empty if the caller has shown neither a valid token nor a certificate.
     pub user: Bytes,
+    /// Whether the call is in a tenant. `user` is then `tenant/` and its name, and its keys are shown to nobody.
+    pub is_tenant: bool,
 }
 
 /// Writes the address of a client: `IP:port`, or `local` for a Unix socket.

@@ -159,6 +159,9 @@ impl Access {
     /// Tells who makes a call, for logs, traces and `daymark top`. While authentication is disabled, the name in the
     /// client's certificate counts as its user. A long name is cut, as keys are.
     pub fn client(&self, context: &Context) -> Client {
+        if let Some(tenant) = &self.published.tenant {
+            return client_in(&tenant.record().name, context);
+        }
         let identified = if self.auth_enabled() { self.identify_now(context) } else { Ok(Identified::Caller(None)) };
         let mut user = match (identified, &context.certificate_name) {
             (Ok(Identified::Caller(Some(caller))), _) => caller.user,
@@ -166,7 +169,16 @@ impl Access {
             _ => Bytes::new(),
         };
         user.truncate(KEY_BYTES_MAX);
-        Client { peer: context.peer, user }
+        Client { peer: context.peer, user, is_tenant: false }
+    }
+
+    /// The user whose valid token or certificate the caller shows, as far as this member knows now. There is none while
+    /// authentication is disabled.
+    pub fn known_caller(&self, context: &Context) -> Option<Identity> {
+        match self.identify_now(context) {
+            Ok(Identified::Caller(caller)) => caller,
+            Ok(Identified::NotYet) | Err(_) => None,
+        }
     }
 
     /// Whether authentication is enabled.
@@ -336,6 +348,11 @@ impl Access {
             Err(TokenProblem::WaitFor(_)) => Ok(Identified::NotYet),
         }
     }
+}
+
+/// Describes a caller in the tenant `name`. Those who read logs and `daymark top` are not the tenant's users.
+pub fn client_in(name: &str, context: &Context) -> Client {
+    Client { peer: context.peer, user: format!("tenant/{name}").into(), is_tenant: true }
 }
 
 /// Returns a context for the later steps of a call whose `caller` was identified at its start. The new context carries

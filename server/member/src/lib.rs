@@ -34,3 +34,5 @@ pub mod read;
     reason = "callers wait, and what needs a clock or chance is decided before it is proposed"
 )]
 pub mod services;
+#[allow(clippy::disallowed_methods, reason = "tenants have rates, and periodic work")]
+pub mod tenants;

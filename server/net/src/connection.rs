@@ -23,6 +23,7 @@ use super::listen::{FIRST_REQUEST_TIMEOUT, handshake};
 use super::thread::NetThread;
 use super::{grpc, http, http2};
 use crate::grpc::headers::LastHead;
+use crate::listen::routes::Routes;
 
 /// Serves one connection until it closes or the member stops. Some ports serve only gRPC, and some only other HTTP. The
 /// connection is closed at once if its port does not serve the protocol that the client speaks.
@@ -69,7 +70,8 @@ async fn identify<D: Handler>(thread: &Rc<NetThread<D>>, accepted: Accepted) -> 
     let (mut socket, certificate_name) =
         if is_secure { handshake::accept(thread, socket, peer).await? } else { (socket, None) };
     let received = thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, first_bytes(&mut socket))).await?.ok()??;
-    Some(Identified { socket, received, caller: Caller { peer, role, is_secure, certificate_name } })
+    let routes = Routes::new(thread.options.tenant_domains.clone());
+    Some(Identified { socket, received, caller: Caller { peer, role, is_secure, certificate_name, routes } })
 }
 
 /// Reads until it has the preface of HTTP/2, or bytes that differ from it. Returns `None` if the connection is closed

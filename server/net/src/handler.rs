@@ -60,6 +60,11 @@ pub trait Handler: 'static {
     /// Returns the current state of the member.
     fn condition(&self) -> Condition;
 
+    /// Whether a certificate with this common name leads into a tenant.
+    fn is_client_of_tenant(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Tells who makes a call, for the log and for traces.
     fn client(&self, context: &Context) -> Client;
 

@@ -79,6 +79,7 @@ impl Server {
 
     pub fn options(transport: TransportOptions) -> NetOptions {
         NetOptions {
+            tenant_domains: Default::default(),
             answers: Arc::default(),
             threads: 2,
             host: None,

@@ -27,6 +27,8 @@ use crate::traces::Tracer;
 /// The options of all net threads.
 #[derive(Clone, Debug)]
 pub struct NetOptions {
+    /// The domains in which a host name selects a tenant: in lower case, and without dots at the ends.
+    pub tenant_domains: Arc<[String]>,
     /// Limits the total memory of the responses that wait to be sent.
     pub answers: Arc<Budget>,
     /// The number of net threads.

@@ -63,6 +63,7 @@ pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error
 fn adds_data(request: &Request) -> bool {
     match request {
         Request::Put(_) | Request::LeaseGrant(_) | Request::BookmarkCreate(_) | Request::BookmarkRewind(_) => true,
+        Request::TenantCreate(_) | Request::TenantBranch(_) | Request::TenantFill(_) => true,
         Request::Txn(txn) => contains_put(txn),
         _ => false,
     }
@@ -208,6 +209,8 @@ pub fn needs_read_barrier(request: &Request) -> bool {
         Request::Txn(txn) => is_read_only(txn) && !is_serializable(txn),
         Request::Authenticate(_) | Request::AuthStatus(_) | Request::BookmarkList(_) => true,
         Request::UserGet(_) | Request::UserList(_) | Request::RoleGet(_) | Request::RoleList(_) => true,
+        Request::TenantList(list) => !list.serializable,
+        Request::TenantCreate(_) | Request::TenantBranch(_) => true,
         // Only the front end checks that the caller of these is root.
         Request::BookmarkRewind(_) => true,
         // They raise the format before the leader checks the caller again.

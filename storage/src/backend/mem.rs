@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
+use super::scope::{Scopes, Sieve};
 use super::{Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, WriteBatch};
 use crate::codec::{put_varint, take_varint};
 use crate::disk::{Disk, OpenMode, RealDisk};
@@ -31,6 +32,7 @@ type IterationHook = (Family, Box<dyn FnOnce() + Send>);
 pub struct MemBackend {
     state: RwLock<Families>,
     dead_values: DeadValues,
+    scopes: Scopes,
     looked_up: AtomicU64,
     rows_visited: AtomicU64,
     before_next_iteration: Mutex<Option<IterationHook>>,
@@ -40,12 +42,12 @@ pub struct MemBackend {
 
 #[derive(Default)]
 struct Families {
-    live: [Map; Family::ALL.len()],
-    durable: [Map; Family::ALL.len()],
+    live: [Map; Family::STORED.len()],
+    durable: [Map; Family::STORED.len()],
     history_floor: i64,
     /// The durable maps before the last flush. The next `stale_reads_left` calls of
     /// [`Backend::get_durable`] still read them.
-    before: [Map; Family::ALL.len()],
+    before: [Map; Family::STORED.len()],
     stale_reads_left: usize,
 }
 
@@ -178,6 +180,9 @@ impl Backend for MemBackend {
         Arc::make_mut(&mut state.live[Family::Next as usize]).retain(|key, _| !layout::is_below_floor(key, floor));
         Arc::make_mut(&mut state.live[Family::Meta as usize]).retain(|key, _| !layout::is_old_shortcut(key, floor));
         Arc::make_mut(&mut state.live[Family::Large as usize]).retain(|key, _| !self.dead_values.contains(key));
+        let mut sieve = Sieve::default();
+        Arc::make_mut(&mut state.live[Family::Tenants as usize])
+            .retain(|row, value| !sieve.is_garbage(&self.scopes, row, value, true));
         let live = state.live.clone();
         state.before = std::mem::replace(&mut state.durable, live);
         Ok(())
@@ -201,6 +206,10 @@ impl Backend for MemBackend {
         &self.dead_values
     }
 
+    fn scopes(&self) -> &Scopes {
+        &self.scopes
+    }
+
     fn merge(&self, _family: Family, _span: Span<'_>) -> Result<()> {
         self.flush()
     }
@@ -214,7 +223,7 @@ impl Backend for MemBackend {
 
     fn size(&self) -> Result<BackendSize> {
         let state = self.state.read();
-        let sum = |maps: &[Map; Family::ALL.len()]| {
+        let sum = |maps: &[Map; Family::STORED.len()]| {
             maps.iter().flat_map(|map| map.iter()).map(|(k, v)| (k.len() + v.len()) as u64).sum()
         };
         let (on_disk_bytes, memtable_bytes) = (sum(&state.durable), sum(&state.live));
@@ -247,7 +256,7 @@ impl Backend for MemBackend {
         let mut bytes = vec![0; file.len()? as usize];
         let count = file.read_at(&mut bytes, 0)?;
         let mut rest = &bytes[..count];
-        let mut live: [Map; Family::ALL.len()] = Default::default();
+        let mut live: [Map; Family::STORED.len()] = Default::default();
         while !rest.is_empty() {
             let row = take_row(&mut rest);
             let (family, key, value) = row.ok_or_else(|| StorageError::corrupt(&path, 0, "a row is cut short"))?;
@@ -270,11 +279,11 @@ fn take_row(rest: &mut &[u8]) -> Option<(usize, Bytes, Bytes)> {
         Some(Bytes::copy_from_slice(part))
     };
     let (key, value) = (part()?, part()?);
-    (usize::from(*family) < Family::ALL.len()).then_some((usize::from(*family), key, value))
+    (usize::from(*family) < Family::STORED.len()).then_some((usize::from(*family), key, value))
 }
 
 struct MemView<'a> {
-    live: [Map; Family::ALL.len()],
+    live: [Map; Family::STORED.len()],
     rows_visited: &'a AtomicU64,
 }
 

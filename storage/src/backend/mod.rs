@@ -14,6 +14,7 @@ mod dead_values;
 pub mod mem;
 #[cfg(feature = "rocksdb")]
 mod memtable;
+pub mod scope;
 mod write_batch;
 
 use std::ops::ControlFlow;
@@ -53,12 +54,17 @@ pub enum Family {
     Meta = 4,
     /// Maps the revision of a put to its value, if that is large.
     Large = 5,
+    /// The rows of all tenants, see [`scope`]. A backend creates this family when it is first written.
+    Tenants = 6,
 }
 
 impl Family {
-    /// Every family, in the order of its number.
+    /// The families of a keyspace, in the order of their numbers.
     pub const ALL: [Family; 6] =
         [Family::Current, Family::Undo, Family::Next, Family::Lease, Family::Meta, Family::Large];
+    /// Every family that a member may have, in the order of their numbers.
+    pub const STORED: [Family; 7] =
+        [Family::Current, Family::Undo, Family::Next, Family::Lease, Family::Meta, Family::Large, Family::Tenants];
 
     /// The name of the column family on disk. These names must never change.
     pub fn name(self) -> &'static str {
@@ -70,6 +76,7 @@ impl Family {
             Family::Meta => "meta",
             // Every RocksDB has this family. Older programs, which leave it empty, would refuse another one.
             Family::Large => "default",
+            Family::Tenants => "tenants",
         }
     }
 }
@@ -193,12 +200,18 @@ pub trait Backend: Send + Sync + 'static {
     /// Deletes the files that hold only keys below `key`. This cannot be undone, so the caller must
     /// first store durably that these keys are not read any more.
     fn drop_files_below(&self, family: Family, key: &[u8]) -> Result<()>;
+    /// Deletes the files of [`Family::Tenants`] that hold only rows of these ids, which must have been purged.
+    fn drop_files_of(&self, _ids: std::ops::Range<u64>) -> Result<()> {
+        Ok(())
+    }
     /// Sets the history floor. The backend may then drop tombstones at or below `revision`, and rows of
     /// [`Family::Undo`] and [`Family::Next`] below `revision`. As with [`Backend::drop_files_below`], this cannot be
     /// undone.
     fn set_history_floor(&self, revision: i64);
     /// The rows of [`Family::Large`] that the backend may drop.
     fn dead_values(&self) -> &DeadValues;
+    /// The rows of [`Family::Tenants`] that the backend may drop.
+    fn scopes(&self) -> &scope::Scopes;
     /// The data files, in no order. A backend that needs no merges lists none.
     fn files(&self) -> Result<Vec<DataFile>> {
         Ok(Vec::new())

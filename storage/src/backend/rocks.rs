@@ -8,23 +8,25 @@
 #![allow(clippy::disallowed_methods, reason = "RocksDB has its own files")]
 
 mod copy;
+mod errors;
+mod families;
 mod filters;
 mod options;
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBRawIterator, ErrorKind, FlushOptions, Options,
-    Range, ReadOptions, ReadTier, Snapshot, WaitForCompactOptions, WriteBufferManager, WriteOptions,
+    Cache, ColumnFamilyDescriptor, CompactOptions, DBRawIteratorWithThreadMode, ErrorKind, FlushOptions, Range,
+    ReadOptions, ReadTier, SnapshotWithThreadMode, WaitForCompactOptions, WriteBufferManager, WriteOptions,
 };
 
+use super::scope::Scopes;
 use super::{
     Backend, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family, Span, View,
     WriteBatch,
@@ -35,7 +37,9 @@ use crate::mvcc::{Revision, layout};
 
 pub use options::RocksOptions;
 
-use filters::Droppable;
+use errors::explain;
+use families::{Database, Db, Handle};
+use filters::Garbage;
 use options::{Sizes, database_options, family_options};
 
 /// Checks for free space before a flush, and the pause between them. A compaction that fills the
@@ -59,7 +63,10 @@ thread_local! {
 pub struct RocksBackend {
     // Fixed after construction.
     dir: PathBuf,
-    db: DB,
+    db: Database,
+    /// A flush names its families, and holds this so that none is added meanwhile. It would miss that one's part of a
+    /// write batch.
+    families_stay: RwLock<()>,
     cache: Cache,
     memtables: WriteBufferManager,
     read: ReadOptions,
@@ -68,7 +75,7 @@ pub struct RocksBackend {
     write: WriteOptions,
     write_at_once: WriteOptions,
     // Shared with the compaction filters.
-    droppable: Arc<Droppable>,
+    garbage: Arc<Garbage>,
     options: RocksOptions,
     sizes: Sizes,
     /// Whether a write waits while RocksDB has stopped for lack of disk space.
@@ -107,30 +114,30 @@ impl RocksBackend {
     /// name of the directory, which a power cut could remove with all of them.
     fn open_in(disk: &dyn Disk, options: RocksOptions) -> Result<Arc<Self>> {
         disk.create_dir_all(&options.dir)?;
-        check_families(&options.dir)?;
         Self::open_as(options, CopyMode::ReadWrite)
     }
 
     fn open_as(options: RocksOptions, mode: CopyMode) -> Result<Arc<Self>> {
         let dir = options.dir.clone();
+        let stored = families::check(&dir)?;
         let cache = Cache::new_hyper_clock_cache(options.memory_budget_bytes, 0);
         let volume_bytes = RealDisk::new().volume_bytes(&dir).unwrap_or(u64::MAX);
         let sizes = options.sizes(volume_bytes);
         let memtables =
             WriteBufferManager::new_write_buffer_manager_with_cache(sizes.memtable_bytes, false, cache.clone());
-        let droppable = Arc::<Droppable>::default();
+        let garbage = Arc::<Garbage>::default();
         let database = database_options(&options, &memtables).map_err(|error| explain(&dir, error))?;
         let mut families = Vec::new();
-        for family in Family::ALL {
-            let options = family_options(&options, family, &sizes, &cache, &droppable);
+        for &family in stored {
+            let options = family_options(&options, family, &sizes, &cache, &garbage);
             let options = options.map_err(|error| explain(&dir, error))?;
             families.push(ColumnFamilyDescriptor::new(family.name(), options));
         }
         let opened = match mode {
-            CopyMode::ReadWrite => DB::open_cf_descriptors(&database, &dir, families),
-            CopyMode::ReadOnly => DB::open_cf_descriptors_read_only(&database, &dir, families, false),
+            CopyMode::ReadWrite => Db::open_cf_descriptors(&database, &dir, families),
+            CopyMode::ReadOnly => Db::open_cf_descriptors_read_only(&database, &dir, families, false),
         };
-        let db = opened.map_err(|error| explain(&dir, error))?;
+        let db = Database::new(opened.map_err(|error| explain(&dir, error))?);
         let mut read_durable = ReadOptions::default();
         read_durable.set_read_tier(ReadTier::Persisted);
         let mut write = WriteOptions::default();
@@ -145,6 +152,7 @@ impl RocksBackend {
         Ok(Arc::new(Self {
             dir,
             db,
+            families_stay: RwLock::default(),
             cache,
             memtables,
             read,
@@ -152,7 +160,7 @@ impl RocksBackend {
             read_at_once,
             write,
             write_at_once,
-            droppable,
+            garbage,
             waits_for_space: options.waits_for_space.into(),
             waiting_writes: AtomicUsize::new(0),
             options,
@@ -182,24 +190,45 @@ impl RocksBackend {
         copied
     }
 
-    /// Drops every family with its memtables. Otherwise closing the database would write them to disk.
-    fn drop_families(&mut self) {
-        // RocksDB does not drop its default family.
-        for family in Family::ALL.into_iter().filter(|family| *family != Family::Large) {
-            if let Err(error) = self.db.drop_cf(family.name()) {
-                tracing::debug!(%error, "a replaced state is closed like any other");
-            }
+    /// Creates [`Family::Tenants`] if `batch` is the first to change it.
+    fn add_family_for(&self, batch: &WriteBatch) -> Result<()> {
+        if !self.lacks_family_for(batch) {
+            return Ok(());
         }
+        let (_alone, family) = (self.families_stay.write(), Family::Tenants);
+        if !self.has(family) {
+            let options = family_options(&self.options, family, &self.sizes, &self.cache, &self.garbage);
+            let created = options.and_then(|options| self.db.create_cf(family.name(), &options));
+            created.map_err(|error| explain(&self.dir, error))?;
+            self.db.remember(family);
+        }
+        Ok(())
     }
 
-    fn family(&self, family: Family) -> &ColumnFamily {
+    fn lacks_family_for(&self, batch: &WriteBatch) -> bool {
+        batch.has_tenants() && !self.has(Family::Tenants)
+    }
+
+    fn has(&self, family: Family) -> bool {
+        self.db.handle(family).is_some()
+    }
+
+    /// The families that the database has.
+    fn families(&self) -> impl Iterator<Item = Family> {
+        Family::STORED.into_iter().filter(|family| self.has(*family))
+    }
+
+    fn family(&self, family: Family) -> &Handle<'_> {
         // Every read and write passes here first.
         COUNTERS_OFF.with(|()| ());
-        self.db.cf_handle(family.name()).expect("every family is made at open and never dropped")
+        self.db.handle(family).expect("a family is made before it is used, and never dropped")
     }
 
     fn lookup(&self, family: Family, key: &[u8], out: &mut Vec<u8>, options: &ReadOptions) -> Result<bool> {
         out.clear();
+        if !self.has(family) {
+            return Ok(false);
+        }
         match self.db.get_pinned_cf_opt(self.family(family), key, options) {
             Ok(Some(value)) => {
                 out.extend_from_slice(&value);
@@ -217,7 +246,7 @@ impl RocksBackend {
         direction: Direction,
         mut options: ReadOptions,
     ) -> Result<Box<dyn Cursor + '_>> {
-        if span.is_empty() {
+        if span.is_empty() || !self.has(family) {
             return Ok(Box::new(EmptyCursor));
         }
         options.set_iterate_lower_bound(span.start);
@@ -236,6 +265,9 @@ impl RocksBackend {
 
     /// Compacts all files that overlap with `span`, down to the last level.
     fn rewrite(&self, family: Family, span: Span<'_>) -> Result<()> {
+        if !self.has(family) {
+            return Ok(());
+        }
         let mut options = CompactOptions::default();
         // Automatic compactions continue meanwhile.
         options.set_exclusive_manual_compaction(false);
@@ -262,9 +294,8 @@ impl RocksBackend {
     fn copy_of(&self, batch: &mut WriteBatch, drains: bool) -> rocksdb::WriteBatch {
         // The 12 bytes of each change are a tag, the family's number and two lengths.
         let mut native = rocksdb::WriteBatch::with_capacity_bytes(batch.byte_len() + 12 * batch.len() + 16);
-        let mut families = [None; Family::ALL.len()];
         let add = |(family, key, value): super::ChangeRef<'_>| {
-            let handle = families[family as usize].get_or_insert_with(|| self.family(family));
+            let handle = self.family(family);
             match value {
                 Some(value) => native.put_cf(handle, key, value),
                 None => native.delete_cf(handle, key),
@@ -315,7 +346,7 @@ impl RocksBackend {
     }
 
     fn sum_property(&self, name: &'static str) -> Result<u64> {
-        Family::ALL.into_iter().map(|family| self.property(family, name)).sum()
+        self.families().map(|family| self.property(family, name)).sum()
     }
 
     fn property(&self, family: Family, name: &'static str) -> Result<u64> {
@@ -327,7 +358,7 @@ impl RocksBackend {
 impl Drop for RocksBackend {
     fn drop(&mut self) {
         if self.retired.is_set.load(Ordering::Acquire) {
-            self.drop_families();
+            self.db.drop_families();
         }
     }
 }
@@ -377,6 +408,7 @@ impl Backend for RocksBackend {
     }
 
     fn write(&self, batch: &mut WriteBatch) -> Result<()> {
+        self.until_written(|| self.add_family_for(batch)).inspect_err(|_| batch.clear())?;
         let written = match batch.byte_len() <= REPEATABLE_BYTES_MAX {
             true => self.until_written(|| self.write_copy(batch, false)),
             false => self.until_written(|| self.check_running()).and_then(|()| self.write_copy(batch, true)),
@@ -386,6 +418,9 @@ impl Backend for RocksBackend {
     }
 
     fn write_at_once(&self, batch: &mut WriteBatch) -> Result<bool> {
+        if self.lacks_family_for(batch) {
+            return Ok(false);
+        }
         let Err(error) = self.db.write_opt(self.copy_of(batch, false), &self.write_at_once) else {
             batch.clear();
             return Ok(true);
@@ -408,7 +443,8 @@ impl Backend for RocksBackend {
         self.check_running()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        let families = Family::ALL.map(|family| self.family(family));
+        let _stay = self.families_stay.read();
+        let families: Vec<_> = self.families().map(|family| self.family(family)).collect();
         self.db.flush_cfs_opt(&families, &options).map_err(|error| explain(&self.dir, error))
     }
 
@@ -419,25 +455,40 @@ impl Backend for RocksBackend {
         dropped.map_err(|error| explain(&self.dir, error))
     }
 
+    fn drop_files_of(&self, ids: std::ops::Range<u64>) -> Result<()> {
+        // The end is included, but it is shorter than any row of the next tenant.
+        let (Some(family), [start, end]) =
+            (self.db.handle(Family::Tenants), [ids.start, ids.end].map(u64::to_be_bytes))
+        else {
+            return Ok(());
+        };
+        self.db.delete_file_in_range_cf(family, start, end).map_err(|error| explain(&self.dir, error))
+    }
+
     fn set_history_floor(&self, revision: i64) {
-        self.droppable.floor.store(revision, Ordering::Release);
+        self.garbage.own.floor.store(revision, Ordering::Release);
     }
 
     fn dead_values(&self) -> &DeadValues {
-        &self.droppable.values
+        &self.garbage.own.values
+    }
+
+    fn scopes(&self) -> &Scopes {
+        &self.garbage.scopes
     }
 
     fn files(&self) -> Result<Vec<DataFile>> {
         let files = self.db.live_files().map_err(|error| explain(&self.dir, error))?;
         let known = |file: rocksdb::LiveFile| {
-            let family = Family::ALL.into_iter().find(|family| family.name() == file.column_family_name)?;
+            let family = self.families().find(|family| family.name() == file.column_family_name)?;
             Some(DataFile { family, first: file.start_key?, last: file.end_key?, bytes: file.size as u64 })
         };
         Ok(files.into_iter().filter_map(known).collect())
     }
 
     fn bytes_below(&self, family: Family, key: &[u8]) -> u64 {
-        self.db.get_approximate_sizes_cf(self.family(family), &[Range::new(b"", key)]).into_iter().sum()
+        let Some(family) = self.db.handle(family) else { return 0 };
+        self.db.get_approximate_sizes_cf(family, &[Range::new(b"", key)]).into_iter().sum()
     }
 
     fn merge(&self, family: Family, span: Span<'_>) -> Result<()> {
@@ -451,9 +502,9 @@ impl Backend for RocksBackend {
 
     fn reclaim(&self) -> Result<()> {
         self.flush()?;
-        let floor = self.droppable.floor.load(Ordering::Acquire);
+        let floor = self.garbage.own.floor.load(Ordering::Acquire);
         let above_floor = layout::revision_key(Revision::first_of(floor + 1));
-        for family in Family::ALL {
+        for family in self.families() {
             // Of history, rewrite only the files with records at or below the floor.
             let end = matches!(family, Family::Undo | Family::Next).then_some(&above_floor[..]);
             self.rewrite(family, Span { start: b"", end })?;
@@ -472,7 +523,7 @@ impl Backend for RocksBackend {
 
     fn checkpoint(&self, dir: &Path) -> Result<()> {
         self.check_running()?;
-        match Checkpoint::new(&self.db).and_then(|checkpoint| checkpoint.create_checkpoint(dir)) {
+        match Checkpoint::new(&*self.db).and_then(|checkpoint| checkpoint.create_checkpoint(dir)) {
             Err(error) if copy::is_link_refused(error.as_ref()) => self.checkpoint_by_copying(dir),
             made => made.map_err(|error| explain(&self.dir, error)),
         }
@@ -512,7 +563,7 @@ impl Backend for RocksBackend {
 
 struct RocksView<'a> {
     backend: &'a RocksBackend,
-    snapshot: Snapshot<'a>,
+    snapshot: SnapshotWithThreadMode<'a, Db>,
 }
 
 impl RocksView<'_> {
@@ -536,7 +587,7 @@ impl View for RocksView<'_> {
 }
 
 struct RocksCursor<'a> {
-    iterator: DBRawIterator<'a>,
+    iterator: DBRawIteratorWithThreadMode<'a, Db>,
     direction: Direction,
     dir: &'a Path,
 }
@@ -603,80 +654,11 @@ fn wait_for_space(mut has_space: impl FnMut() -> bool) {
     }
 }
 
-/// Checks the families before opening. RocksDB creates an empty database if CURRENT is missing, and
-/// an empty family if one is missing. Both would lose keys silently.
-fn check_families(dir: &Path) -> Result<()> {
-    let format = |what: String| Err(StorageError::Format { path: dir.into(), what });
-    let list = fs::read_dir(dir).map_err(|source| StorageError::io("listing the directory", dir, source))?;
-    let mut has_current = false;
-    let mut has_tables = false;
-    for entry in list {
-        let entry = entry.map_err(|source| StorageError::io("listing the directory", dir, source))?;
-        has_current |= entry.file_name() == "CURRENT";
-        has_tables |= entry.path().extension().is_some_and(|extension| extension == "sst");
-    }
-    match (has_current, has_tables) {
-        (false, false) => Ok(()),
-        (false, true) => format("the file CURRENT is missing; restore the member from its peers or a snapshot".into()),
-        (true, _) => {
-            let found = DB::list_cf(&Options::default(), dir).map_err(|error| explain(dir, error))?;
-            let known = |name: &str| Family::ALL.iter().any(|family| family.name() == name);
-            if let Some(unknown) = found.iter().find(|name| !known(name)) {
-                return format(format!("it has a family {unknown}, which this version does not know"));
-            }
-            let missing = Family::ALL.iter().find(|family| !found.iter().any(|name| name == family.name()));
-            match missing {
-                // RocksDB creates one family after the other. Without tables, the creation was
-                // interrupted before anything was written.
-                Some(family) if has_tables => format(format!("it has no family {}", family.name())),
-                _ => Ok(()),
-            }
-        }
-    }
-}
-
-/// Converts an error of RocksDB.
-fn explain(dir: &Path, error: rocksdb::Error) -> StorageError {
-    let message = error.to_string();
-    let refused = |kind| StorageError::io("opening or writing a file", dir, io::Error::new(kind, message.clone()));
-    match error.kind() {
-        ErrorKind::Corruption => {
-            let (path, offset) = place_of_damage(&message).unwrap_or((dir.into(), 0));
-            let what = format!("{message}; restore the member from its peers or a snapshot");
-            StorageError::Corrupt { path, offset, what }
-        }
-        // A caller that waited for a failed flush gets this error, too, as "incomplete".
-        ErrorKind::IOError | ErrorKind::Incomplete if is_full(&message) => StorageError::Full { path: dir.into() },
-        ErrorKind::IOError if is_in_use(&message) => StorageError::InUse { path: dir.into() },
-        ErrorKind::IOError if message.contains("Permission denied") => refused(io::ErrorKind::PermissionDenied),
-        ErrorKind::IOError if message.contains("Read-only file system") => refused(io::ErrorKind::ReadOnlyFilesystem),
-        _ => StorageError::Backend { what: format!("{}: {message}", dir.display()) },
-    }
-}
-
-/// Whether a message reports a full disk or quota.
-fn is_full(message: &str) -> bool {
-    ["No space left", "Disk quota exceeded"].iter().any(|text| message.contains(text))
-}
-
-/// Whether a message reports that another process has locked the directory. A lock file that cannot
-/// be opened is another error.
-fn is_in_use(message: &str) -> bool {
-    message.contains("lock hold by current process")
-        || (message.contains("While lock file") && message.contains("Resource temporarily unavailable"))
-}
-
-/// The file and the offset in a message such as "block checksum mismatch: stored = 1, computed = 2,
-/// type = 4 in /data/000123.sst offset 4096 size 8192".
-fn place_of_damage(message: &str) -> Option<(PathBuf, u64)> {
-    let (before, after) = message.rsplit_once(" offset ")?;
-    let (_, file) = before.rsplit_once(" in ")?;
-    let offset = after.split(|c: char| !c.is_ascii_digit()).next()?;
-    Some((file.into(), offset.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use super::errors::*;
     use super::*;
     use crate::sim_disk::SimDisk;
 
@@ -717,7 +699,7 @@ mod tests {
             files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).count()
         };
         assert_eq!(tables_after(|_| {}), Family::ALL.len());
-        assert_eq!(tables_after(RocksBackend::drop_families), 1, "only the large values");
+        assert_eq!(tables_after(|backend| backend.db.drop_families()), 1, "only the large values");
     }
 
     #[test]

@@ -127,6 +127,11 @@ impl WriteBatch {
         self.changes.is_empty()
     }
 
+    /// Whether there is a change of [`Family::Tenants`].
+    pub fn has_tenants(&self) -> bool {
+        self.changes.iter().any(|change| change.family == Family::Tenants)
+    }
+
     /// The total size of the keys and values in the batch.
     pub fn byte_len(&self) -> usize {
         self.byte_len

@@ -77,22 +77,7 @@ impl Keyspace {
             );
             return Err(StorageError::Invariant { what });
         }
-        // The floor rises before anything is dropped, so that a read that misses something knows why.
-        let floor = {
-            let pins = shared.pins.lock();
-            let allowed = pins.keys().next().map_or(compact, |pinned| compact.min(*pinned));
-            let floor = shared.history_floor.fetch_max(allowed, Ordering::AcqRel).max(allowed);
-            shared.backend.set_history_floor(floor);
-            floor
-        };
-        let first_kept = layout::revision_key(Revision::first_of(floor));
-        shared.backend.drop_files_below(Family::Undo, &first_kept)?;
-        shared.backend.drop_files_below(Family::Next, &first_kept)?;
-        forget_before(&shared, floor)?;
-        large::release(&shared, shared.dropped_below.load(Ordering::Acquire), floor)?;
-        shared.dropped_below.fetch_max(floor, Ordering::AcqRel);
-        shared.garbage.note_new();
-        Ok(())
+        raise_floor(&shared, compact)
     }
 
     /// Whether there is history that [`Keyspace::drop_history`] may drop. After a restart this is true until the first
@@ -123,7 +108,27 @@ impl Keyspace {
     }
 }
 
-fn durable_compact_revision(shared: &KeyspaceState) -> Result<i64> {
+/// Drops the history below `compact`, which must be a durable compact revision, as far as no pin needs it.
+pub(super) fn raise_floor(shared: &KeyspaceState, compact: i64) -> Result<()> {
+    // The floor rises before anything is dropped, so that a read that misses something knows why.
+    let floor = {
+        let pins = shared.pins.lock();
+        let allowed = pins.keys().next().map_or(compact, |pinned| compact.min(*pinned));
+        let floor = shared.history_floor.fetch_max(allowed, Ordering::AcqRel).max(allowed);
+        shared.backend.set_history_floor(floor);
+        floor
+    };
+    let first_kept = layout::revision_key(Revision::first_of(floor));
+    shared.backend.drop_files_below(Family::Undo, &first_kept)?;
+    shared.backend.drop_files_below(Family::Next, &first_kept)?;
+    forget_before(shared, floor)?;
+    large::release(shared, shared.dropped_below.load(Ordering::Acquire), floor)?;
+    shared.dropped_below.fetch_max(floor, Ordering::AcqRel);
+    shared.garbage.note_new();
+    Ok(())
+}
+
+pub(super) fn durable_compact_revision(shared: &KeyspaceState) -> Result<i64> {
     Ok(shared.durable_position()?.map_or(-1, |position| position.compact_revision))
 }
 

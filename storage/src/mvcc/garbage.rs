@@ -7,7 +7,7 @@
 
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -56,11 +56,21 @@ pub struct Merge {
     pub space_bytes: u64,
 }
 
+impl Merge {
+    /// A merge of the rows of these tenants.
+    pub fn of_tenants(ids: std::ops::Range<u64>, space_bytes: u64) -> Self {
+        let [start, end] = [ids.start, ids.end].map(|id| id.to_be_bytes().to_vec());
+        Self { family: Family::Tenants, start, end: Some(end), space_bytes }
+    }
+}
+
 /// What a keyspace remembers to choose merges.
 #[derive(Default)]
 pub(super) struct Garbage {
     /// Whether there may be new garbage, or a merge may have left some.
     is_new: AtomicBool,
+    /// What compactions have taken off the usage lately.
+    compacted_bytes: AtomicU64,
     state: Mutex<Known>,
     /// Held during a merge.
     merging: Mutex<()>,
@@ -87,6 +97,16 @@ struct Waste {
 }
 
 impl Garbage {
+    /// Notes that a compaction has taken `bytes` off the usage.
+    pub fn note_compacted(&self, bytes: u64) {
+        self.compacted_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes of [`Garbage::note_compacted`] since the last call.
+    pub fn take_compacted(&self) -> u64 {
+        self.compacted_bytes.swap(0, Ordering::Relaxed)
+    }
+
     /// Notes that a compaction has left garbage, or that large values have left `cur`.
     pub fn note_new(&self) {
         self.state.lock().is_current_merged = false;
@@ -159,6 +179,7 @@ impl Merges {
             Family::Undo => shared.garbage.state.lock().merged_floors[0] = floor,
             Family::Next => shared.garbage.state.lock().merged_floors[1] = floor,
             Family::Meta | Family::Lease => shared.garbage.state.lock().meta_rest_bytes = Some(u64::MAX),
+            Family::Tenants => {}
         }
         Ok(())
     }

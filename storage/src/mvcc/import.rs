@@ -3,6 +3,9 @@
 //!
 //! The import writes records directly, because transactions could not reproduce the original revisions: most changes
 //! before the compact revision are missing from the imported store.
+//!
+//! A tenant is imported while the member runs, one log entry at a time. Such an import is *staged*: it writes nothing
+//! itself, but hands each part to the writer of the member, together with a row from which the next part goes on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use super::revision::Revision;
 use super::usage::Meter;
 use super::{Keyspace, hash};
 use crate::backend::{Backend, Direction, Family, Span, WriteBatch};
+use crate::codec::u64_at;
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
 
@@ -60,6 +64,8 @@ pub struct Import {
     hash: u128,
     meter: Meter,
     largest_record_bytes: usize,
+    /// Set if the import is staged: the keys whose leases have changed, each with the old lease and the new one.
+    staged: Option<Vec<(Bytes, i64, i64)>>,
     // Buffers.
     before: Vec<u8>,
     record: Vec<u8>,
@@ -76,13 +82,69 @@ impl Import {
                 return Err(StorageError::Format { path: backend.path().into(), what: "it is not empty".into() });
             }
         }
-        let mut batch = WriteBatch::default();
-        batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_VERSION.to_le_bytes());
+        let mut import = Self::new(backend, compact_revision);
+        import.batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_VERSION.to_le_bytes());
+        Ok(import)
+    }
+
+    /// Begins a staged import into the scope of a new tenant. [`Import::suspend`] or [`Import::complete`] ends each part.
+    pub fn stage(scope: Arc<dyn Backend>, compact_revision: i64) -> Self {
+        let mut import = Self { staged: Some(Vec::new()), ..Self::new(scope, compact_revision) };
+        import.batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_OF_TENANT.to_le_bytes());
+        import
+    }
+
+    /// Begins the next part of a staged import. The earlier parts must have been written to `scope`.
+    pub fn resume(scope: Arc<dyn Backend>) -> Result<Self> {
+        let mut row = Vec::new();
+        scope.get(Family::Meta, layout::IMPORT_KEY, &mut row)?;
+        let parts = row.split_first_chunk::<48>().and_then(|(head, meter)| Some((head, Meter::resume(meter)?)));
+        let (head, meter) = parts.ok_or_else(|| StorageError::corrupt(scope.path(), 0, "an import cannot go on"))?;
+        let [compact, main, sub, largest, low, high] = std::array::from_fn(|place| u64_at(head, 8 * place));
         Ok(Self {
+            last: (main != 0).then_some(Revision { main: main as i64, sub: sub as i64 }),
+            hash: u128::from(high) << 64 | u128::from(low),
+            largest_record_bytes: largest as usize,
+            meter,
+            staged: Some(Vec::new()),
+            ..Self::new(scope, compact as i64)
+        })
+    }
+
+    /// Ends a part of a staged import, and returns its rows.
+    pub fn suspend(mut self) -> WriteBatch {
+        let Revision { main, sub } = self.last.unwrap_or_default();
+        let head = [self.compact_revision, main, sub, self.largest_record_bytes as i64].map(i64::to_le_bytes);
+        let row = [head.as_flattened(), &self.hash.to_le_bytes(), &self.meter.suspend()].concat();
+        self.batch.put(Family::Meta, layout::IMPORT_KEY, &row);
+        self.batch
+    }
+
+    /// Ends a staged import, and returns its last rows. `bump` is as for [`Import::finish`].
+    pub fn complete(mut self, bump: i64) -> Result<WriteBatch> {
+        self.add_position(None, bump)?;
+        self.batch.delete(Family::Meta, layout::IMPORT_KEY);
+        Ok(self.batch)
+    }
+
+    /// For a staged import, in place of [`Import::leased`]: the changes of leases since the last call, in order. Each
+    /// is a key, its old lease and its new one, where 0 is none.
+    pub fn take_lease_moves(&mut self) -> Vec<(Bytes, i64, i64)> {
+        self.staged.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Removes a row of one of the server's tables.
+    pub fn delete_row(&mut self, family: Family, key: &[u8]) {
+        self.batch.delete(family, key);
+    }
+
+    fn new(backend: Arc<dyn Backend>, compact_revision: i64) -> Self {
+        Self {
             backend,
             compact_revision: compact_revision.max(-1),
+            staged: None,
             last: None,
-            batch,
+            batch: WriteBatch::default(),
             newest: HashMap::new(),
             leased: BTreeMap::new(),
             hash: 0,
@@ -92,7 +154,7 @@ impl Import {
             record: Vec::new(),
             undo: Vec::new(),
             scratch: Vec::new(),
-        })
+        }
     }
 
     /// Adds the change of `key` at the revision `at`. Revisions must ascend from call to call, and must have no gaps
@@ -122,6 +184,13 @@ impl Import {
             return Err(self.wrong(&format!("revision {at} is not among the first, compacted ones")));
         }
         self.check(at, key, &change)?;
+        // These changes come from a client, and a second record of a key would make the hash wrong.
+        if self.staged.is_some() {
+            self.read_before(key)?;
+            if layout::decode_record(&self.before) != Some(Record::None) {
+                return Err(self.wrong(&format!("the key of revision {at} is among the compacted ones twice")));
+            }
+        }
         if change != Imported::Delete {
             self.add(at, key, change, Record::None);
         }
@@ -175,18 +244,7 @@ impl Import {
     /// the current revision, as with `etcdutl snapshot restore --bump-revision`. If `bump` is positive, everything up
     /// to the new revision counts as compacted.
     pub fn finish(mut self, applied: LogId, bump: i64) -> Result<()> {
-        let revision = self.revision().max(self.compact_revision);
-        let too_large = || self.wrong(&format!("revision {revision} cannot be raised by {bump}"));
-        let current_revision = revision.checked_add(bump).ok_or_else(too_large)?;
-        let compact_revision = if bump > 0 { current_revision } else { self.compact_revision };
-        let position = Position { applied: Some(applied), current_revision, compact_revision };
-        if bump > 0 {
-            self.meter.usage.history_bytes = 0;
-        }
-        self.note_usage(current_revision, compact_revision);
-        self.batch.put(Family::Meta, layout::POSITION_KEY, &layout::encode_position(&position));
-        self.batch.put(Family::Meta, layout::HASH_KEY, &layout::encode_hash(current_revision, self.hash));
-        self.batch.put(Family::Meta, layout::LARGEST_KEY, &(self.largest_record_bytes as u64).to_le_bytes());
+        self.add_position(Some(applied), bump)?;
         self.write()?;
         self.backend.flush()?;
         let (keyspace, writer) = Keyspace::open(self.backend.clone())?;
@@ -197,6 +255,22 @@ impl Import {
             keyspace.drop_history()?;
         }
         keyspace.flush()
+    }
+
+    fn add_position(&mut self, applied: Option<LogId>, bump: i64) -> Result<()> {
+        let revision = self.revision().max(self.compact_revision);
+        let too_large = || self.wrong(&format!("revision {revision} cannot be raised by {bump}"));
+        let current_revision = revision.checked_add(bump).filter(|raised| *raised < i64::MAX).ok_or_else(too_large)?;
+        let compact_revision = if bump > 0 { current_revision } else { self.compact_revision };
+        let position = Position { applied, current_revision, compact_revision };
+        if bump > 0 {
+            self.meter.usage.history_bytes = 0;
+        }
+        self.note_usage(current_revision, compact_revision);
+        self.batch.put(Family::Meta, layout::POSITION_KEY, &layout::encode_position(&position));
+        self.batch.put(Family::Meta, layout::HASH_KEY, &layout::encode_hash(current_revision, self.hash));
+        self.batch.put(Family::Meta, layout::LARGEST_KEY, &(self.largest_record_bytes as u64).to_le_bytes());
+        Ok(())
     }
 
     fn check(&self, at: Revision, key: &[u8], change: &Imported<'_>) -> Result<()> {
@@ -274,6 +348,11 @@ impl Import {
     /// Sets the newest record of a key.
     fn replace(&mut self, key: &[u8], previous: &Record<'_>, newest: &Record<'_>) {
         self.meter.replace(key, newest, previous);
+        let [from, to] =
+            [previous, newest].map(|record| if let Record::Live(meta, _) = record { meta.lease } else { 0 });
+        if let Some(moves) = self.staged.as_mut().filter(|_| from != to) {
+            moves.push((Bytes::copy_from_slice(key), from, to));
+        }
         if let Record::Live(..) = previous {
             self.record.clear();
             layout::encode_record(previous, &mut self.record);
@@ -301,6 +380,9 @@ impl Import {
     }
 
     fn write(&mut self) -> Result<()> {
+        if self.staged.is_some() {
+            return Ok(());
+        }
         self.newest.clear();
         if self.batch.is_empty() { Ok(()) } else { self.backend.write(&mut self.batch) }
     }

@@ -268,6 +268,13 @@ impl KeyCounts {
         Ok(())
     }
 
+    /// Forgets the changes that are in the index. Counts at older revisions then read them from history.
+    pub fn forget_changes(&self) {
+        let mut state = self.state.lock();
+        state.forget_old_changes(0);
+        state.changes.shrink_to_fit();
+    }
+
     /// Whether the index has to be stored again before the history below the revision `floor` is dropped. A restart
     /// updates the stored index with the later changes, which it reads from history. Without that history, all keys
     /// would have to be counted again.
@@ -303,7 +310,7 @@ impl KeyCounts {
             true => *state = IndexState::at(reached, intervals),
             false => (state.revision, state.intervals) = (reached, intervals),
         }
-        state.forget_old_changes();
+        state.forget_old_changes(REMEMBERED_BYTES_MAX);
         Ok(!is_done)
     }
 
@@ -386,8 +393,8 @@ impl IndexState {
         self.changes.range(first..end.max(first))
     }
 
-    fn forget_old_changes(&mut self) {
-        while self.changes_bytes > REMEMBERED_BYTES_MAX
+    fn forget_old_changes(&mut self, kept_bytes: usize) {
+        while self.changes_bytes > kept_bytes
             && let Some(oldest) = self.changes.pop_front_if(|oldest| oldest.last <= self.revision)
         {
             self.changes_bytes -= oldest.changes.byte_len();

@@ -27,8 +27,12 @@ pub const FORMAT_LARGE_VALUES: u32 = 3;
 pub const FORMAT_BOOKMARK_BOUND: u32 = 3;
 /// The format version from which a bookmark can begin in the past, and its proposer chooses its id and its owner.
 pub const FORMAT_BOOKMARK_ORIGIN: u32 = 3;
+/// The format version from which a store may have tenants.
+pub const FORMAT_TENANTS: u32 = 4;
+/// The format version of a tenant's own rows.
+pub const FORMAT_OF_TENANT: u32 = 3;
 /// The newest format version that this program opens.
-pub const FORMAT_VERSION_MAX: u32 = 3;
+pub const FORMAT_VERSION_MAX: u32 = 4;
 /// A value of this size or more is large. A large value costs each read of it one more lookup. A smaller one is copied
 /// by the next change of its key, is rewritten by merges, and is read by lists that want only keys.
 pub const LARGE_VALUE_BYTES_MIN: usize = 16 << 10;
@@ -47,6 +51,8 @@ pub const LOG_END_KEY: &[u8] = b"mvcc/log-end";
 pub const LARGEST_KEY: &[u8] = b"mvcc/largest";
 /// Key in `meta` of the sizes of the live keys and of history at some revision, see the module `usage`.
 pub const USAGE_KEY: &[u8] = b"mvcc/own/usage";
+/// Key in `meta` of how far the import of a tenant has come. The row exists only until the import is complete.
+pub const IMPORT_KEY: &[u8] = b"mvcc/import";
 /// Prefix of the rows in `meta` that note the size of history at a revision. The revision follows.
 pub const USAGE_NOTE_PREFIX: &[u8] = b"mvcc/own/n";
 /// Prefix of the rows in `meta` that name a separate value which a change has replaced. The revision of the change

@@ -15,6 +15,7 @@ pub mod import;
 pub mod layout;
 pub mod range;
 pub mod revision;
+pub mod tenants;
 
 mod compaction;
 mod deleted_runs;

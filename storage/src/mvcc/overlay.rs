@@ -63,6 +63,11 @@ pub(super) struct TxnMark {
 }
 
 impl Overlay {
+    /// An overlay without memory of its own, but with the key changes of a batch that is yet to be written.
+    pub fn with_key_changes(key_changes: KeyChanges) -> Self {
+        Self { key_changes, ..Self::default() }
+    }
+
     /// Returns a savepoint for [`abort`](Self::abort).
     pub fn mark(&self) -> TxnMark {
         TxnMark { batch: self.batch.mark(), changes: self.changes.len(), key_changes: self.key_changes.len() }

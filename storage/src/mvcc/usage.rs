@@ -215,6 +215,16 @@ impl Meter {
         Ok(meter)
     }
 
+    /// The whole meter, for an import that goes on later. Its revision may be incomplete, so this is no note.
+    pub fn suspend(&self) -> Vec<u8> {
+        self.encode(self.work as i64, 0)
+    }
+
+    /// The reverse of [`Meter::suspend`].
+    pub fn resume(bytes: &[u8]) -> Option<Self> {
+        Self::decode(bytes).map(|(work, _, meter)| Self { work: work as u64, ..meter })
+    }
+
     /// Eight numbers of eight bytes, little-endian.
     fn encode(&self, revision: i64, compact: i64) -> Vec<u8> {
         let Usage { live_bytes, history_bytes, separate_bytes, large_inline_values, was_undercounted } = self.usage;

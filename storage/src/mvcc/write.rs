@@ -25,7 +25,7 @@ use super::revision::Revision;
 use super::rewind::{self, Source};
 use super::usage::{Meter, Usage};
 use super::{Keyspace, KeyspaceState, ReadError, ReadResult, hash, read};
-use crate::backend::{Direction, Family, Span, VisitRow};
+use crate::backend::{Direction, Family, Span, VisitRow, WriteBatch, scope};
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
 
@@ -198,6 +198,11 @@ impl Writer {
         self.latest.compact_revision
     }
 
+    /// The format version, including a step that is not committed yet.
+    pub fn latest_format(&self) -> u32 {
+        self.format
+    }
+
     /// What counts against the quota, including changes that are not committed yet.
     pub fn latest_bytes(&self) -> u64 {
         self.meter.usage.bytes()
@@ -296,7 +301,10 @@ impl Writer {
             return Err(ReadError::Future);
         }
         let before = mem::replace(&mut self.latest.compact_revision, revision);
-        Ok(self.meter.compact(&self.shared, &mut self.overlay, before, &self.latest)?)
+        let history_bytes = self.meter.usage.history_bytes;
+        self.meter.compact(&self.shared, &mut self.overlay, before, &self.latest)?;
+        self.shared.garbage.note_compacted(history_bytes - self.meter.usage.history_bytes);
+        Ok(())
     }
 
     /// Sets a row of one of the server's tables, as part of the batch. `family` must be `Lease` or `Meta`. Keys of
@@ -388,6 +396,51 @@ impl Writer {
             });
         }
         self.latest.applied = Some(applied);
+        let has_separated = self.seal()?;
+        let (backend, bytes) = (&self.shared.backend, self.overlay.batch.byte_len() as u64);
+        let written = match waiting {
+            Waiting::Allowed => backend.write(&mut self.overlay.batch).map(|()| true),
+            Waiting::Forbidden => backend.write_at_once(&mut self.overlay.batch),
+        };
+        if !written.inspect_err(|error| self.failed = Some(error.clone()))? {
+            return Ok(false);
+        }
+        self.unpublished_bytes += bytes;
+        self.note_written();
+        if has_separated {
+            self.shared.garbage.note_new();
+        }
+        Ok(true)
+    }
+
+    /// For the writer of the tenant `id`, in place of a commit: moves the batch into that of `outer`, the writer of the
+    /// member. So one atomic write has the changes of all tenants and the id of their last entry. Once `outer` has
+    /// committed, the next call on this writer must be [`Writer::note_written`].
+    pub fn commit_into(&mut self, id: u64, outer: &mut Writer) -> Result<()> {
+        self.seal()?;
+        self.unpublished_bytes += self.overlay.batch.byte_len() as u64;
+        outer.add_rows_of(id, &mut self.overlay.batch);
+        // Thousands of tenants must not each keep the buffers of their largest batch.
+        self.overlay = Overlay::with_key_changes(mem::take(&mut self.overlay.key_changes));
+        self.scratch = Vec::new();
+        Ok(())
+    }
+
+    /// Moves `rows`, which are those of the tenant `id`, into the batch. This writer cannot read them back.
+    pub fn add_rows_of(&mut self, id: u64, rows: &mut WriteBatch) {
+        scope::move_rows(id, rows, &mut self.overlay.batch);
+    }
+
+    /// Notes that the batch is in the backend.
+    pub fn note_written(&mut self) {
+        // Pushed before the revision is published, so that a reader of that revision finds it.
+        self.shared.key_counts.feed().push(self.latest.current_revision, &mut self.overlay.key_changes);
+        self.shared.committed_revision.store(self.latest.current_revision, Ordering::Release);
+        (self.committed, self.committed_usage, self.committed_format) = (self.latest, self.meter.usage, self.format);
+    }
+
+    /// Adds the last rows to the batch, after which only its write may follow. Returns whether it separates values.
+    fn seal(&mut self) -> Result<bool> {
         let position = layout::encode_position(&self.latest);
         self.overlay.batch.put(Family::Meta, layout::POSITION_KEY, &position);
         if self.latest.current_revision != self.committed.current_revision {
@@ -401,29 +454,16 @@ impl Writer {
         }
         let separated = self.write_separated().inspect_err(|error| self.failed = Some(error.clone()))?;
         // This comes before the write, so that the memory of a large batch is free before the backend makes its copy.
+        let has_cache = self.cache.capacity() > 0;
         self.overlay.finish(|key, record| {
             // Copied, because the given bytes belong to much larger buffers.
-            self.cache.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record));
+            if has_cache {
+                self.cache.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record));
+            }
         });
         separated.iter().for_each(|key| drop(self.cache.remove(key)));
         self.counted_changes = 0;
-        let (backend, bytes) = (&self.shared.backend, self.overlay.batch.byte_len() as u64);
-        let written = match waiting {
-            Waiting::Allowed => backend.write(&mut self.overlay.batch).map(|()| true),
-            Waiting::Forbidden => backend.write_at_once(&mut self.overlay.batch),
-        };
-        if !written.inspect_err(|error| self.failed = Some(error.clone()))? {
-            return Ok(false);
-        }
-        self.unpublished_bytes += bytes;
-        // Pushed before the revision is published, so that a reader of that revision finds it.
-        self.shared.key_counts.feed().push(self.latest.current_revision, &mut self.overlay.key_changes);
-        self.shared.committed_revision.store(self.latest.current_revision, Ordering::Release);
-        (self.committed, self.committed_usage, self.committed_format) = (self.latest, self.meter.usage, self.format);
-        if !separated.is_empty() {
-            self.shared.garbage.note_new();
-        }
-        Ok(true)
+        Ok(!separated.is_empty())
     }
 
     /// Adds the rows for [`Writer::separate_values`] to the batch, and returns the keys that have new records. The overlay

@@ -38,7 +38,7 @@ pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &P
             (read_at, has_garbage) = (None, false);
             continue;
         }
-        let applied = Some(published.applied_index());
+        let (applied, quota_bytes) = (Some(published.applied_index()), published.quota_bytes(quota_bytes));
         if read_at != applied {
             (due, has_garbage, new_quota) = match listing(published, pool).await {
                 Ok(None) => (None, false, 0),

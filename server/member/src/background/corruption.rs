@@ -65,7 +65,8 @@ pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) 
     }
 }
 
-const REPLICA_DIFFERS: &str = "the data of this replica is corrupt: remove it with `daymark member remove`, delete its \
+/// Why a replica stops after [`check_replica`], and the remedy.
+pub const REPLICA_DIFFERS: &str = "the data of this replica is corrupt: remove it with `daymark member remove`, delete its \
                                data directory and add it again";
 
 /// Whether this replica may go on serving. It may not if its records are not what was written, or if a majority of

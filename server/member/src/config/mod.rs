@@ -153,6 +153,16 @@ pub struct Config {
     pub net_threads: usize,
     /// Whether the first net thread also runs Raft, and whether busy net threads change their scheduling policy.
     pub shares_core: bool,
+    pub tenants: TenantFlags,
+}
+
+/// How clients reach tenants.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TenantFlags {
+    /// The domains of `--daymark-tenant-domain`: in lower case, and without dots at the ends.
+    pub domains: Vec<String>,
+    /// `--daymark-kamaji`.
+    pub kamaji: bool,
 }
 
 /// How much history automatic compaction keeps (`--auto-compaction-mode` and `--auto-compaction-retention`).
@@ -303,6 +313,7 @@ impl Config {
             memory_budget_bytes: number(given, "daymark-memory-budget-bytes")?,
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
             shares_core: truth(given, "daymark-share-core"),
+            tenants: TenantFlags { domains: domains(given)?, kamaji: truth(given, "daymark-kamaji") },
             name,
         };
         Ok((config, warnings))
@@ -364,6 +375,14 @@ fn truth(given: &RawSettings, flag: &str) -> bool {
 
 fn number(given: &RawSettings, flag: &str) -> Result<u64, String> {
     parse_unsigned(given.text(flag)).map_err(|error| format!("--{flag}: {error:?}"))
+}
+
+fn domains(given: &RawSettings) -> Result<Vec<String>, String> {
+    let domain = |text: &str| match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        true => Ok(text.trim_matches('.').to_ascii_lowercase()),
+        false => Err(format!("--daymark-tenant-domain: {text:?} is no domain: write one as in tenants.example.com")),
+    };
+    given.text("daymark-tenant-domain").split(',').map(str::trim).filter(|text| !text.is_empty()).map(domain).collect()
 }
 
 fn signed(given: &RawSettings, flag: &str) -> Result<i64, String> {

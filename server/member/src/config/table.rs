@@ -269,6 +269,8 @@ const OURS: &[Flag] = &[
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
+    used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma list"),
+    used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.

@@ -52,6 +52,34 @@ impl Frontend {
         tokio::join!(batcher.run(), mail);
     }
 
+    /// For the front end of a tenant, in place of [`Frontend::run`]: sends its events to its watchers. Never returns.
+    pub async fn run_for_tenant(self: Rc<Self>) {
+        let mailbox = self.mailbox();
+        loop {
+            if mailbox.wait().now_or_never().is_some() {
+                daymark_core::threads::yield_turn().await;
+            } else {
+                tokio::select! {
+                    biased;
+                    () = mailbox.wait() => {}
+                    () = self.leaderless.notified() => self.engine.borrow_mut().cut_leaderless(),
+                }
+            }
+            self.serve_watchers();
+        }
+    }
+
+    /// For the front end of a tenant, which has no timer of its own. Call this at each [`NET_TICK`].
+    pub fn tick_for_tenant(&self) {
+        let Some(tenant) = &self.shared.published.tenant else { return };
+        self.engine.borrow_mut().on_tick();
+        self.serve_watchers();
+        let mut engine = self.engine.borrow_mut();
+        engine.forget_recent();
+        let stats = engine.stats();
+        tenant.set_watchers(self.thread, stats.watchers, stats.behind);
+    }
+
     /// Fails writes that have timed out, and serves watchers even if nothing has woken the thread. Never returns.
     async fn tick(self: Rc<Self>) {
         let (batcher, activity) = (&self.proposer.batcher, &self.shared.published.activity);

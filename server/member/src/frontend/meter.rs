@@ -10,7 +10,7 @@ use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::metrics::CODE_NAMES;
 use daymark_core::request::{Context, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
-use daymark_core::subject::Subject;
+use daymark_core::subject::{Client, Subject};
 use daymark_net::handler::Served;
 use daymark_state::watch::load::{OnEvents, SlowStream, slow_streams};
 use daymark_storage::mvcc::{KeyRange, RangeEnd};
@@ -27,12 +27,12 @@ use crate::load::report::{SLOW_MAX, ThreadLoad};
 const EVENTS: &str = "WatchEvents";
 
 impl Frontend {
-    /// Counts a unary call that has ended.
+    /// Counts a unary call that has ended. `client` tells who has made it.
     #[inline]
-    pub(super) fn count_call(&self, call: &Served<'_>) {
+    pub fn count_call(&self, call: &Served<'_>, client: impl Fn() -> Client) {
         let bytes = (call.request_bytes + call.response_bytes) as f64;
         let source = || Source {
-            client: self.access.client(call.context),
+            client: client(),
             subject: Subject::copy_of(call.range.0, call.range.1),
             method: call.rpc.name(),
         };

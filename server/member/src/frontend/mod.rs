@@ -58,7 +58,10 @@ use crate::services::snapshot::Snapshots;
 use crate::services::top::{SharedTop, Top};
 use quota::Quota;
 
-/// What the front ends of all net threads share.
+/// The recent events that a net thread keeps for the watchers of one tenant, until its next tick.
+const TENANT_RING_BYTES_MAX: usize = 1 << 20;
+
+/// What the front ends of one tenant, or of tenant zero, share over all net threads.
 pub struct Shared {
     /// The member's applied state, which all threads can read: keyspace, users, members and alarms.
     pub published: Arc<Published>,
@@ -79,7 +82,7 @@ pub struct Shared {
 
 /// The locks and limits through which the net threads coordinate expensive work. Each [`LongWork`] runs one kind of
 /// slow job outside the net threads.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct SharedWork {
     /// The disk space and memory that are reserved for deletes in progress.
     pub reserved: Arc<Reserved>,
@@ -127,13 +130,15 @@ pub struct Frontend {
     /// Samples this thread's requests and events.
     recorder: Rc<Recorder>,
     /// Where long reads run.
-    pool: Pool,
+    pub pool: Pool,
+    /// Where watchers that are behind read history.
+    history_pool: Rc<dyn catch_up::BlockingPool>,
     /// The number of the net thread.
     thread: usize,
     /// The watch engine, which holds the watchers of this thread and sends them their events.
     pub engine: Rc<RefCell<Engine>>,
     /// Notified when streams that require a leader have to end.
-    leaderless: Notify,
+    leaderless: Rc<Notify>,
 }
 
 impl Frontend {
@@ -145,6 +150,25 @@ impl Frontend {
         thread: usize,
         watch: WatchOptions,
         history_pool: Rc<dyn catch_up::BlockingPool>,
+    ) -> Rc<Self> {
+        Self::build(shared, thread, watch, history_pool, None)
+    }
+
+    /// Creates the front end of the tenant of `shared`, on the thread of this one, which must be that of tenant zero.
+    /// The two share their command batches. The caller must spawn [`Frontend::run_for_tenant`].
+    pub fn for_tenant(&self, shared: Arc<Shared>) -> Rc<Self> {
+        let watch = WatchOptions { ring_bytes_max: TENANT_RING_BYTES_MAX, ..self.engine.borrow().options.clone() };
+        let frontend = Self::build(shared, self.thread, watch, self.history_pool.clone(), Some(self));
+        frontend.engine.borrow_mut().share_backlog(&self.engine.borrow());
+        frontend
+    }
+
+    fn build(
+        shared: Arc<Shared>,
+        thread: usize,
+        watch: WatchOptions,
+        history_pool: Rc<dyn catch_up::BlockingPool>,
+        zero: Option<&Self>,
     ) -> Rc<Self> {
         let (published, raft, settings) = (&shared.published, &shared.raft, &shared.settings);
         let term = {
@@ -162,14 +186,21 @@ impl Frontend {
             history_pool.clone(),
         );
         engine.borrow_mut().on_fatal(shared.on_fatal.clone());
-        let recorder = Rc::new(Recorder::default());
+        let recorder = zero.map(|zero| zero.recorder.clone()).unwrap_or_default();
         engine.borrow_mut().on_events = meter::count_events(recorder.clone());
 
-        let (answers, pool) = (&shared.answers, Pool::default());
-        let reader =
-            Reader::new(published.clone(), raft.clone(), settings.clone(), answers.clone(), pool.clone(), thread);
-        let (reader, proposer) =
-            (Rc::new(reader), Rc::new(Proposer::new(published.clone(), raft.clone(), settings.clone(), thread)));
+        let (answers, pool) = (&shared.answers, zero.map(|zero| zero.pool.for_tenant()).unwrap_or_default());
+        let (reader, proposer) = match zero {
+            Some(zero) => (
+                zero.reader.for_tenant(published.clone(), answers.clone(), pool.clone()),
+                zero.proposer.for_tenant(published.clone()),
+            ),
+            None => (
+                Reader::new(published.clone(), raft.clone(), settings.clone(), answers.clone(), pool.clone(), thread),
+                Proposer::new(published.clone(), raft.clone(), settings.clone(), thread),
+            ),
+        };
+        let (reader, proposer) = (Rc::new(reader), Rc::new(proposer));
         let access = Rc::new(Access::new(reader.clone(), published.clone(), settings.clone(), pool.clone()));
         let deletes = Rc::new(Deletes {
             published: published.clone(),
@@ -243,7 +274,12 @@ impl Frontend {
                 pool: pool.clone(),
                 proposer: proposer.clone(),
             },
-            bookmark_watches: BookmarkWatches::new(reader.clone(), published.clone(), engine.clone(), history_pool),
+            bookmark_watches: BookmarkWatches::new(
+                reader.clone(),
+                published.clone(),
+                engine.clone(),
+                history_pool.clone(),
+            ),
             top: Top {
                 reader: reader.clone(),
                 published: published.clone(),
@@ -251,7 +287,8 @@ impl Frontend {
                 shared: shared.work.top.clone(),
             },
             recorder,
-            leaderless: Notify::new(),
+            leaderless: zero.map(|zero| zero.leaderless.clone()).unwrap_or_default(),
+            history_pool,
             pool,
             thread,
             shared: shared.clone(),
@@ -290,7 +327,7 @@ impl Frontend {
 
     /// Stops the member after an internal error: the backend could not be read, so its later answers cannot be trusted
     /// either.
-    fn stop_if_broken(&self, error: &Error) {
+    pub fn stop_if_broken(&self, error: &Error) {
         if let Error::Internal(facts) = error {
             (self.shared.on_fatal)(facts);
         }
@@ -416,8 +453,24 @@ impl Frontend {
             | Request::RoleList(_)
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_) => self.auth.answer(identity, request).await,
+            // The router serves these outside the tenants.
+            Request::TenantCreate(_)
+            | Request::TenantUpdate(_)
+            | Request::TenantDelete(_)
+            | Request::TenantList(_)
+            | Request::TenantBranch(_)
+            | Request::TenantFill(_) => Err(Error::NotInTenant),
             Request::Put(_) | Request::DeleteRange(_) | Request::Range(_) => unreachable!("`answer` serves these"),
         }
+    }
+
+    /// Checks and authorizes a request that adds nothing to this tenant, and that the caller serves itself.
+    pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
+        self.check(context, request)?;
+        if check::needs_read_barrier(request) {
+            self.reader.read_barrier().await?;
+        }
+        self.access.admit(context, request).await
     }
 
     /// The checks that need no identity, in the order of etcd.

@@ -3,31 +3,18 @@
 //! member for a hash of the keys, the state of the disk space, the newest supported data format, and a status report. A
 //! [`Frontend`] handles the client requests of one thread, and its services answer other members, too.
 
-use std::rc::Rc;
-
 use daymark_core::error::Error;
 use daymark_state::published::DiskSpace;
 use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
 use prost::Message;
-use tokio::sync::mpsc;
 
 use super::Frontend;
-use crate::peers::serve::{self, Question};
 use crate::peers::{PeerReply, PeerRequest};
 
 impl Frontend {
-    /// Answers the requests of other members until Raft has stopped. Each `Question` is one such request. Only one of
-    /// the threads that serve clients runs this task. `report` returns this member's status report as JSON. The other
-    /// members show the report in their web consoles.
-    pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>, report: Rc<dyn Fn() -> String>) {
-        let answer = |request| {
-            let (this, report) = (self.clone(), report.clone());
-            async move { this.answer_member(request, &*report).await.inspect_err(|error| this.stop_if_broken(error)) }
-        };
-        serve::run(answer, questions).await;
-    }
-
-    async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
+    /// Answers a request of another member. `report` returns this member's status report as JSON. The other members
+    /// show the report in their web consoles.
+    pub async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
         let answer = match request {
             PeerRequest::LeaseRenew { id } => self.leases.renew(None, id).await,
             PeerRequest::LeaseTimeToLive { id } => self.leases.remaining(id).await,
@@ -48,6 +35,12 @@ impl Frontend {
                 Ok(PeerReply::DiskSpace { is_ok })
             }
             PeerRequest::Format => Ok(PeerReply::Format(FORMAT_VERSION_MAX.into())),
+            PeerRequest::Applied { index } => {
+                let applied = tokio::time::timeout(self.shared.settings.election, self.reader.wait_applied(index));
+                applied.await.map(|()| PeerReply::Applied).map_err(|_| Error::TimedOut)
+            }
+            // The router passes on what is inside.
+            PeerRequest::InTenant(..) => Err(Error::TenantChanged),
             PeerRequest::Report => Ok(PeerReply::Report(report())),
             PeerRequest::Load(request) => {
                 self.top.report(request).await.map(|report| PeerReply::Load(report.encode_to_vec().into()))

@@ -12,11 +12,12 @@ use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, Stream
 use daymark_core::rpc::Rpc;
 use daymark_core::subject::{Client, Subject};
 use daymark_net::handler::{Condition, Handler, RaftCondition, Served};
-use daymark_state::published::DiskSpace;
 use daymark_state::published::members::Role;
+use daymark_state::published::{DiskSpace, tenancy};
 
 use super::Frontend;
 use super::meter::{self, CountedStream};
+use crate::access::Refusal;
 use crate::services::watch::{self, Permission};
 
 impl Handler for Frontend {
@@ -39,6 +40,17 @@ impl Handler for Frontend {
             let (this, stream) = (this.clone(), stream.clone());
             Box::pin(async move {
                 this.access.admit_watch(context, create).await?;
+                if let Some(tenant) = &this.shared.published.tenant {
+                    let stats = this.engine.borrow().stats();
+                    tenant.set_watchers(this.thread, stats.watchers, stats.behind);
+                    if tenant.watchers()[0] >= tenant.setting(|settings| tenancy::limit(settings.max_watchers)) {
+                        let (error, name) = (Error::TooManyWatchers, &tenant.record().name);
+                        let code = error.code();
+                        let reason =
+                            format!("rpc error: code = {code:?} desc = {error} (tenant={name} limit=max_watchers)");
+                        return Err(Refusal::Denied(reason));
+                    }
+                }
                 // When the stream began, this member may not have known the token yet.
                 if this.access.auth_enabled() {
                     this.note_client(context, &stream);
@@ -91,7 +103,7 @@ impl Handler for Frontend {
 
     #[inline]
     fn count(&self, call: &Served<'_>) {
-        self.count_call(call);
+        self.count_call(call, || self.access.client(call.context));
     }
 
     fn condition(&self) -> Condition {

@@ -32,6 +32,13 @@ pub struct Source {
     pub method: &'static str,
 }
 
+impl Source {
+    /// Removes the keys of a tenant. Rights outside the tenants decide who sees a sample.
+    fn shown(self) -> Self {
+        if self.client.is_tenant { Self { subject: Subject::default(), ..self } } else { self }
+    }
+}
+
 /// A request that stands for `amounts`.
 #[derive(Clone)]
 pub struct Sample {
@@ -82,7 +89,7 @@ impl Recorder {
     #[inline]
     pub fn count(&self, amounts: Amounts, source: impl FnOnce() -> Source) {
         if let Some(amounts) = self.sampler.offer(amounts) {
-            self.keep(source(), amounts);
+            self.keep(source().shown(), amounts);
         }
     }
 
@@ -102,7 +109,7 @@ impl Recorder {
             let (source, details) = describe();
             let details = v1::SlowRequest { took_micros, ..details };
             slow.truncate(SLOW_REQUESTS_MAX - 1);
-            slow.insert(place, SlowRequest { at: Instant::now(), source, details });
+            slow.insert(place, SlowRequest { at: Instant::now(), source: source.shown(), details });
         }
     }
 

@@ -63,6 +63,7 @@ use crate::peers::connect::Addresses;
 use crate::peers::dial::PeerDialer;
 use crate::peers::tls::PeerTls;
 use crate::services::corruption;
+use crate::tenants::upkeep::TenantUpkeep;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
@@ -194,6 +195,7 @@ impl Member {
         let published = Published::with_tokens(storage.keyspace.clone(), cluster_id, member_id, mailboxes, tokens);
         let progress = AppliedProgress::default();
         let mut applier = Applier::open(storage.writer, published.clone(), progress.clone())?;
+        let registry = applier.registry();
         applier.warn_above(config.warning_apply);
         applier.set_installed_snapshot(storage.installed);
         applier.follow_log(storage.wal.clone());
@@ -250,10 +252,13 @@ impl Member {
         let mut upkeep = Upkeep::new(published.clone(), raft.clone(), members_on_disk);
         let upkeep = repeat("upkeep", limits::UPKEEP_INTERVAL, Box::new(move || upkeep.step()))?;
         let mut key_counts = KeyCountKeeper::new(published.clone());
-        let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(move || key_counts.step()))?;
+        let mut of_tenants = TenantUpkeep::new(published.clone(), registry.clone());
+        let key_counts = move || key_counts.step().and_then(|()| of_tenants.step());
+        let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(key_counts))?;
         let parts = net::Parts {
             config,
             published: &published,
+            registry,
             raft: &raft,
             wal: storage.wal.clone(),
             ring_bytes: memory.ring_bytes,

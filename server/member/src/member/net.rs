@@ -21,6 +21,7 @@ use daymark_core::metrics::Metrics;
 use daymark_net::traces::Tracer;
 use daymark_net::{NetOptions, NetThreads};
 use daymark_raft::Handle;
+use daymark_state::apply::registry::Registry;
 use daymark_state::auth::password::Passwords;
 use daymark_state::published::Published;
 use daymark_state::watch::Options as WatchOptions;
@@ -46,6 +47,8 @@ use crate::frontend::{Frontend, Shared, SharedWork};
 use crate::peers::HashSource;
 use crate::peers::serve::Question;
 use crate::services::corruption::CheckedCluster;
+use crate::tenants::router::Router;
+use crate::tenants::{self, Tenants};
 
 /// What the net threads need from the rest of the member.
 pub(super) struct Parts<'a> {
@@ -53,6 +56,7 @@ pub(super) struct Parts<'a> {
     /// The member's applied state, which all threads can read. It also holds the mailboxes. A mailbox is the queue in
     /// which one net thread receives replies and watch events. `start` starts one net thread for each mailbox.
     pub(super) published: &'a Arc<Published>,
+    pub(super) registry: Arc<Registry>,
     pub(super) raft: &'a Handle,
     /// The write-ahead log, for its metrics.
     pub(super) wal: Wal,
@@ -112,6 +116,20 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         work: SharedWork::default(),
         on_fatal: parts.on_fatal.clone(),
     });
+    let auto_compaction = config.auto_compaction;
+    let of_records = config.corrupt_check_interval.map(|interval| (interval, HashSource::Records));
+    let of_kept = config
+        .gates
+        .is_enabled(Gate::CompactHashCheck)
+        .then_some((config.compact_hash_check_interval, HashSource::Kept));
+    let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
+    let of_tenants = tenants::Options {
+        auto_compaction,
+        checkpoints,
+        corruption_checks: corruption_checks.clone(),
+        kamaji: config.tenants.kamaji,
+    };
+    let tenants = Tenants::new(shared.clone(), parts.registry, of_tenants);
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
     let source = metrics::source(
         shared.clone(),
@@ -140,6 +158,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     };
     let options = NetOptions {
         answers,
+        tenant_domains: config.tenants.domains.clone().into(),
         threads: net_threads,
         host: raft.host().filter(|_| config.shares_core),
         adapts_policy: config.shares_core,
@@ -155,23 +174,19 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         tls: certificates.clients.clone(),
         tracer: config.tracing.is_enabled.then(|| Tracer::start(&config.tracing.options, &config.name)).transpose()?,
     };
-    let auto_compaction = config.auto_compaction;
-    let of_records = config.corrupt_check_interval.map(|interval| (interval, HashSource::Records));
-    let of_kept = config
-        .gates
-        .is_enabled(Gate::CompactHashCheck)
-        .then_some((config.compact_hash_check_interval, HashSource::Kept));
-    let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
     let net = NetThreads::start(options, metrics, move |number| {
         let frontend = Frontend::new(shared.clone(), number, watch.clone(), Rc::new(daymark_core::threads::pool()));
         tokio::task::spawn_local(frontend.clone().run());
         tokio::task::spawn_local(frontend.clone().check_streams(watched[number].clone()));
+        let router = Router::new(frontend.clone(), tenants.clone());
+        tokio::task::spawn_local(router.clone().run());
         if number == 0 {
+            tokio::task::spawn_local(router.clone().supervise());
             tokio::task::spawn_local(join_and_maintain(frontend.clone(), attributes.clone(), joined.clone()));
             if let Some(asked) = asked.lock().take() {
                 let reporter = reporter.clone();
                 let report = Rc::new(move || reporter.report().to_string());
-                tokio::task::spawn_local(frontend.clone().answer_members(asked, report));
+                tokio::task::spawn_local(router.clone().answer_members(asked, report));
             }
             if let Some((console, metrics, wal)) = sampled.clone() {
                 tokio::task::spawn_local(console.keep_samples(metrics, wal));
@@ -191,7 +206,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
                 tokio::task::spawn_local(async move { on_fatal(corruption::run(cluster, interval, depth).await) });
             }
         }
-        frontend
+        router
     })?;
     Ok((net, publication, console))
 }

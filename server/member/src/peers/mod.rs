@@ -56,6 +56,17 @@ pub enum PeerRequest {
     Report,
     /// Asks for the load that this request selects. Members older than Daymark 0.3.0 do not answer.
     Load(TopRequest),
+    /// Asks the member to answer once it has applied the entry `index`. Only members that know tenants are asked.
+    Applied { index: u64 },
+    /// A question about the leases or the hash of the tenant with this id.
+    InTenant(u64, Box<PeerRequest>),
+}
+
+impl PeerRequest {
+    /// The same question about the tenant with the id `tenant`, which is 0 outside the tenants.
+    pub fn about(self, tenant: u64) -> Self {
+        if tenant == 0 { self } else { Self::InTenant(tenant, Box::new(self)) }
+    }
 }
 
 /// A membership change that an operator has requested.
@@ -112,6 +123,8 @@ pub enum PeerReply {
     Report(String),
     /// Answers [`PeerRequest::Load`] with an encoded `load::report::Report`.
     Load(Bytes),
+    /// Answers [`PeerRequest::Applied`].
+    Applied,
 }
 
 /// The result of a [`Change`].

@@ -93,11 +93,15 @@ impl Calls for PeerCalls {
 /// Whether a leader accepts a batch of commands that another member has forwarded. That member has checked its own
 /// disk. The leader refuses the whole batch if its own disk is full and the batch writes.
 fn accepts_forwarded(commands: Bytes, space: DiskSpace) -> bool {
-    let writes = |command: &Command| match command {
-        Command::Put(_) | Command::LeaseGrant(_) | Command::DeleteRange(_) | Command::LeaseRevoke(_) => true,
-        Command::Txn(txn) => contains_write(txn),
-        _ => false,
-    };
+    fn writes(command: &Command) -> bool {
+        match command {
+            Command::Put(_) | Command::LeaseGrant(_) | Command::DeleteRange(_) | Command::LeaseRevoke(_) => true,
+            Command::Txn(txn) => contains_write(txn),
+            Command::InTenant(_, command) => writes(command),
+            Command::Tenants(command) => matches!(command.change, Some(command::TenantChange::Fill(_))),
+            _ => false,
+        }
+    }
     // Apply reports commands that cannot be decoded.
     space != DiskSpace::Exhausted || !command::commands(commands).flatten().any(|(_, command)| writes(&command))
 }

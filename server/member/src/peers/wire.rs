@@ -41,6 +41,9 @@ const LOAD: u8 = 11;
 const REPLICA_ADD: u8 = 12;
 const MEMBER_DEMOTE: u8 = 13;
 const QUOTA: u8 = 14;
+const APPLIED: u8 = 15;
+/// A tenant's id, and then a whole question.
+const IN_TENANT: u8 = 16;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -52,6 +55,7 @@ const DISK_SPACE_REPLY: u8 = 6;
 const KEYSPACE_FORMAT_REPLY: u8 = 7;
 const REPORT_REPLY: u8 = 8;
 const LOAD_REPLY: u8 = 9;
+const APPLIED_REPLY: u8 = 10;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -83,6 +87,11 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
         }
         PeerRequest::DiskSpace => out.put_u8(DISK_SPACE),
         PeerRequest::Quota { added_bytes } => put_numbers(&mut out, QUOTA, &[*added_bytes]),
+        PeerRequest::Applied { index } => put_numbers(&mut out, APPLIED, &[*index]),
+        PeerRequest::InTenant(id, inner) => {
+            put_numbers(&mut out, IN_TENANT, &[*id]);
+            put_bytes(&mut out, &encode_request(inner));
+        }
         PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
         PeerRequest::Report => out.put_u8(REPORT),
         PeerRequest::Load(request) => {
@@ -117,6 +126,14 @@ pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable
         }
         DISK_SPACE => PeerRequest::DiskSpace,
         QUOTA => PeerRequest::Quota { added_bytes: take(from)? },
+        APPLIED => PeerRequest::Applied { index: take(from)? },
+        IN_TENANT => {
+            let (id, inner) = (take(from)?, take_bytes(from)?);
+            if !matches!(inner.get(1), Some(&(LEASE_RENEW | LEASE_TIME_TO_LIVE | HASH))) {
+                return Err("an unknown question about a tenant: a newer version asks");
+            }
+            PeerRequest::InTenant(id, Box::new(decode_request(inner)?))
+        }
         KEYSPACE_FORMAT => PeerRequest::Format,
         REPORT => PeerRequest::Report,
         LOAD => PeerRequest::Load(Message::decode(take_bytes(from)?).map_err(|_| "its protobuf is malformed")?),
@@ -173,6 +190,7 @@ pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
         }
         PeerReply::DiskSpace { is_ok } => put_numbers(&mut out, DISK_SPACE_REPLY, &[u64::from(*is_ok)]),
         PeerReply::Format(version) => put_numbers(&mut out, KEYSPACE_FORMAT_REPLY, &[*version]),
+        PeerReply::Applied => out.put_u8(APPLIED_REPLY),
         PeerReply::Report(text) => {
             out.put_u8(REPORT_REPLY);
             put_bytes(&mut out, text.as_bytes());
@@ -209,6 +227,7 @@ pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
         }),
         DISK_SPACE_REPLY => PeerReply::DiskSpace { is_ok: take(from)? != 0 },
         KEYSPACE_FORMAT_REPLY => PeerReply::Format(take(from)?),
+        APPLIED_REPLY => PeerReply::Applied,
         REPORT_REPLY => PeerReply::Report(take_text(from)?),
         LOAD_REPLY => PeerReply::Load(take_bytes(from)?),
         _ => return Err("an unknown answer: a newer version answers"),

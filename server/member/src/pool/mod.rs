@@ -16,6 +16,8 @@ use tokio::sync::Semaphore;
 #[derive(Clone)]
 pub struct Pool {
     turns: Arc<Semaphore>,
+    /// Set for a tenant, whose reads get this before they queue for `turns`.
+    own_turn: Option<Arc<Semaphore>>,
 }
 
 /// Lets work on another thread check whether its caller is still waiting for the result.
@@ -69,11 +71,16 @@ impl Drop for CancelOnDrop {
 
 impl Default for Pool {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(limits::POOL_READS_MAX)) }
+        Self { turns: Arc::new(Semaphore::new(limits::POOL_READS_MAX)), own_turn: None }
     }
 }
 
 impl Pool {
+    /// The same pool for one tenant, which has only one read in it at a time. So tenants take turns.
+    pub fn for_tenant(&self) -> Self {
+        Self { turns: self.turns.clone(), own_turn: Some(Arc::new(Semaphore::new(1))) }
+    }
+
     /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll
     /// its [`CancelCheck`] regularly and end early when the check fails. The check fails once the returned future is
     /// dropped.
@@ -81,13 +88,17 @@ impl Pool {
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
+        let own_turn = match self.own_turn.clone() {
+            Some(own_turn) => Some(own_turn.acquire_owned().await.map_err(|_| Error::Stopped)?),
+            None => None,
+        };
         // Work starts in order of arrival. This fails only if the semaphore is closed, which never happens.
         let turn = self.turns.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
         let (_waits, caller) = CancelOnDrop::begin();
         let job = daymark_core::threads::spawn_blocking(move || {
             // The permit is kept until the work ends, even if the caller stops waiting: the work still uses its
             // thread.
-            let _turn = turn;
+            let _turns = (own_turn, turn);
             caller.check()?;
             work(&caller)
         });

@@ -208,6 +208,19 @@ impl Batcher {
         message: &impl Message,
         reserved: Option<Box<dyn Any>>,
     ) -> Result<Submitted, Error> {
+        self.submit_in(0, kind, keys, identity, message, reserved)
+    }
+
+    /// As [`Self::submit`], for the tenant with the id `tenant`. All tenants share the batches.
+    pub fn submit_in(
+        &self,
+        tenant: u64,
+        kind: Kind,
+        keys: usize,
+        identity: Option<&Identity>,
+        message: &impl Message,
+        reserved: Option<Box<dyn Any>>,
+    ) -> Result<Submitted, Error> {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         let revokes = matches!(kind, Kind::LeaseRevoke | Kind::LeaseExpire);
@@ -236,7 +249,7 @@ impl Batcher {
             open.bytes.resize(BATCH_HEADER_BYTES, 0);
             command::begin(&mut open.bytes);
         }
-        command::append(&mut open.bytes, kind, identity, message);
+        command::append_in(&mut open.bytes, tenant, kind, identity, message);
         if let Some(timeline) = Timeline::current() {
             timeline.write(open.clock.get_or_insert_default());
         }

@@ -10,6 +10,7 @@ pub mod batcher;
 pub mod deletes;
 
 use std::any::Any;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,9 @@ pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
 /// Proposes the commands of one net thread and returns their results.
 pub struct Proposer {
     /// Collects the commands into batches, each of which becomes one log entry.
-    pub batcher: Batcher,
+    pub batcher: Rc<Batcher>,
+    /// The id of the tenant that the commands are for.
+    tenant: u64,
     published: Arc<Published>,
     raft: Handle,
     settings: Arc<Settings>,
@@ -39,13 +42,20 @@ pub struct Proposer {
 impl Proposer {
     /// Creates the proposer of the net thread with the index `thread`.
     pub fn new(published: Arc<Published>, raft: Handle, settings: Arc<Settings>, thread: usize) -> Self {
-        let (mailbox, to_raft, shared) = (published.mailboxes[thread].clone(), raft.clone(), published.clone());
+        let (mailbox, to_raft, shared) = (published.threads[thread].clone(), raft.clone(), published.clone());
         let propose = Box::new(move |batch| {
             to_raft.propose(batch);
             shared.activity.note();
         });
         let batcher = Batcher::new(mailbox, settings.request_timeout(), propose);
-        Self { batcher: batcher.with_revokes_first(settings.revokes_first), published, raft, settings }
+        let batcher = Rc::new(batcher.with_revokes_first(settings.revokes_first));
+        Self { batcher, tenant: published.tenant_id(), published, raft, settings }
+    }
+
+    /// Creates the proposer of the tenant of `published`, on the same thread.
+    pub fn for_tenant(&self, published: Arc<Published>) -> Self {
+        let (batcher, raft, settings) = (self.batcher.clone(), self.raft.clone(), self.settings.clone());
+        Self { batcher, tenant: published.tenant_id(), published, raft, settings }
     }
 
     /// Proposes a client's request and waits for the result of applying it. `kind` says which type of request `message`
@@ -57,7 +67,7 @@ impl Proposer {
     /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
     /// limit for client requests does not apply.
     pub async fn propose_own(&self, kind: Kind, message: &impl Message) -> CommandResult {
-        let result = self.batcher.submit(kind, 0, None, message, None)?.await;
+        let result = self.batcher.submit_in(self.tenant, kind, 0, None, message, None)?.await;
         result.inspect_err(|error| self.count_failed(error))
     }
 
@@ -75,7 +85,7 @@ impl Proposer {
         reserved: Option<Box<dyn Any>>,
     ) -> Result<Submitted, Error> {
         check::size(message, self.settings.max_request_bytes)?;
-        self.batcher.submit(kind, keys, identity.as_ref(), message, reserved)
+        self.batcher.submit_in(self.tenant, kind, keys, identity.as_ref(), message, reserved)
     }
 
     /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The

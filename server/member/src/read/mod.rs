@@ -14,6 +14,7 @@ pub mod scan;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -51,8 +52,8 @@ pub struct Reader {
     /// Where long reads run.
     pool: Pool,
     thread: usize,
-    /// Tasks that wait until the applied index reaches the given one.
-    waiting: RefCell<Vec<(u64, Waker)>>,
+    /// Tasks that wait until the applied index reaches the given one. The readers of all tenants share the list.
+    waiting: Rc<RefCell<Vec<(u64, Waker)>>>,
 }
 
 impl Reader {
@@ -65,7 +66,13 @@ impl Reader {
         pool: Pool,
         thread: usize,
     ) -> Self {
-        Self { published, raft, settings, answers, pool, thread, waiting: RefCell::default() }
+        Self { published, raft, settings, answers, pool, thread, waiting: Rc::default() }
+    }
+
+    /// Creates the reader of the tenant of `published`, on the same thread.
+    pub fn for_tenant(&self, published: Arc<Published>, answers: Arc<Budget>, pool: Pool) -> Self {
+        let (raft, settings, waiting) = (self.raft.clone(), self.settings.clone(), self.waiting.clone());
+        Self { published, raft, settings, answers, pool, thread: self.thread, waiting }
     }
 
     /// The keyspace of this member.
@@ -97,11 +104,15 @@ impl Reader {
     pub async fn read_barrier(&self) -> Result<(), Error> {
         // If the leader is the only voter, it can name the read index at once.
         let index = self.raft.read_barrier_now();
-        if index.is_some_and(|index| self.published.applied_index() >= index) {
-            return Ok(());
+        if !index.is_some_and(|index| self.published.applied_index() >= index) {
+            // The future is boxed, so it does not enlarge the calls that need not wait.
+            Box::pin(self.wait_for_read_index()).await?;
         }
-        // The future is boxed, so it does not enlarge the calls that return above.
-        Box::pin(self.wait_for_read_index()).await
+        // The data of a closed tenant has stayed behind the applied index.
+        match &self.published.tenant {
+            Some(tenant) if tenant.is_closed() => Err(Error::TenantChanged),
+            _ => Ok(()),
+        }
     }
 
     async fn wait_for_read_index(&self) -> Result<(), Error> {
@@ -131,7 +142,7 @@ impl Reader {
                 return Poll::Ready(());
             }
             self.waiting.borrow_mut().push((index, context.waker().clone()));
-            self.published.mailboxes[self.thread].set_wants_applied(true);
+            self.published.threads[self.thread].set_wants_applied(true);
             // Apply may have reached the index before it could see the flag. Then the waker stays in the list, and
             // causes one needless wake.
             match self.published.applied_index() >= index {
@@ -152,7 +163,7 @@ impl Reader {
         let applied = self.published.applied_index();
         waiting.extract_if(.., |(index, _)| *index <= applied).for_each(|(_, waker)| waker.wake());
         if waiting.is_empty() {
-            self.published.mailboxes[self.thread].set_wants_applied(false);
+            self.published.threads[self.thread].set_wants_applied(false);
         }
     }
 

@@ -68,7 +68,7 @@ impl Bookmarks {
             return Err(Error::NoSpace);
         }
         // Apply has a lower bound, but only once the leader has proposed its quota.
-        let quota_bytes = u64::try_from(self.settings.quota_bytes).unwrap_or(u64::MAX);
+        let quota_bytes = u64::try_from(self.published.quota_bytes(self.settings.quota_bytes)).unwrap_or(u64::MAX);
         if self.published.size.data_bytes() + bytes as u64 >= quota_bytes {
             return Err(Error::BookmarksHoldTooMuch);
         }

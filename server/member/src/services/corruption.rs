@@ -199,7 +199,7 @@ impl Cluster for CheckedCluster {
             HashSource::Kept => self.0.settings.request_timeout(),
             HashSource::Records => HASH_RECORDS_WAIT,
         };
-        let question = PeerRequest::Hash { revision, source };
+        let question = PeerRequest::Hash { revision, source }.about(self.0.published.tenant_id());
         match ask_member(&self.0.raft, member_id, &question, Instant::now() + timeout).await? {
             PeerReply::Hash(hash) => Ok(hash),
             other => Err(other.unexpected()),

@@ -33,6 +33,8 @@ use crate::read::{Reader, rehearsal};
 /// The member counts these records before it proposes the transaction, because all other writes wait while apply runs
 /// the transaction.
 pub const TXN_READ_STEPS_MAX: usize = 1 << 22;
+/// The same in a tenant, where those other writes are those of strangers.
+const TENANT_TXN_READ_STEPS_MAX: usize = 1 << 17;
 
 /// The KV service. Each net thread (a thread that serves client connections) has its own instance.
 ///
@@ -103,7 +105,8 @@ impl Kv {
             return Ok(());
         }
         let (keyspace, answers) = (self.published.keyspace.clone(), self.answers.clone());
-        let (txn, steps_max) = (txn.clone(), TXN_READ_STEPS_MAX);
+        let steps_max = if self.published.tenant.is_some() { TENANT_TXN_READ_STEPS_MAX } else { TXN_READ_STEPS_MAX };
+        let txn = txn.clone();
         self.pool.run(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, &answers, caller)).await
     }
 

@@ -265,6 +265,7 @@ impl Leases {
         here: impl AsyncFn() -> Result<PeerReply, Error>,
     ) -> Result<PeerReply, Error> {
         let deadline = Instant::now() + self.settings.request_timeout();
+        let question = question.about(self.published.tenant_id());
         loop {
             let leader = wait_leader(&self.raft, deadline).await?;
             let answer = match leader == self.published.member_id {

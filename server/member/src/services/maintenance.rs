@@ -68,7 +68,7 @@ impl Maintenance {
             errors,
             is_learner: published.role() != Role::Voter,
             storage_version: CLUSTER_VERSION.into(),
-            db_size_quota: self.settings.quota_bytes,
+            db_size_quota: published.quota_bytes(self.settings.quota_bytes),
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }
     }
@@ -88,6 +88,11 @@ impl Maintenance {
     /// requests. Most of that space is freed automatically, too. As in etcd, the response
     /// has no header.
     pub async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
+        // The files belong to all tenants, so the member decides when they are merged.
+        if let Some(tenant) = &self.published.tenant {
+            tenant.wants_merge.store(true, std::sync::atomic::Ordering::Relaxed);
+            return Ok(pb::DefragmentResponse { header: None });
+        }
         let published = self.published.clone();
         let begun = Instant::now();
         tracing::info!("starting defragment");

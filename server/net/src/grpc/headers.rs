@@ -73,19 +73,20 @@ impl CallHead {
     /// the compression is unknown, or if the timeout is malformed.
     pub fn read(head: &Head, caller: &Caller) -> Result<Self, Refusal> {
         let (method, path) = (String::from_utf8_lossy(head.method()), String::from_utf8_lossy(head.path()));
-        Self::parse(&method, &path, head.fields(), caller)
+        Self::parse(&method, &path, head.authority(), head.fields(), caller)
     }
 
     fn parse<'a>(
         method: &str,
         path: &str,
+        authority: &[u8],
         fields: impl Iterator<Item = (&'a [u8], &'a [u8])>,
         caller: &Caller,
     ) -> Result<Self, Refusal> {
         let certificate_name = caller.certificate_name.clone();
         let mut context = Context { peer: caller.peer, certificate_name, ..Context::default() };
         let (mut timeout, mut is_gzip, mut content_type) = (None, false, &b""[..]);
-        let (mut token, mut authorization, mut encoding) = (None, None, None);
+        let (mut token, mut authorization, mut encoding, mut tenant) = (None, None, None, None);
         for (name, value) in fields {
             match name {
                 b"content-type" => content_type = value,
@@ -99,6 +100,7 @@ impl CallHead {
                 b"authorization" => authorization = authorization.or(Some(value)),
                 // A gateway calls for others, so its own certificate identifies nobody.
                 b"grpcgateway-accept" => context.certificate_name = None,
+                b"daymark-tenant" => tenant = tenant.or(Some(value)),
                 b"hasleader" => context.requires_leader |= value == b"true",
                 b"client-api-version" => {
                     let version = std::str::from_utf8(value).map(str::to_owned);
@@ -127,6 +129,7 @@ impl CallHead {
         }
         let token = token.or(authorization);
         context.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
+        context.route = caller.routes.of(tenant, authority, caller.certificate_name.as_ref());
         Ok(Self { rpc, context: Rc::new(context), timeout, is_gzip })
     }
 }
@@ -180,7 +183,13 @@ mod tests {
 
     #[test]
     fn a_refusal_repeats_only_the_beginning_of_its_cause() {
-        let caller = Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None };
+        let caller = Caller {
+            peer: None,
+            role: Role::Client,
+            is_secure: false,
+            certificate_name: None,
+            routes: Default::default(),
+        };
         let long = &[0xff; 3700][..];
         let text = String::from_utf8_lossy(long);
         let (content_type, encoding) = (&b"content-type"[..], &b"grpc-encoding"[..]);
@@ -193,7 +202,7 @@ mod tests {
             ("POST", put.to_owned(), vec![(content_type, long)]),
             ("POST", put.to_owned(), vec![kind, (encoding, long)]),
         ] {
-            let refusal = CallHead::parse(method, &path, fields.into_iter(), &caller).err().expect("refused");
+            let refusal = CallHead::parse(method, &path, b"", fields.into_iter(), &caller).err().expect("refused");
             let bytes = refusal.head().len();
             assert!((200..2048).contains(&bytes), "{bytes} bytes: {}", refusal.status.text);
         }

@@ -14,6 +14,8 @@ use crate::http2::put_field;
 /// The maximum number of bytes that an error message quotes from a client's path, header or JSON document. Escaping may
 /// make the quotation four times as long.
 pub(crate) const REPEATED_TEXT_BYTES_MAX: usize = 256;
+/// The trailer that names the limit of a tenant.
+pub(crate) const LIMIT_HEADER: &str = "daymark-limit";
 /// In `grpc-message`, the percent sign and everything except printable ASCII is percent-encoded.
 const MESSAGE_ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -25,13 +27,15 @@ pub(crate) struct Status {
     pub code: u8,
     /// The message for the client, which is sent as `grpc-message`.
     pub text: Cow<'static, str>,
+    /// Which limit of which tenant has refused the call. It is sent as `daymark-limit`.
+    pub limit: Option<Box<str>>,
 }
 
 impl Status {
-    pub const OK: Self = Self { code: 0, text: Cow::Borrowed("") };
+    pub const OK: Self = Self { code: 0, text: Cow::Borrowed(""), limit: None };
 
     pub fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
-        Self { code: code as u8, text: text.into() }
+        Self { code: code as u8, text: text.into(), limit: None }
     }
 
     /// Returns the headers of a response that consists only of this status (gRPC's Trailers-Only).
@@ -52,13 +56,17 @@ impl Status {
         put_field(&mut fields, "grpc-status", self.code.to_string().as_bytes());
         let message = utf8_percent_encode(&self.text, MESSAGE_ENCODED).to_string();
         put_field(&mut fields, "grpc-message", message.as_bytes());
+        if let Some(limit) = &self.limit {
+            put_field(&mut fields, LIMIT_HEADER, limit.as_bytes());
+        }
         fields
     }
 }
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        Self::new(error.code(), error.text())
+        let limit = if let Error::Limited(limited) = &error { Some(limited.whose.as_str().into()) } else { None };
+        Self { limit, ..Self::new(error.code(), error.text()) }
     }
 }
 

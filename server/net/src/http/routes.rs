@@ -121,10 +121,17 @@ async fn route<D: Handler>(
     let path = percent_decode_str(&path).decode_utf8_lossy();
     if has_gateway && path.starts_with(gateway::PREFIX) {
         // As in etcd, a certificate identifies no user here.
-        if caller.certificate_name.is_some() && thread.handler.condition().auth_enabled {
+        let client_name = caller.certificate_name.as_ref();
+        if client_name.is_some_and(|name| !thread.handler.is_client_of_tenant(name))
+            && thread.handler.condition().auth_enabled
+        {
             return text(StatusCode::BAD_REQUEST, NAME_IGNORED);
         }
-        let context = Context { peer: caller.peer, ..Context::default() };
+        let value = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
+        let tenant = value(crate::listen::routes::TENANT_HEADER).or_else(|| value("grpc-metadata-daymark-tenant"));
+        let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes()).or_else(|| value("host"));
+        let route = caller.routes.of(tenant, authority.unwrap_or_default(), client_name);
+        let context = Context { peer: caller.peer, route, ..Context::default() };
         if let Some(http1) = http1 {
             if websocket::is_wanted(&head.headers) {
                 return websocket::accept(&head, path.into_owned(), context, &http1.upgrade);

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::listener::Role;
+use super::routes::Routes;
 
 /// The content type of every gRPC request contains this text.
 const GRPC: &[u8] = b"application/grpc";
@@ -22,6 +23,8 @@ pub(crate) struct Caller {
     /// The common name in the client's certificate, or `None` if `--client-cert-auth` is not set. The name identifies a
     /// user in gRPC calls, but not in calls through the JSON gateway.
     pub certificate_name: Option<Arc<str>>,
+    /// What the requests say about their tenant.
+    pub routes: Routes,
 }
 
 impl Caller {

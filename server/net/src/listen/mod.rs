@@ -13,6 +13,7 @@ pub mod eviction;
 pub mod handshake;
 pub mod listener;
 pub mod rejections;
+pub(crate) mod routes;
 pub mod socket;
 pub mod tls;
 

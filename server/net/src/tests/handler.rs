@@ -60,7 +60,7 @@ impl Drop for Ended {
 
 impl Handler for FakeHandler {
     fn client(&self, context: &Context) -> daymark_core::subject::Client {
-        daymark_core::subject::Client { peer: context.peer, user: Bytes::new() }
+        daymark_core::subject::Client { peer: context.peer, ..Default::default() }
     }
 
     fn count(&self, _: &crate::handler::Served<'_>) {}

@@ -34,6 +34,7 @@ pub(super) fn operation(command: &Command) -> Operation {
             AuthCommand::RoleGrantPermission(_) => Operation::RoleGrantPermission,
             AuthCommand::RoleRevokePermission(_) => Operation::RoleRevokePermission,
         },
+        Command::InTenant(_, command) => operation(command),
         _ => Operation::Other,
     }
 }

@@ -8,12 +8,13 @@ use crate::published::Published;
 
 /// Logs how the `active` alarms differ from the published ones.
 pub(super) fn alarms(published: &Published, active: &[pb::AlarmMember]) {
-    let before = published.alarms.load();
+    let (before, record) = (published.alarms.load(), published.tenant.as_ref().map(|tenant| tenant.record()));
+    let tenant = record.as_ref().map(|record| &record.name);
     for raised in active.iter().filter(|alarm| !before.contains(alarm)) {
-        tracing::warn!(alarm = raised.alarm().as_str_name(), from = hex(raised.member_id), "alarm raised");
+        tracing::warn!(alarm = raised.alarm().as_str_name(), from = hex(raised.member_id), tenant, "alarm raised");
     }
     for ended in before.iter().filter(|alarm| !active.contains(alarm)) {
-        tracing::warn!(alarm = ended.alarm().as_str_name(), from = hex(ended.member_id), "alarm disarmed");
+        tracing::warn!(alarm = ended.alarm().as_str_name(), from = hex(ended.member_id), tenant, "alarm disarmed");
     }
 }
 
@@ -53,16 +54,25 @@ pub(super) struct AuthLine {
     message: &'static str,
     user: Option<String>,
     role: Option<String>,
+    /// The id of the tenant whose users these are.
+    tenant: Option<u64>,
 }
 
 impl AuthLine {
     /// Returns `None` for any other command.
     #[inline]
     pub(super) fn of(command: &Command) -> Option<Box<Self>> {
-        if let Command::Auth(command) = command { Self::of_auth(command) } else { None }
+        match command {
+            Command::Auth(command) => Self::of_auth(command, None),
+            Command::InTenant(id, inner) => match &**inner {
+                Command::Auth(command) => Self::of_auth(command, Some(*id)),
+                _ => None,
+            },
+            _ => None,
+        }
     }
 
-    fn of_auth(command: &AuthCommand) -> Option<Box<Self>> {
+    fn of_auth(command: &AuthCommand, tenant: Option<u64>) -> Option<Box<Self>> {
         let (message, user, role) = match command {
             AuthCommand::AssignToken(_) => return None,
             AuthCommand::Enable => ("enabled authentication", None, None),
@@ -78,11 +88,11 @@ impl AuthLine {
             AuthCommand::RoleGrantPermission(it) => ("granted/updated a permission to a user", None, Some(&it.name)),
             AuthCommand::RoleRevokePermission(it) => ("revoked a permission on range", None, Some(&it.role)),
         };
-        Some(Box::new(Self { message, user: user.cloned(), role: role.cloned() }))
+        Some(Box::new(Self { message, user: user.cloned(), role: role.cloned(), tenant }))
     }
 
     pub(super) fn log(&self) {
-        tracing::info!("user-name" = self.user, "role-name" = self.role, "{}", self.message);
+        tracing::info!("user-name" = self.user, "role-name" = self.role, "tenant-id" = self.tenant, "{}", self.message);
     }
 }
 

@@ -9,9 +9,12 @@
 mod counts;
 mod log_lines;
 mod quick;
+pub mod registry;
 mod reply_memory;
+mod space;
 #[deny(clippy::disallowed_methods, reason = "all members must get the same state")]
 pub mod state;
+mod tenants;
 mod thread;
 
 use std::any::Any;
@@ -28,19 +31,19 @@ use daymark_core::machine::unix_secs;
 use daymark_core::request::Reply;
 use daymark_raft::{Applied, AppliedProgress, Committed, EntryBody, Waiter};
 use daymark_storage::backend::CopyMode;
-use daymark_storage::mvcc::{Event, Keyspace, Waiting, Writer};
+use daymark_storage::mvcc::{Keyspace, Waiting, Writer};
 use daymark_storage::snapshot::Received;
 use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, Result, StorageError};
 
-use crate::auth::table::AuthTable;
 use crate::published::Published;
-use crate::published::leases::LeaseChange;
-use crate::published::mailbox::{Answer, AppliedBatch, BatchReplies, Mailbox, ReplyTo};
+use crate::published::mailbox::{Answer, BatchReplies, Mailbox, ReplyTo};
 
 use log_lines::AuthLine;
+use registry::Registry;
+use space::Space;
 use state::ReplicatedState;
-use state::auth::TokenChange;
+use tenants::Tenants;
 pub use thread::{ApplyQueue, start};
 
 /// A write batch is committed once it has this many bytes.
@@ -48,8 +51,6 @@ const WRITE_BATCH_BYTES_MAX: usize = 8 << 20;
 /// A write batch is also committed once count-only range reads have looked at this many of its changes. Each such read
 /// may look at all changes, so a larger batch would make them slow.
 const COUNTED_CHANGES_MAX: usize = 1 << 16;
-/// What a store without keys counts against the quota. Tools divide by the size, and etcd's is never 0.
-const EMPTY_STORE_BYTES: u64 = 4096;
 
 /// Applies entries in log order, each once. The module `thread` decides on which thread the applier runs. Simulation
 /// tests call [`Applier::step`] and [`Applier::step_at_once`] directly.
@@ -69,8 +70,9 @@ pub struct Applier {
     progress: AppliedProgress,
     /// A write batch that takes longer is logged and counted as slow.
     slow_after: Duration,
-    writer: Writer,
-    state: ReplicatedState,
+    /// The store outside the tenants. Its writer commits for all.
+    zero: Space,
+    tenants: Tenants,
     /// The last applied entry.
     last: Option<LogId>,
     /// This member's log. It may be behind `last`, because a quorum of other members can commit an entry.
@@ -84,7 +86,6 @@ pub struct Applier {
     opened: Instant,
     commands: u64,
     command_bytes: u64,
-    base_revision: i64,
     replies: Vec<(Box<ReplyTo>, BatchReplies)>,
     /// Memory for large replies that their callers have not taken.
     reply_budget: Arc<Budget>,
@@ -98,17 +99,15 @@ impl Applier {
     /// Creates the applier, which changes the database through `writer`. Loads users, members and alarms from the
     /// database and stores them in `published`. The applier reports its applied index to Raft through `progress`.
     pub fn open(writer: Writer, published: Arc<Published>, progress: AppliedProgress) -> Result<Self> {
-        let state = ReplicatedState::open(writer.keyspace())?;
-        published.publish_auth(Arc::new(state.auth().clone()));
-        let last = writer.keyspace().applied();
-        let (base_revision, wakes) = (writer.latest_revision(), vec![false; published.mailboxes.len()]);
-        let log_end = writer.keyspace().log_end()?;
+        let (last, log_end) = (writer.keyspace().applied(), writer.keyspace().log_end()?);
+        let (zero, wakes) = (Space::open(writer, published.clone())?, vec![false; published.mailboxes.len()]);
+        let tenants = Tenants::open(&zero)?;
         let applier = Self {
             published,
             progress,
             slow_after: Duration::MAX,
-            writer,
-            state,
+            zero,
+            tenants,
             last,
             log: None,
             log_end,
@@ -117,14 +116,18 @@ impl Applier {
             opened: Instant::now(),
             commands: 0,
             command_bytes: 0,
-            base_revision,
             replies: Vec::new(),
             reply_budget: reply_memory::budget(),
             decoded: Vec::new(),
             wakes,
         };
-        applier.publish_tables();
+        applier.publish_members_and_applied();
         Ok(applier)
+    }
+
+    /// The tenants, for the other threads.
+    pub fn registry(&self) -> Arc<Registry> {
+        self.tenants.registry.clone()
     }
 
     /// Sets how long a write batch may take before it counts as slow.
@@ -155,7 +158,7 @@ impl Applier {
     /// Returns the last applied entry and the membership. Raft resumes from these two values. Both are durable if this
     /// applier has not applied an entry yet.
     pub fn applied(&self) -> Applied {
-        Applied { id: self.last, membership: self.state.members().membership(), log_end: self.log_end }
+        Applied { id: self.last, membership: self.zero.state.members().membership(), log_end: self.log_end }
     }
 
     /// Replaces the state by a snapshot, which is a later state of the same history. Running reads continue on the old
@@ -164,28 +167,29 @@ impl Applier {
     pub fn install(&mut self, received: Received) -> Result<()> {
         self.commit_batch(Waiting::Allowed)?;
         let begun = Instant::now();
-        let keyspace = self.writer.keyspace().clone();
+        let keyspace = self.zero.writer.keyspace().clone();
         let before = keyspace.current_revision();
         // From here on, a restart finds the new state.
         let live = keyspace.backend().open_copy(&received.install()?, CopyMode::ReadWrite)?;
         // Permissions must be published before the data that was written under them. Replacing the keyspace publishes
         // the data, so the tables are first read through a temporary keyspace.
         let (aside, writer) = Keyspace::open(live.clone())?;
-        self.state = ReplicatedState::open(&aside)?;
+        self.zero.state = ReplicatedState::open(&aside)?;
         drop((aside, writer));
-        let auth = self.state.auth();
+        let auth = self.zero.state.auth();
         if auth.revision() != self.published.auth.load().revision() {
             // Some tokens may have been revoked meanwhile, and the snapshot does not contain tokens.
             self.published.tokens.drop_all();
         }
         self.published.publish_auth(Arc::new(auth.clone()));
-        self.writer = self.published.size.replace_and_measure(&keyspace, || keyspace.replace(live))?;
+        self.zero.writer = self.published.size.replace_and_measure(&keyspace, || keyspace.replace(live))?;
         (self.last, self.log_end) = (keyspace.applied(), Some(0));
-        log_lines::alarms(&self.published, &self.state.alarms().list());
-        log_lines::members(&self.published, &self.state.members().list().members);
-        self.publish_tables();
+        log_lines::alarms(&self.published, &self.zero.state.alarms().list());
+        log_lines::members(&self.published, &self.zero.state.members().list().members);
+        self.zero.publish_tables();
+        self.tenants.reopen(&self.zero)?;
+        self.publish_members_and_applied();
         let revision = keyspace.current_revision();
-        self.base_revision = revision;
         for mailbox in &self.published.mailboxes {
             mailbox.leave_out(revision);
             mailbox.wake();
@@ -205,11 +209,16 @@ impl Applier {
         for entry in entries {
             if let EntryBody::Commands { bytes, .. } = &entry.body {
                 self.decode(entry.id, bytes)?;
-                self.writer.read_ahead(self.decoded.iter().filter_map(|(_, command)| written_key(command)).cloned())?;
+                self.zero
+                    .writer
+                    .read_ahead(self.decoded.iter().filter_map(|(_, command)| written_key(command)).cloned())?;
             }
             self.apply_entry(entry)?;
-            let writer = &self.writer;
-            if writer.batch_bytes() >= WRITE_BATCH_BYTES_MAX || writer.counted_changes() >= COUNTED_CHANGES_MAX {
+            let (writer, tenants) = (&self.zero.writer, &self.tenants);
+            if writer.batch_bytes() + tenants.batch_bytes >= WRITE_BATCH_BYTES_MAX
+                || writer.counted_changes() + tenants.counted_changes >= COUNTED_CHANGES_MAX
+                || tenants.has_changed_directory()
+            {
                 self.commit_batch(Waiting::Allowed)?;
             }
         }
@@ -232,10 +241,21 @@ impl Applier {
             && command::count(bytes) <= keys_left
         {
             self.decode(*id, bytes)?;
-            let (mut keys, checks_leases) = (quick::Keys::new(), self.state.auth().is_enabled());
-            let is_quick = self.decoded.iter().all(|(_, command)| quick::is_quick(command, checks_leases, &mut keys));
-            let used = keys.len().max(self.decoded.len());
-            if !is_quick || used > keys_left || !self.writer.read_ahead_at_once(keys.into_iter())? {
+            let (mut keys, checks_leases) = (quick::Keys::new(), self.zero.state.auth().is_enabled());
+            let (mut is_quick, mut of_tenants) = (true, 0);
+            for (_, command) in &self.decoded {
+                is_quick = match command {
+                    Command::InTenant(id, command) => {
+                        self.tenants.prepare_quick(*id, command)?.map(|keys| of_tenants += keys).is_some()
+                    }
+                    command => quick::is_quick(command, checks_leases, &mut keys),
+                };
+                if !is_quick {
+                    break;
+                }
+            }
+            let used = (keys.len() + of_tenants).max(self.decoded.len());
+            if !is_quick || used > keys_left || !self.zero.writer.read_ahead_at_once(keys.into_iter())? {
                 break;
             }
             keys_left -= used;
@@ -267,7 +287,7 @@ impl Applier {
         }
         match entry.body {
             EntryBody::Blank => {}
-            EntryBody::Membership(bytes) => self.state.set_membership(&mut self.writer, bytes)?,
+            EntryBody::Membership(bytes) => self.zero.state.set_membership(&mut self.zero.writer, bytes)?,
             EntryBody::Commands { bytes, waiter } => self.apply_commands(entry.id, bytes, waiter)?,
         }
         self.last = Some(entry.id);
@@ -276,13 +296,22 @@ impl Applier {
 
     fn apply_commands(&mut self, id: LogId, bytes: Bytes, waiter: Option<Box<dyn Waiter>>) -> Result<()> {
         self.command_bytes += bytes.len() as u64;
-        self.state.begin_entry(id);
+        self.zero.state.begin_entry(id);
         let mut commands = std::mem::take(&mut self.decoded);
         let mut results = Vec::with_capacity(if waiter.is_some() { commands.len() } else { 0 });
         let mut last = Instant::now();
         for (identity, command) in commands.drain(..) {
             let (operation, line) = (counts::operation(&command), AuthLine::of(&command));
-            let result = self.state.apply(&mut self.writer, identity.as_ref(), command)?;
+            let who = identity.as_ref();
+            let result = match command {
+                Command::InTenant(tenant, command) => self.tenants.apply_in(tenant, id, who, *command)?,
+                Command::Tenants(_) => self.tenants.administer(&mut self.zero, who, command)?,
+                Command::Auth(ref change) => match self.tenants.directory.permits(change) {
+                    Ok(()) => self.zero.state.apply(&mut self.zero.writer, who, command)?,
+                    Err(error) => Err(error),
+                },
+                _ => self.zero.state.apply(&mut self.zero.writer, who, command)?,
+            };
             if let Some(line) = line.filter(|_| result.is_ok()) {
                 line.log();
             }
@@ -317,15 +346,13 @@ impl Applier {
         Ok(())
     }
 
-    /// Opens the next write batch. Events are collected only if a net thread has watchers. A net thread that gets its
-    /// first watcher later reads the events from history.
+    /// Opens the next write batch.
     fn open_batch(&mut self) {
         self.is_open = true;
         self.opened = Instant::now();
         self.commands = 0;
         self.command_bytes = 0;
-        self.base_revision = self.writer.latest_revision();
-        self.state.set_wants_events(self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events()));
+        self.zero.begin_batch();
     }
 
     /// Commits the open write batch, publishes it, and sends its events and replies. The order matters. Returns
@@ -334,82 +361,35 @@ impl Applier {
         let (true, Some(last)) = (self.is_open, self.last) else { return Ok(true) };
         let committing = Instant::now();
         let log_end = self.log.as_ref().map_or(u64::MAX, Wal::durable_end);
-        if !self.writer.commit_with_log(last, log_end, waiting)? {
+        let has_tenants = self.tenants.is_in_batch();
+        if has_tenants {
+            self.tenants.commit_into(&mut self.zero.writer)?;
+        }
+        if !self.zero.writer.commit_with_log(last, log_end, waiting)? {
             return Ok(false);
         }
         self.log_end = (log_end <= last.index).then_some(log_end);
-        let effects = self.state.take_effects();
-        self.publish_auth(effects.auth, effects.tokens);
-        self.writer.publish();
-        self.publish_size();
-        self.measure(committing, effects.put_bytes);
-        self.published.counters.deletes.add(effects.keys_revoked);
-        if let Some(alarms) = effects.alarms {
-            log_lines::alarms(&self.published, &alarms);
-            self.published.alarms.store(alarms);
+        let events = self.zero.publish(self.replay_end);
+        if has_tenants {
+            self.tenants.publish(self.replay_end)?;
         }
-        if let Some(members) = effects.members {
-            log_lines::members(&self.published, &members.members);
-            self.published.publish_members(members);
-        }
-        if let Some(journals) = effects.journals {
-            self.published.journals.store(journals);
-        }
-        if effects.has_bookmark_ended {
-            self.published.bookmark_ended.send_replace(());
-        }
-        for change in effects.leases {
-            let counters = &self.published.counters;
-            match change {
-                LeaseChange::Granted(lease) => counters.granted(lease.ttl_secs),
-                LeaseChange::Revoked(_) => counters.leases_revoked.add(1),
-                LeaseChange::Checkpointed(_) => {}
-            }
-            self.published.leases.push(change);
-        }
+        self.measure(committing);
         self.published.add_applied_bytes(self.command_bytes);
         self.publish_applied();
-        self.send_events(if effects.are_events_left_out { Vec::new() } else { effects.events });
+        for (mailbox, wake) in self.published.mailboxes.iter().zip(&mut self.wakes) {
+            *wake = mailbox.wants_applied();
+        }
+        // Keys and values are slices of the log entries, and each slice keeps its whole entry in memory.
+        self.zero.send_events(events, self.command_bytes as usize, |thread| self.wakes[thread] = true);
         self.send_replies();
         self.published.activity.note();
         self.is_open = false;
         Ok(true)
     }
 
-    /// Publishes changes of tokens and permissions. This comes before the data that was written under them. Tokens come
-    /// before the table: a revoked token must not be valid for the new table.
-    fn publish_auth(&self, table: Option<Arc<AuthTable>>, changes: Vec<TokenChange>) {
-        let tokens = &self.published.tokens;
-        for change in changes {
-            match change {
-                TokenChange::Assigned { token, user, index, unix_ms } if index < self.replay_end && unix_ms > 0 => {
-                    tokens.assign_simple_at(&token, &user, unix_ms);
-                }
-                TokenChange::Assigned { token, user, .. } => tokens.assign_simple(&token, &user),
-                TokenChange::UserDropped(user) => tokens.drop_user(&user),
-                TokenChange::AllDropped => tokens.drop_all(),
-            }
-        }
-        if let Some(table) = table {
-            self.published.publish_auth(table);
-        }
-    }
-
-    /// Publishes all tables but users and roles, and then the applied index. Asks the lessor, which keeps the deadlines
-    /// of leases, to read the lease table again.
-    fn publish_tables(&self) {
-        self.published.alarms.store(self.state.alarms().list());
-        self.published.publish_members(self.state.members().list());
-        self.published.journals.store(self.state.journal_ranges());
-        self.publish_size();
-        self.published.leases.request_reload();
-        self.published.bookmark_ended.send_replace(());
+    fn publish_members_and_applied(&self) {
+        self.published.publish_members(self.zero.state.members().list());
         self.publish_applied();
-    }
-
-    fn publish_size(&self) {
-        let bytes = EMPTY_STORE_BYTES + self.writer.latest_bytes() + self.state.lease_bytes();
-        self.published.size.set_data(bytes, self.state.held_bytes());
     }
 
     fn publish_applied(&self) {
@@ -420,9 +400,8 @@ impl Applier {
     }
 
     /// Counts a write batch, and logs a slow one. The message must not contain keys or values, which may be secret.
-    fn measure(&self, committing: Instant, put_bytes: u64) {
+    fn measure(&self, committing: Instant) {
         let (counters, now) = (&self.published.counters, Instant::now());
-        counters.put_bytes.add(put_bytes);
         counters.committed(now - committing);
         let took = now - self.opened;
         if took > self.slow_after {
@@ -431,26 +410,6 @@ impl Applier {
             tracing::warn!(
                 ?took, "expected-duration" = ?self.slow_after, commands, bytes, ?commit, "apply request took too long"
             );
-        }
-    }
-
-    /// Sends events to the net threads that have watchers, and notes which threads to wake.
-    fn send_events(&mut self, events: Vec<Event>) {
-        let last_revision = self.writer.latest_revision();
-        let batch = (!events.is_empty()).then(|| {
-            let events_bytes: usize = events.iter().map(|event| event.byte_len() + size_of::<Event>()).sum();
-            // Keys and values are slices of the log entries, and each slice keeps its whole entry in memory.
-            let bytes = events_bytes.max(self.command_bytes as usize);
-            Arc::new(AppliedBatch { first_revision: self.base_revision + 1, last_revision, events, bytes })
-        });
-        let has_changed = last_revision > self.base_revision;
-        for (mailbox, wake) in self.published.mailboxes.iter().zip(&mut self.wakes) {
-            *wake = mailbox.wants_applied();
-            *wake |= match &batch {
-                Some(batch) => mailbox.push_applied(batch),
-                // The events were left out, or the thread has got its first watcher after this write batch was opened.
-                None => has_changed && mailbox.leave_out(last_revision),
-            };
         }
     }
 

@@ -73,6 +73,8 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         Request::MemberAdd(_) | Request::MemberRemove(_) => rules.root(),
         Request::MemberUpdate(_) | Request::MemberPromote(_) => rules.root(),
         Request::ReplicaAdd(_) | Request::ReplicaDemote(_) => rules.root(),
+        Request::TenantCreate(_) | Request::TenantUpdate(_) | Request::TenantDelete(_) => rules.root(),
+        Request::TenantList(_) | Request::TenantBranch(_) | Request::TenantFill(_) => rules.root(),
         Request::ReplicaList(_) => rules.any_user(),
         // Locks and elections consist of requests that have their own rules.
         Request::Lock(_) | Request::Unlock(_) => Ok(()),
@@ -125,6 +127,11 @@ pub fn command(table: &AuthTable, caller: Option<&Identity>, command: &Command) 
         Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::MemberAttributes(_) | Command::Format(_) => {
             Ok(())
         }
+        // Members fill branches by themselves.
+        Command::Tenants(_) if caller.is_none() => Ok(()),
+        Command::Tenants(_) => rules.root(),
+        // The table of that tenant decides.
+        Command::InTenant(..) => Err(Error::PermissionDenied),
         // The password has been checked.
         Command::Auth(AuthCommand::AssignToken(_)) => Ok(()),
         Command::Auth(_) => rules.root(),
@@ -164,6 +171,7 @@ pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
         Command::LeaseRevoke(revoke) => leases.push(revoke.id),
         Command::Bookmark(BookmarkCommand::Create(create)) => leases.push(create.lease),
         Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseGrant(_) => {}
+        Command::Tenants(_) | Command::InTenant(..) => {}
         Command::LeaseExpire(_) | Command::LeaseCheckpoint(_) | Command::Bookmark(_) | Command::Format(_) => {}
         Command::Alarm(_) | Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Auth(_) => {}
     }

@@ -36,6 +36,8 @@ pub struct Claims {
     pub user: Bytes,
     /// The auth revision at the time of the login. Each change of users or roles raises that revision.
     pub auth_revision: u64,
+    /// The claim `daymark_tenant`: the cluster id of the tenant in which the token is valid. 0 outside the tenants.
+    pub tenant: u64,
     /// The time of expiry, in seconds since 1970. `None` means that the token never expires. Daymark issues no such
     /// tokens, but another program with the signing key can.
     expires_at_secs: Option<u64>,
@@ -105,9 +107,20 @@ impl Jwt {
 
     /// Signs a token for a user. The token expires at `now` plus the duration of the option `ttl`.
     pub fn sign(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
+        self.sign_in(0, user, auth_revision, now)
+    }
+
+    /// As [`Jwt::sign`], with `tenant` as [`Claims::tenant`].
+    pub fn sign_in(&self, tenant: u64, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         let header = json!({ "alg": self.method.name(), "typ": "JWT" });
         let expires_at = unix_secs(now + self.ttl);
-        let claims = json!({ "username": user, "revision": auth_revision, "exp": expires_at });
+        let claims = match tenant {
+            0 => json!({ "username": user, "revision": auth_revision, "exp": expires_at }),
+            // The name has another claim, so that an etcd with the same keys does not take it for its own user.
+            _ => json!({
+                "daymark_tenant": format!("{tenant:x}"), "daymark_user": user, "revision": auth_revision, "exp": expires_at
+            }),
+        };
         let encode = |value: Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let mut token = format!("{}.{}", encode(header), encode(claims));
         let signature = self.keys.sign(self.method, token.as_bytes())?;
@@ -146,8 +159,13 @@ fn claims_of(claims: &serde_json::Map<String, Value>, now: SystemTime) -> Option
         None => Some(None),
         Some(value) => whole_number(value).map(Some),
     };
+    let (tenant, user) = match claims.get("daymark_tenant") {
+        None => (0, claims.get("username")?),
+        Some(id) => (u64::from_str_radix(id.as_str()?, 16).ok().filter(|id| *id != 0)?, claims.get("daymark_user")?),
+    };
     let claims = Claims {
-        user: Bytes::copy_from_slice(claims.get("username")?.as_str()?.as_bytes()),
+        tenant,
+        user: Bytes::copy_from_slice(user.as_str()?.as_bytes()),
         auth_revision: whole_number(claims.get("revision")?)?,
         expires_at_secs: time("exp")?,
     };

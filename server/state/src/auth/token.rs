@@ -129,6 +129,8 @@ pub enum TokenProblem {
 pub struct Tokens {
     kind: Kind,
     clock: Arc<dyn Clock>,
+    /// See [`Claims::tenant`].
+    tenant: u64,
 }
 
 enum Kind {
@@ -159,7 +161,17 @@ impl Tokens {
             TokenSpec::Jwt(jwt) => Kind::Jwt { jwt, verified: RwLock::default() },
             TokenSpec::Off => Kind::Off,
         };
-        Self { kind, clock }
+        Self { kind, clock, tenant: 0 }
+    }
+
+    /// Creates an empty set of the same kind for the tenant with this cluster id. No token is valid in both.
+    pub fn for_tenant(&self, tenant: u64) -> Self {
+        let spec = match &self.kind {
+            Kind::Simple(_) => TokenSpec::Simple,
+            Kind::Jwt { jwt, .. } => TokenSpec::Jwt(jwt.clone()),
+            Kind::Off => TokenSpec::Off,
+        };
+        Self { tenant, ..Self::with_clock(spec, self.idle_life().unwrap_or_default(), self.clock.clone()) }
     }
 
     /// How long a simple token stays valid without being used. `None` if this member uses no simple tokens.
@@ -205,7 +217,7 @@ impl Tokens {
     pub fn issue_jwt(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         match &self.kind {
             Kind::Simple(_) => Err(Error::Internal("a signed token was asked for, but tokens are simple".into())),
-            Kind::Jwt { jwt, .. } => jwt.sign(user, auth_revision, now),
+            Kind::Jwt { jwt, .. } => jwt.sign_in(self.tenant, user, auth_revision, now),
             Kind::Off => Err(Error::AuthenticationFailed),
         }
     }
@@ -250,7 +262,7 @@ impl Tokens {
         if let Some(claims) = verified.read().get(token) {
             return claims.is_alive(wall).then(|| claims.clone());
         }
-        let claims = jwt.verify(token, wall)?;
+        let claims = jwt.verify(token, wall).filter(|claims| claims.tenant == self.tenant)?;
         let mut verified = verified.write();
         if verified.len() >= JWT_CACHE_MAX {
             verified.retain(|_, claims| claims.is_alive(wall));

@@ -108,8 +108,8 @@ pub struct Mailbox {
     left_out: AtomicI64,
     /// Whether the thread has watchers.
     wants_events: AtomicBool,
-    /// The ranges of these watchers.
-    watched: WatchedKeys,
+    /// The ranges of these watchers. Without them, every event wakes the thread.
+    watched: Option<Box<WatchedKeys>>,
     /// The last revision for whose events the thread was woken.
     woken_at: AtomicI64,
     /// Whether reads of the thread wait for an applied index.
@@ -122,6 +122,16 @@ pub struct Mailbox {
 impl Mailbox {
     /// Creates an empty mailbox that queues about `applied_bytes_max` bytes of events at most.
     pub fn new(applied_bytes_max: usize) -> Arc<Self> {
+        Self::with(applied_bytes_max, Some(Box::default()))
+    }
+
+    /// Creates a mailbox for the events of one tenant. It has no summary of the watched keys, which would take more
+    /// memory than all else of an idle tenant.
+    pub fn of_tenant(applied_bytes_max: usize) -> Arc<Self> {
+        Self::with(applied_bytes_max, None)
+    }
+
+    fn with(applied_bytes_max: usize, watched: Option<Box<WatchedKeys>>) -> Arc<Self> {
         Arc::new(Self {
             replies: SegQueue::new(),
             applied: SegQueue::new(),
@@ -129,7 +139,7 @@ impl Mailbox {
             applied_bytes_max,
             left_out: AtomicI64::new(0),
             wants_events: AtomicBool::new(false),
-            watched: WatchedKeys::default(),
+            watched,
             woken_at: AtomicI64::new(0),
             wants_applied: AtomicBool::new(false),
             first_awaited: AtomicU64::new(0),
@@ -160,7 +170,10 @@ impl Mailbox {
         fence(Ordering::SeqCst);
         let wakes = queued_bytes >= self.applied_bytes_max / 4
             || batch.last_revision - self.woken_at.load(Ordering::Relaxed) >= UNWANTED_REVISIONS_MAX
-            || batch.events.iter().any(|event| self.watched.may_contain(&event.kv.key));
+            || self
+                .watched
+                .as_ref()
+                .is_none_or(|watched| batch.events.iter().any(|event| watched.may_contain(&event.kv.key)));
         if wakes {
             self.woken_at.store(batch.last_revision, Ordering::Relaxed);
         }
@@ -169,7 +182,7 @@ impl Mailbox {
 
     /// Called by the net thread for each new watcher: from now on, changes in `range` wake the thread.
     pub fn watch(&self, range: &KeyRange) {
-        self.watched.insert(range);
+        self.watched.iter().for_each(|watched| watched.insert(range));
         fence(Ordering::SeqCst);
         if self.has_applied() {
             self.wake();
@@ -178,7 +191,7 @@ impl Mailbox {
 
     /// Called by the net thread when a watcher ends: takes back [`Self::watch`].
     pub fn unwatch(&self, range: &KeyRange) {
-        self.watched.remove(range);
+        self.watched.iter().for_each(|watched| watched.remove(range));
     }
 
     /// Called by the apply thread, once readers can see the new revisions: records that the events up to

@@ -4,6 +4,9 @@
 //! other threads: the keyspace, the applied index, alarms, members, users and changes of leases. The net threads, which
 //! serve the connections of clients, answer requests from this state. Background threads add the free disk space and
 //! the size of the data. Counters for metrics are kept here, too.
+//!
+//! Each tenant has a [`Published`] of its own, and so has the store outside the tenants, *tenant zero*. What they have
+//! in common is a [`MemberState`]. It leads to no keyspace, so code reaches only the tenant that it was given.
 
 #[allow(clippy::disallowed_methods, reason = "it times the pauses of periodic work")]
 pub mod activity;
@@ -14,6 +17,7 @@ pub mod journals;
 pub mod leases;
 pub mod mailbox;
 pub mod members;
+pub mod tenancy;
 pub mod watched;
 
 use std::sync::Arc;
@@ -38,6 +42,7 @@ use journals::JournalRanges;
 use leases::LeaseFeed;
 use mailbox::Mailbox;
 use members::{MemberList, Role};
+use tenancy::Tenancy;
 
 /// How much disk space is left for writes, best first.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,16 +67,44 @@ impl DiskSpace {
     }
 }
 
-/// The state that all threads of one member share. The apply thread writes most of it.
+/// The state of one tenant, or of tenant zero, that all threads of a member share. The apply thread writes most of it.
 pub struct Published {
+    /// `None` for tenant zero.
+    pub tenant: Option<Arc<Tenancy>>,
+    member: Arc<MemberState>,
+    /// For each net thread, by number: where the apply thread puts the events for its watchers.
+    pub mailboxes: Vec<Arc<Mailbox>>,
     /// The keys and their history, for reading.
     pub keyspace: Arc<Keyspace>,
-    /// The id of this cluster.
+    /// The cluster id in response headers. Each tenant has its own.
     pub cluster_id: u64,
+    /// The size of the data, for the quota and for metrics.
+    pub size: DataSize,
+    /// Changes of leases, for the lessor. The lessor is the component that tracks when leases expire.
+    pub leases: LeaseFeed,
+    /// Notified whenever a bookmark may have ended. A bookmark is a named position from which a watch resumes. It ends
+    /// when it is deleted or lags too far. After a notification, each stream that reads from a bookmark checks whether
+    /// its bookmark has ended.
+    pub bookmark_ended: watch::Sender<()>,
+    /// The key ranges that have a journal. A journal is a stored copy of the events of a range, kept for bookmarks.
+    pub journals: ArcSwap<JournalRanges>,
+    /// Active alarms, ordered by member and type.
+    pub alarms: ArcSwap<Vec<pb::AlarmMember>>,
+    /// Users, roles, and whether authentication is enabled. A changed table is stored before later revisions become
+    /// visible, so that no read is checked against permissions that are older than its data.
+    pub auth: ArcSwap<AuthTable>,
+    /// False only while `auth` says that authentication is disabled.
+    may_be_auth_enabled: AtomicBool,
+    /// The tokens of logged-in users. Each member keeps its own.
+    pub tokens: Tokens,
+}
+
+/// The part of [`Published`] that belongs to the member, whatever the tenant.
+pub struct MemberState {
+    /// One [`Mailbox`] for each net thread, by number. It gets all replies, and the events of tenant zero.
+    pub threads: Vec<Arc<Mailbox>>,
     /// The id of this member.
     pub member_id: u64,
-    /// One [`Mailbox`] for each net thread, by thread number. The apply thread puts replies and watch events there.
-    pub mailboxes: Vec<Arc<Mailbox>>,
     /// The log index up to which `keyspace`, `leases`, `alarms`, `members` and `auth` are current.
     /// It is stored after them.
     applied_index: AtomicU64,
@@ -88,8 +121,6 @@ pub struct Published {
     log_free_bytes: AtomicU64,
     /// As `volume_bytes`, for the volume of the write-ahead log.
     log_volume_bytes: AtomicU64,
-    /// The size of the data, for the quota and for metrics.
-    pub size: DataSize,
     /// Whether the member is busy or idle. Periodic work slows down while it is idle.
     pub activity: Activity,
     /// Facts that show why a cluster does not form. `daymark status` reads them through metrics.
@@ -102,16 +133,6 @@ pub struct Published {
     pub durations: MemberDurations,
     /// Results of requests to promote learners, for metrics.
     pub promotions: PromotionCounters,
-    /// Changes of leases, for the lessor. The lessor is the component that tracks when leases expire.
-    pub leases: LeaseFeed,
-    /// Notified whenever a bookmark may have ended. A bookmark is a named position from which a watch resumes. It ends
-    /// when it is deleted or lags too far. After a notification, each stream that reads from a bookmark checks whether
-    /// its bookmark has ended.
-    pub bookmark_ended: watch::Sender<()>,
-    /// The key ranges that have a journal. A journal is a stored copy of the events of a range, kept for bookmarks.
-    pub journals: ArcSwap<JournalRanges>,
-    /// Active alarms, ordered by member and type.
-    pub alarms: ArcSwap<Vec<pb::AlarmMember>>,
     /// The members, and the ids of removed ones.
     pub members: ArcSwap<MemberList>,
     /// The members that were known at the start and may not be in `members` yet: the initial members of a new cluster,
@@ -119,14 +140,18 @@ pub struct Published {
     initial_members: ArcSwap<Vec<pb::Member>>,
     /// This member's [`Role`].
     role: AtomicU8,
-    /// Users, roles, and whether authentication is enabled. A changed table is stored before later revisions become
-    /// visible, so that no read is checked against permissions that are older than its data.
-    pub auth: ArcSwap<AuthTable>,
-    /// False only while `auth` says that authentication is disabled.
-    may_be_auth_enabled: AtomicBool,
-    /// The tokens of logged-in users. Each member keeps its own.
-    pub tokens: Tokens,
 }
+
+impl std::ops::Deref for Published {
+    type Target = MemberState;
+
+    fn deref(&self) -> &MemberState {
+        &self.member
+    }
+}
+
+/// Bytes of a tenant's events that wait for one net thread. Further ones are read from history.
+const TENANT_EVENTS_BYTES_MAX: usize = 4 << 20;
 
 impl Published {
     /// Creates the state for a keyspace that was just opened, with default settings for tokens. The applied index is 0
@@ -144,11 +169,9 @@ impl Published {
         mailboxes: Vec<Arc<Mailbox>>,
         tokens: Tokens,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            keyspace,
-            cluster_id,
+        let member = Arc::new(MemberState {
+            threads: mailboxes.clone(),
             member_id,
-            mailboxes,
             applied_index: AtomicU64::new(0),
             applied_term: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
@@ -157,26 +180,87 @@ impl Published {
             volume_bytes: AtomicU64::new(u64::MAX),
             log_free_bytes: AtomicU64::new(u64::MAX),
             log_volume_bytes: AtomicU64::new(u64::MAX),
-            size: DataSize::default(),
             activity: Activity::default(),
             diagnosis: Diagnosis::default(),
             counters: AppliedCounters::default(),
             failures: FailureCounters::default(),
             durations: MemberDurations::default(),
             promotions: PromotionCounters::default(),
+            members: ArcSwap::default(),
+            initial_members: ArcSwap::default(),
+            role: AtomicU8::new(Role::Voter as u8),
+        });
+        Self::of(None, member, keyspace, cluster_id, mailboxes, tokens)
+    }
+
+    /// Creates the state of a tenant beside this one, which must be that of tenant zero.
+    pub fn for_tenant(&self, tenant: Arc<Tenancy>, keyspace: Arc<Keyspace>) -> Arc<Self> {
+        let cluster_id = tenancy::cluster_id(self.cluster_id, tenant.id);
+        let mailboxes = self.threads.iter().map(|_| Mailbox::of_tenant(TENANT_EVENTS_BYTES_MAX)).collect();
+        Self::of(Some(tenant), self.member.clone(), keyspace, cluster_id, mailboxes, self.tokens.for_tenant(cluster_id))
+    }
+
+    fn of(
+        tenant: Option<Arc<Tenancy>>,
+        member: Arc<MemberState>,
+        keyspace: Arc<Keyspace>,
+        cluster_id: u64,
+        mailboxes: Vec<Arc<Mailbox>>,
+        tokens: Tokens,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            tenant,
+            member,
+            mailboxes,
+            keyspace,
+            cluster_id,
+            size: DataSize::default(),
             leases: LeaseFeed::new(leases::CHANGES_MAX),
             bookmark_ended: watch::Sender::new(()),
             journals: ArcSwap::default(),
             alarms: ArcSwap::default(),
-            members: ArcSwap::default(),
-            initial_members: ArcSwap::default(),
-            role: AtomicU8::new(Role::Voter as u8),
             auth: ArcSwap::default(),
             may_be_auth_enabled: AtomicBool::new(false),
             tokens,
         })
     }
 
+    /// The id of the tenant; 0 for tenant zero.
+    pub fn tenant_id(&self) -> u64 {
+        self.tenant.as_ref().map_or(0, |tenant| tenant.id)
+    }
+
+    /// The tenant's quota, or `of_member` for tenant zero. A negative one is none.
+    pub fn quota_bytes(&self, of_member: i64) -> i64 {
+        self.tenant.as_ref().map_or(of_member, |tenant| tenant.setting(|settings| settings.quota_bytes))
+    }
+
+    /// Replaces the table of users and roles. Called by the apply thread after a user or a role has changed, or
+    /// authentication was enabled or disabled.
+    pub fn publish_auth(&self, table: Arc<AuthTable>) {
+        let is_enabled = table.is_enabled();
+        // The flag becomes true before the table is enabled, and false after it is disabled. So a
+        // reader that finds it false would have found a disabled table.
+        self.may_be_auth_enabled.fetch_or(is_enabled, Ordering::SeqCst);
+        self.auth.store(table);
+        self.may_be_auth_enabled.store(is_enabled, Ordering::SeqCst);
+    }
+
+    /// Whether authentication is enabled. Costs one atomic load while it is disabled.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.may_be_auth_enabled.load(Ordering::SeqCst) && self.auth.load().is_enabled()
+    }
+
+    /// Whether there is enough disk space for a merge (a RocksDB compaction). A merge needs space because it writes new
+    /// files before it removes the old ones.
+    pub fn has_space_to_merge(&self) -> daymark_storage::Result<bool> {
+        let size = self.keyspace.size()?;
+        let kept_bytes = self.size.data_bytes().min(self.size.file_bytes(&self.keyspace));
+        Ok(self.free_bytes() >= kept_bytes.min(size.merge_bytes) + size.flush_bytes_min())
+    }
+}
+
+impl MemberState {
     /// The index of the last log entry whose effects are visible here.
     pub fn applied_index(&self) -> u64 {
         self.applied_index.load(Ordering::SeqCst)
@@ -204,22 +288,6 @@ impl Published {
         }
     }
 
-    /// Replaces the table of users and roles. Called by the apply thread after a user or a role has changed, or
-    /// authentication was enabled or disabled.
-    pub fn publish_auth(&self, table: Arc<AuthTable>) {
-        let is_enabled = table.is_enabled();
-        // The flag becomes true before the table is enabled, and false after it is disabled. So a
-        // reader that finds it false would have found a disabled table.
-        self.may_be_auth_enabled.fetch_or(is_enabled, Ordering::SeqCst);
-        self.auth.store(table);
-        self.may_be_auth_enabled.store(is_enabled, Ordering::SeqCst);
-    }
-
-    /// Whether authentication is enabled. Costs one atomic load while it is disabled.
-    pub fn is_auth_enabled(&self) -> bool {
-        self.may_be_auth_enabled.load(Ordering::SeqCst) && self.auth.load().is_enabled()
-    }
-
     /// Whether this member was removed from the cluster, which is final.
     pub fn was_removed(&self) -> bool {
         self.members.load().removed.contains(&self.member_id)
@@ -245,7 +313,7 @@ impl Published {
         found.map(|member| member.name.clone())
     }
 
-    /// The term of the entry at [`Published::applied_index`]. Once that term is the current term, everything that
+    /// The term of the entry at [`MemberState::applied_index`]. Once that term is the current term, everything that
     /// earlier leaders have committed is visible here.
     pub fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::Acquire)
@@ -256,7 +324,7 @@ impl Published {
         DiskSpace::from_u8(self.disk_space.load(Ordering::Relaxed))
     }
 
-    /// Sets the result of [`Published::disk_space`], and returns the previous value.
+    /// Sets the result of [`MemberState::disk_space`], and returns the previous value.
     pub fn set_disk_space(&self, disk_space: DiskSpace) -> DiskSpace {
         DiskSpace::from_u8(self.disk_space.swap(disk_space as u8, Ordering::Relaxed))
     }
@@ -287,12 +355,12 @@ impl Published {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// As [`Published::free_bytes`], for the volume of the write-ahead log.
+    /// As [`MemberState::free_bytes`], for the volume of the write-ahead log.
     pub fn log_free_bytes(&self) -> u64 {
         self.log_free_bytes.load(Ordering::Relaxed)
     }
 
-    /// As [`Published::volume_bytes`], for the volume of the write-ahead log.
+    /// As [`MemberState::volume_bytes`], for the volume of the write-ahead log.
     pub fn log_volume_bytes(&self) -> u64 {
         self.log_volume_bytes.load(Ordering::Relaxed)
     }
@@ -303,20 +371,12 @@ impl Published {
         self.log_free_bytes.store(free_bytes, Ordering::Relaxed);
     }
 
-    /// Whether there is enough disk space for a merge (a RocksDB compaction). A merge needs space because it writes new
-    /// files before it removes the old ones.
-    pub fn has_space_to_merge(&self) -> daymark_storage::Result<bool> {
-        let size = self.keyspace.size()?;
-        let kept_bytes = self.size.data_bytes().min(self.size.file_bytes(&self.keyspace));
-        Ok(self.free_bytes() >= kept_bytes.min(size.merge_bytes) + size.flush_bytes_min())
-    }
-
     /// Bytes of the commands that were applied since this member started.
     pub fn applied_bytes(&self) -> u64 {
         self.applied_bytes.load(Ordering::Relaxed)
     }
 
-    /// Adds to [`Published::applied_bytes`]. Called by the apply thread.
+    /// Adds to [`MemberState::applied_bytes`]. Called by the apply thread.
     pub fn add_applied_bytes(&self, bytes: u64) {
         self.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
     }

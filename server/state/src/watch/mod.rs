@@ -275,6 +275,20 @@ impl Engine {
         self.on_fatal = call;
     }
 
+    /// Makes this the engine of a tenant, whose unread responses may be a quarter of those of `whole`. Call this before
+    /// the first stream.
+    pub fn share_backlog(&mut self, whole: &Self) {
+        self.backlog = whole.backlog.quarter();
+    }
+
+    /// Empties the ring of recent events, unless a watcher is behind. A thread has an engine for each tenant, and
+    /// cannot afford a ring for each.
+    pub fn forget_recent(&mut self) {
+        if self.stats().behind == 0 {
+            self.ring.clear();
+        }
+    }
+
     /// Adds a stream without watchers. Its responses go to `sink`. The engine sets the sink's callback, to learn when
     /// the stream has credit again or is closed.
     pub fn open(&mut self, sink: Sink) -> StreamId {

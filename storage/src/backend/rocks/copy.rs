@@ -16,7 +16,7 @@ const CURRENT: &str = "CURRENT";
 
 /// Whether `message`, the text of a RocksDB error, says that a hard link failed for a reason other than a full disk.
 pub(super) fn is_link_refused(message: &str) -> bool {
-    message.contains("while link file") && !super::is_full(message)
+    message.contains("while link file") && !super::errors::is_full(message)
 }
 
 /// Tests whether files of the database in `from` can be linked into the directory `to`. The test creates `to` and

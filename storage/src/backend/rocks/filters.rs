@@ -3,28 +3,26 @@
 
 use std::ffi::CStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use crate::backend::{DeadValues, Family};
-use crate::mvcc::layout;
+use crate::backend::Family;
+use crate::backend::scope::{Droppable, Scopes, Sieve};
 
 const NAME: &CStr = c"daymark.garbage";
 
 /// What the filters of one database may drop.
 #[derive(Default)]
-pub(super) struct Droppable {
-    /// The history floor, the oldest revision whose records must be kept.
-    pub floor: AtomicI64,
-    pub values: DeadValues,
+pub(super) struct Garbage {
+    pub own: Droppable,
+    pub scopes: Scopes,
 }
 
 /// Makes the filter for each compaction of one column family.
 pub(super) struct Filters {
     pub family: Family,
-    pub droppable: Arc<Droppable>,
+    pub garbage: Arc<Garbage>,
 }
 
 impl CompactionFilterFactory for Filters {
@@ -32,7 +30,7 @@ impl CompactionFilterFactory for Filters {
 
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
         let reaches_last_level = context.is_full_compaction || context.is_manual_compaction;
-        Filter { family: self.family, droppable: self.droppable.clone(), reaches_last_level }
+        Filter { family: self.family, garbage: self.garbage.clone(), sieve: Sieve::default(), reaches_last_level }
     }
 
     fn name(&self) -> &CStr {
@@ -43,7 +41,8 @@ impl CompactionFilterFactory for Filters {
 /// The filter of one compaction.
 pub(super) struct Filter {
     family: Family,
-    droppable: Arc<Droppable>,
+    garbage: Arc<Garbage>,
+    sieve: Sieve,
     /// Above the last level, RocksDB replaces a dropped row by a marker of its own. A scan pays for that marker as for a
     /// tombstone, but cannot see it, and so could neither bound nor skip it.
     reaches_last_level: bool,
@@ -51,13 +50,9 @@ pub(super) struct Filter {
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> Decision {
-        let floor = self.droppable.floor.load(Ordering::Acquire);
         let is_garbage = match self.family {
-            Family::Current => self.reaches_last_level && layout::is_old_tombstone(value, floor),
-            Family::Undo | Family::Next => layout::is_below_floor(key, floor),
-            Family::Meta => layout::is_old_shortcut(key, floor),
-            Family::Large => self.droppable.values.contains(key),
-            Family::Lease => false,
+            Family::Tenants => self.sieve.is_garbage(&self.garbage.scopes, key, value, self.reaches_last_level),
+            family => self.garbage.own.has(family, key, value, self.reaches_last_level),
         };
         if is_garbage { Decision::Remove } else { Decision::Keep }
     }

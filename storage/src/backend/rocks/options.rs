@@ -11,7 +11,7 @@ use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
 };
 
-use super::filters::{Droppable, Filters};
+use super::filters::{Filters, Garbage};
 use crate::backend::{Family, memtable};
 
 /// Size of the first level below the flushed files, on a large volume. Each further level is ten times as large.
@@ -198,7 +198,7 @@ pub(super) fn family_options(
     family: Family,
     sizes: &Sizes,
     cache: &Cache,
-    droppable: &Arc<Droppable>,
+    garbage: &Arc<Garbage>,
 ) -> std::result::Result<Options, rocksdb::Error> {
     let mut o = Options::default().get_options_from_string(memtable::option())?;
     // The write buffer manager decides for all families together, so that no family is flushed alone.
@@ -213,10 +213,10 @@ pub(super) fn family_options(
     // default is 25 files. A compaction of flushed files reads all overlapping files of the first level, so a value
     // below the level's size would not lower the space that is needed.
     o.set_max_compaction_bytes(sizes.level_bytes);
-    o.set_compaction_filter_factory(Filters { family, droppable: droppable.clone() });
-    // Each flush creates a file in every family. Only those of `Family::Current` are large and overlap. The other
-    // families must not stop writes while the only compaction thread works on that one.
-    let files = if family == Family::Current { 24 } else { 240 };
+    o.set_compaction_filter_factory(Filters { family, garbage: garbage.clone() });
+    // Each flush creates a file in every family. Only those of current keys and of tenants are large and overlap.
+    // The other families must not stop writes while the only compaction thread works on these.
+    let files = if matches!(family, Family::Current | Family::Tenants) { 24 } else { 240 };
     o.set_level_zero_file_num_compaction_trigger(FLUSHED_FILES_MERGED);
     o.set_level_zero_slowdown_writes_trigger(files);
     o.set_level_zero_stop_writes_trigger(files + 16);
@@ -227,7 +227,7 @@ pub(super) fn family_options(
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
     table.set_format_version(6);
     match family {
-        Family::Current => {
+        Family::Current | Family::Tenants => {
             // Flushed files are soon compacted, and compressed then. The other families need the
             // same compression in all levels, because their files are moved down unchanged.
             if !options.compresses_flushes {

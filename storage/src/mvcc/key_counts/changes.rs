@@ -121,8 +121,10 @@ impl ChangeFeed {
         // or knows that it was dropped.
         self.last.store(last, Ordering::Release);
         noted.truncate(0);
-        noted.keys.shrink_to(FEED_BYTES_MAX / 16);
-        noted.changes.shrink_to(FEED_BYTES_MAX / 16 / size_of::<KeyChange>());
+        // The next batch is probably like this one.
+        let kept_bytes = (2 * bytes).min(FEED_BYTES_MAX / 16);
+        noted.keys.shrink_to(kept_bytes);
+        noted.changes.shrink_to(kept_bytes / size_of::<KeyChange>());
     }
 
     /// Returns the last revision of the newest write batch that created or deleted keys, whether its changes were

@@ -39,6 +39,8 @@ use daymark_server::published::mailbox::Mailbox;
 use daymark_server::request::{Context, NextMessage, Reply, Request, Sink};
 use daymark_server::services::snapshot::Snapshots;
 use daymark_server::services::watch;
+use daymark_server::tenants::Tenants;
+use daymark_server::tenants::router::Router;
 use daymark_server::watch::{Engine, Options as WatchOptions, catch_up};
 use daymark_storage::StorageError;
 use daymark_storage::disk::Disk;
@@ -473,6 +475,7 @@ impl Start {
         let published = Published::new(keyspace.clone(), CLUSTER, id, vec![Mailbox::new(limits::APPLIED_BYTES_MAX)]);
         let progress = AppliedProgress::default();
         let mut applier = Applier::open(writer, published.clone(), progress.clone())?;
+        let registry = applier.registry();
         applier.set_installed_snapshot(place.installed);
         applier.follow_log(log.clone());
         let members_on_disk = published.members.load_full();
@@ -554,7 +557,9 @@ impl Start {
         };
         let frontend = Frontend::new(Arc::new(shared), 0, watching, Rc::new(SomeTime));
         spawn_local(frontend.clone().run());
-        spawn_local(frontend.clone().answer_members(asked, Rc::new(String::new)));
+        let tenants = Tenants::new(frontend.shared.clone(), registry, Default::default());
+        let router = Router::new(frontend.clone(), tenants);
+        spawn_local(router.answer_members(asked, Rc::new(String::new)));
 
         frontend.reader.wait_joined().await?;
         let attributes = MemberAttributes { id, name: format!("m{id}"), ..Default::default() };

@@ -44,7 +44,7 @@ impl Rows {
             while let Some((family, behind)) = rest.split_first() {
                 let (key, behind) = take(behind);
                 let (value, behind) = take(behind);
-                batch.put(Family::ALL[usize::from(*family)], key, value);
+                batch.put(Family::STORED[usize::from(*family)], key, value);
                 rest = behind;
             }
             model.write(&mut batch)?;
@@ -67,7 +67,7 @@ impl Rows {
 
     fn store(&self, dir: &Path, flush: u64) -> Result<()> {
         let mut rows = vec![0; HEADER_BYTES];
-        for family in Family::ALL {
+        for family in Family::STORED {
             let visit = &mut |key: &[u8], value: &[u8]| {
                 rows.push(family as u8);
                 for part in [key, value] {
@@ -189,6 +189,10 @@ impl Backend for Rows {
 
     fn size(&self) -> Result<BackendSize> {
         self.model.size()
+    }
+
+    fn scopes(&self) -> &daymark_storage::backend::scope::Scopes {
+        self.model.scopes()
     }
 
     fn dead_values(&self) -> &DeadValues {

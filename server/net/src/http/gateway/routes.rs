@@ -81,6 +81,12 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("bookmark/delete", Rpc::BookmarkDelete),
     ("bookmark/rewind", Rpc::BookmarkRewind),
     ("bookmark/watch", Rpc::BookmarkWatch),
+    ("tenant/create", Rpc::TenantCreate),
+    ("tenant/update", Rpc::TenantUpdate),
+    ("tenant/delete", Rpc::TenantDelete),
+    ("tenant/list", Rpc::TenantList),
+    ("tenant/branch", Rpc::TenantBranch),
+    ("tenant/fill", Rpc::TenantFill),
     ("load/top", Rpc::Top),
 ];
 

@@ -66,7 +66,8 @@ impl Net {
 /// Like [`serve`], but checks the connection after each turn.
 async fn drive(thread: Rc<NetThread<FakeHandler>>, socket: UnixStream, waited: Rc<Cell<usize>>) {
     type Streams = ClientStreams<FakeHandler>;
-    let caller = Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None };
+    let caller =
+        Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None, routes: Default::default() };
     let (context, caller) = (thread.http2.clone(), Rc::new(caller));
     let streams = ClientStreams::new(thread, caller);
     let mut connection = Connection::new(streams, context.clone(), Box::new(socket), PREFACE.to_vec(), None);

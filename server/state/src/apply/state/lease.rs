@@ -20,9 +20,11 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use daymark_api::daymark::v1;
 use daymark_core::error::Error;
 use daymark_storage::Result;
-use daymark_storage::backend::Family;
+use daymark_storage::backend::Direction::Forward;
+use daymark_storage::backend::{Backend, Family, Span};
 use daymark_storage::mvcc::import::Import;
 use daymark_storage::mvcc::{Keyspace, Writer};
 use hashbrown::HashSet;
@@ -221,6 +223,52 @@ pub fn import_attachment(import: &mut Import, id: i64, key: &[u8]) -> Result<()>
     let mut row = Vec::new();
     attachment(id, key, &mut row);
     import.row(Family::Lease, &row, &[])
+}
+
+/// For a staged import: attaches and detaches keys as its changes so far have said, and adds `leases`, each with its id,
+/// its TTL and its remaining time. `stored` has the earlier parts.
+pub fn import_staged(import: &mut Import, stored: &dyn Backend, leases: &[v1::FillLease]) -> Result<()> {
+    let mut row = Vec::new();
+    for (key, from, to) in import.take_lease_moves() {
+        if from != 0 {
+            attachment(from, &key, &mut row);
+            import.delete_row(Family::Lease, &row);
+        }
+        if to != 0 {
+            import_attachment(import, to, &key)?;
+        }
+    }
+    stored.get(Family::Lease, &[LAST_GRANT], &mut row)?;
+    let last_grant = row.try_into().map_or(0, u64::from_be_bytes);
+    for (grant, lease) in (last_grant + 1..).zip(leases) {
+        let ttl_secs = lease.ttl.clamp(1, TTL_SECS_MAX);
+        let remaining_secs = lease.remaining_ttl.clamp(0, ttl_secs);
+        self::import(import, LeaseRecord { id: lease.id, ttl_secs, grant, remaining_secs })?;
+    }
+    Ok(())
+}
+
+/// For the last part of a staged import: takes their lease from the keys in `stored` whose lease never came. As in
+/// etcd, such a key stays. It must not name the lease, because a new one with that id would not have it attached.
+pub fn detach_orphans(import: &mut Import, stored: &dyn Backend) -> Result<()> {
+    let mut next = Some(vec![ATTACHMENT]);
+    while let Some(start) = next.take() {
+        let mut cursor =
+            stored.iterate(Family::Lease, Span { start: &start, end: Some(&[ATTACHMENT + 1]) }, Forward)?;
+        while let Some((attached, _)) = cursor.item() {
+            let (id, key) = attached[1..].split_first_chunk().ok_or_else(|| undecodable(attached))?;
+            let id = i64::from_be_bytes(*id);
+            if stored.get(Family::Lease, &row(RECORD, id), &mut Vec::new())? {
+                let [_, after] = attachments(id);
+                next = Some(after);
+                break;
+            }
+            import.detach_lease(key)?;
+            import.delete_row(Family::Lease, attached);
+            cursor.advance()?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads one page of the keys that are attached to the lease `id`, in key order from `first` on. Returns the keys. If

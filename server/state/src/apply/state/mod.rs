@@ -11,6 +11,8 @@
 pub mod alarms;
 pub mod auth;
 pub mod bookmarks;
+pub mod directory;
+mod fill;
 pub mod lease;
 mod lease_permissions;
 pub mod members;
@@ -33,6 +35,8 @@ use daymark_storage::{LogId, Result, StorageError};
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::alarm_request::AlarmAction;
+use prost::Message;
 
 use crate::auth::authorize;
 use crate::auth::table::AuthTable;
@@ -51,7 +55,7 @@ use members::Members;
 
 /// Why a command failed.
 #[derive(Debug)]
-enum Failure {
+pub(super) enum Failure {
     /// The client gets this error. It is the same on every member.
     Client(Error),
     /// Storage failed, or an invariant is broken. This stops the member.
@@ -59,7 +63,7 @@ enum Failure {
 }
 
 /// The result of a command, or of a part of it.
-type Outcome<T> = std::result::Result<T, Failure>;
+pub(super) type Outcome<T> = std::result::Result<T, Failure>;
 
 /// What the commands of one write batch have changed. The apply thread commits the batch and passes these effects on to
 /// watchers, metrics and other threads.
@@ -109,7 +113,19 @@ pub struct ReplicatedState {
     /// Keys that the current command attaches to other leases. They are written after the command has succeeded.
     moves: Vec<LeaseMove>,
     lease_permissions: LeasePermissions,
+    /// `None` for tenant zero, whose quota is a setting of each member.
+    limits: Option<Limits>,
 }
+
+/// The replicated limits of a tenant.
+#[derive(Copy, Clone, Debug)]
+pub struct Limits {
+    pub quota_bytes: u64,
+    pub leases: u64,
+}
+
+/// What a store without keys counts against the quota. Tools divide by the size, and etcd's is never 0.
+const EMPTY_STORE_BYTES: u64 = 4096;
 
 impl ReplicatedState {
     /// Loads the tables that are stored in the backend of `keyspace`.
@@ -125,6 +141,7 @@ impl ReplicatedState {
             wants_events: true,
             moves: Vec::new(),
             lease_permissions: LeasePermissions::default(),
+            limits: None,
         })
     }
 
@@ -148,9 +165,22 @@ impl ReplicatedState {
         mem::take(&mut self.effects)
     }
 
-    /// What the leases count against the quota.
-    pub fn lease_bytes(&self) -> u64 {
-        self.leases.count() as u64 * ENTRY_BYTES
+    /// What the keys of `writer` and the leases count against the quota.
+    pub fn data_bytes(&self, writer: &Writer) -> u64 {
+        EMPTY_STORE_BYTES + writer.latest_bytes() + self.leases.count() as u64 * ENTRY_BYTES
+    }
+
+    /// The number of leases, and whether there are bookmarks or their events.
+    pub fn leases_and_bookmarks(&self) -> (u64, bool) {
+        (self.leases.count() as u64, !self.bookmarks.is_empty())
+    }
+
+    /// Sets the limits of a tenant. If they are new and leave room, they end the alarm that the old quota has raised.
+    pub fn set_limits(&mut self, writer: &mut Writer, limits: Limits) {
+        let is_raised = self.limits.replace(limits).is_some_and(|old| old.quota_bytes < limits.quota_bytes);
+        if is_raised && self.data_bytes(writer) + self.held_bytes() < limits.quota_bytes {
+            self.set_no_space(writer, AlarmAction::Deactivate);
+        }
     }
 
     /// The bytes of the events that bookmarks hold. They count against the quota.
@@ -207,6 +237,9 @@ impl ReplicatedState {
         // As in etcd, an alarm is reported before a missing permission.
         self.check_alarms(&command)?;
         self.check_permission(writer, identity, &command)?;
+        if let Some(limits) = self.limits {
+            self.check_limits(writer, limits, &command)?;
+        }
         match command {
             Command::Put(put) => {
                 let (prev_kv, revision) =
@@ -253,6 +286,8 @@ impl ReplicatedState {
                 Ok(self.auth.apply(writer, command, self.entry.index, &mut self.effects.tokens)?)
             }
             Command::Bookmark(command) => self.bookmark(writer, identity, command),
+            // The applier does not pass these on.
+            Command::Tenants(_) | Command::InTenant(..) => Err(Error::NotInTenant.into()),
         }
     }
 
@@ -268,11 +303,40 @@ impl ReplicatedState {
             Command::Bookmark(_) => false,
             Command::LeaseCheckpoint(_) | Command::Alarm(_) | Command::Auth(_) => return Ok(()),
             Command::MemberAttributes(_) | Command::MemberUpdate(_) | Command::Format(_) => return Ok(()),
+            Command::Tenants(_) | Command::InTenant(..) => return Ok(()),
         };
         if self.alarms.corrupt() {
             return Err(Error::Corrupt);
         }
         if adds_data && self.alarms.no_space() { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Refuses a command that would take a tenant beyond its limits. For the quota that raises its alarm, as in etcd.
+    /// This is decided here, so that all members refuse the same commands, however many arrive at once.
+    fn check_limits(&mut self, writer: &mut Writer, limits: Limits, command: &Command) -> Outcome<()> {
+        let added_bytes = match command {
+            Command::Put(put) => put.key.len() + put.value.len(),
+            Command::Txn(txn) if query::contains_put(txn) => txn.encoded_len(),
+            Command::LeaseGrant(_) if self.leases.count() as u64 >= limits.leases => {
+                return Err(Error::TooManyLeases.into());
+            }
+            Command::LeaseGrant(_) => 0,
+            Command::Bookmark(BookmarkCommand::Create(create)) if !self.bookmarks.is_live(&create.name) => 0,
+            _ => return Ok(()),
+        };
+        if self.data_bytes(writer) + self.held_bytes() + ENTRY_BYTES + added_bytes as u64 <= limits.quota_bytes {
+            return Ok(());
+        }
+        self.set_no_space(writer, AlarmAction::Activate);
+        Err(Error::NoSpace.into())
+    }
+
+    /// Raises or ends the alarm about a tenant's quota, which belongs to no member.
+    fn set_no_space(&mut self, writer: &mut Writer, action: AlarmAction) {
+        let request = pb::AlarmRequest { action: action as i32, member_id: 0, alarm: pb::AlarmType::Nospace as i32 };
+        if self.alarms.apply(writer, &request).1 {
+            self.effects.alarms = Some(self.alarms.list());
+        }
     }
 
     /// Checks the caller again, because permissions may have changed since the command was proposed.

@@ -122,6 +122,11 @@ impl Bookmarks {
         }
     }
 
+    /// Whether there is neither a bookmark nor a journal.
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.journals.is_empty()
+    }
+
     /// Whether any journal exists. If so, the caller must pass all changes of keys to [`Bookmarks::append`].
     pub fn wants_events(&self) -> bool {
         !self.journals.is_empty()

@@ -1,0 +1,114 @@
+//! [`Tenancy`], what all threads of a member know of one tenant besides its data: its settings, whether it still
+//! exists, and a few figures that background work looks at without opening the data.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use arc_swap::ArcSwap;
+use daymark_api::daymark::v1;
+use daymark_core::error::{Error, Limited};
+use tokio::sync::watch;
+
+/// One tenant on this member. A Raft snapshot closes it, and makes another one with the same id.
+pub struct Tenancy {
+    /// Never 0, and never used for another tenant.
+    pub id: u64,
+    record: ArcSwap<v1::Tenant>,
+    is_closed: AtomicBool,
+    access: watch::Sender<()>,
+    /// The number of leases, once the tenant is open.
+    pub leases: AtomicU64,
+    /// Whether it has bookmarks, or events that wait to be deleted.
+    pub has_bookmarks: AtomicBool,
+    /// Whether a client has asked for a merge of its rows.
+    pub wants_merge: AtomicBool,
+    /// For each net thread: the number of watchers, and of those that are behind.
+    watchers: Box<[[AtomicU64; 2]]>,
+}
+
+/// Turns a limit of the settings into a number to compare with. A negative one is none.
+pub fn limit(setting: i64) -> u64 {
+    u64::try_from(setting).unwrap_or(u64::MAX)
+}
+
+/// The settings of a stored record, which always has some.
+pub fn settings(record: &v1::Tenant) -> &v1::TenantSettings {
+    record.settings.as_ref().expect("the directory stores no record without settings")
+}
+
+/// The cluster id in the headers of the tenant `id`. Backups and mirrors tell stores apart by it.
+pub fn cluster_id(of_cluster: u64, id: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&id.to_le_bytes(), of_cluster).max(1)
+}
+
+impl Tenancy {
+    /// A tenant with this record, on a member with so many net threads.
+    pub fn new(record: Arc<v1::Tenant>, threads: usize) -> Self {
+        Self {
+            id: record.id,
+            record: ArcSwap::new(record),
+            is_closed: AtomicBool::new(false),
+            access: watch::Sender::new(()),
+            leases: AtomicU64::new(0),
+            has_bookmarks: AtomicBool::new(false),
+            wants_merge: AtomicBool::new(false),
+            watchers: (0..threads).map(|_| Default::default()).collect(),
+        }
+    }
+
+    /// Its name and settings.
+    pub fn record(&self) -> Arc<v1::Tenant> {
+        self.record.load_full()
+    }
+
+    /// Returns one of its settings.
+    pub fn setting<T>(&self, which: impl FnOnce(&v1::TenantSettings) -> T) -> T {
+        which(settings(&self.record.load()))
+    }
+
+    /// Called by apply: replaces the record.
+    pub fn set_record(&self, record: Arc<v1::Tenant>) {
+        let old = self.record.swap(record.clone());
+        let (before, after) = (settings(&old), settings(&record));
+        let is_same_door = old.name == record.name
+            && (before.open, before.suspended) == (after.open, after.suspended)
+            && before.client_names.iter().all(|name| after.client_names.contains(name));
+        if !is_same_door {
+            self.access.send_replace(());
+        }
+    }
+
+    /// Called by apply, before it publishes the index at which the tenant was deleted or replaced.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        self.access.send_replace(());
+    }
+
+    /// Whether its data no longer follows the log.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Returns a receiver that learns when a caller who was let in may have lost that right. Call this before looking
+    /// at the record.
+    pub fn follow_access(&self) -> watch::Receiver<()> {
+        self.access.subscribe()
+    }
+
+    /// Called by the net thread number `thread`.
+    pub fn set_watchers(&self, thread: usize, all: usize, behind: usize) {
+        self.watchers[thread][0].store(all as u64, Ordering::Relaxed);
+        self.watchers[thread][1].store(behind as u64, Ordering::Relaxed);
+    }
+
+    /// The number of watchers on this member, and of those that are behind.
+    pub fn watchers(&self) -> [u64; 2] {
+        [0, 1].map(|which| self.watchers.iter().map(|thread| thread[which].load(Ordering::Relaxed)).sum())
+    }
+
+    /// Returns `error` with the note that the tenant's `setting` has caused it.
+    pub fn limited(&self, error: Error, setting: &str) -> Error {
+        let whose = format!("tenant={} limit={setting}", self.record.load().name);
+        Error::Limited(Box::new(Limited { error, whose }))
+    }
+}
