@@ -270,6 +270,8 @@ const OURS: &[Flag] = &[
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "pause between two slow reads of the whole database, which find damage; 0: off"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
+    used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma list"),
+    used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.
