@@ -7,7 +7,7 @@ use crate::backend::{Backend, Direction, Family, Span};
 /// Where a pass over all column families continues. The default is its beginning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubPosition {
-    /// An index into [`Family::ALL`].
+    /// An index into [`Family::STORED`].
     family: usize,
     key: Vec<u8>,
 }
@@ -17,10 +17,10 @@ impl ScrubPosition {
     /// Blocks in the cache of `backend` are not read again, so it should be newly opened.
     pub fn read(&self, backend: &dyn Backend, bytes_max: u64) -> Result<Option<Self>> {
         let mut bytes = 0;
-        for family in self.family..Family::ALL.len() {
+        for family in self.family..Family::STORED.len() {
             let start = if family == self.family { &self.key[..] } else { b"" };
             let mut cursor =
-                backend.iterate_once(Family::ALL[family], Span { start, end: None }, Direction::Forward)?;
+                backend.iterate_once(Family::STORED[family], Span { start, end: None }, Direction::Forward)?;
             while let Some((key, value)) = cursor.item() {
                 if bytes >= bytes_max {
                     return Ok(Some(Self { family, key: key.to_vec() }));
@@ -41,13 +41,13 @@ mod tests {
     #[test]
     fn slices_cover_every_row_of_every_family_once() {
         let (backend, mut batch) = (MemBackend::new(), WriteBatch::default());
-        for family in Family::ALL {
+        for family in Family::STORED {
             for key in 0..3 {
                 batch.put(family, &[key; 12], b"value");
             }
         }
         backend.write(&mut batch).unwrap();
         let slices = std::iter::successors(Some(ScrubPosition::default()), |at| at.read(&*backend, 1).unwrap());
-        assert_eq!(slices.take(100).count(), 3 * Family::ALL.len());
+        assert_eq!(slices.take(100).count(), 3 * Family::STORED.len());
     }
 }
