@@ -12,8 +12,8 @@
 //!
 //! [`member`] builds, starts and stops all of these parts.
 //!
-//! The code is in five crates below this one, whose modules are gathered here: `daymark-core`, `daymark-net`,
-//! `daymark-state`, `daymark-member` and, with the feature `rocksdb`, `daymark-tools`.
+//! The code is in six crates below this one, whose modules are gathered here: `daymark-core`, `daymark-net`,
+//! `daymark-state`, `daymark-config`, `daymark-member` and, with the feature `rocksdb`, `daymark-tools`.
 
 pub mod limits;
 

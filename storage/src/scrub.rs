@@ -41,13 +41,13 @@ mod tests {
     #[test]
     fn slices_cover_every_row_of_every_family_once() {
         let (backend, mut batch) = (MemBackend::new(), WriteBatch::default());
-        for family in Family::STORED {
+        for family in Family::ALL {
             for key in 0..3 {
                 batch.put(family, &[key; 12], b"value");
             }
         }
         backend.write(&mut batch).unwrap();
         let slices = std::iter::successors(Some(ScrubPosition::default()), |at| at.read(&*backend, 1).unwrap());
-        assert_eq!(slices.take(100).count(), 3 * Family::STORED.len());
+        assert_eq!(slices.take(100).count(), 3 * Family::ALL.len());
     }
 }

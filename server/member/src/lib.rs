@@ -10,15 +10,11 @@ pub mod access;
 #[allow(clippy::disallowed_methods, reason = "it looks at time and then proposes")]
 pub mod background;
 pub mod bootstrap;
-#[allow(clippy::disallowed_methods, reason = "it reads its file")]
-pub mod config;
 #[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
 pub mod frontend;
 pub mod health;
 #[allow(clippy::disallowed_methods, reason = "samples are random and have an age")]
 pub mod load;
-#[allow(clippy::disallowed_methods, reason = "lines have a time, and go to files")]
-pub mod logging;
 #[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]
 pub mod member;
 #[allow(clippy::disallowed_methods, reason = "other members take time to answer")]
@@ -36,3 +32,5 @@ pub mod read;
 pub mod services;
 #[allow(clippy::disallowed_methods, reason = "tenants have rates, and periodic work")]
 pub mod tenants;
+
+pub use daymark_config::{config, logging};
