@@ -9,7 +9,7 @@ mod migration;
 mod mirror;
 mod pairing;
 pub mod running;
-mod store_servers;
+pub mod store_servers;
 mod stores;
 
 use std::fs;

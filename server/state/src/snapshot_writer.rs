@@ -10,6 +10,7 @@
 //! key                      revision (main u64 BE, "_", sub u64 BE, "t" for a delete) -> KeyValue
 //! lease                    id u64 BE -> Lease{ID 1, TTL 2, RemainingTTL 3}
 //! auth authRoles authUsers, alarm, members, members_removed, cluster, meta: a few rows each, see below
+//! daymark.tenants          the rows of all tenants, as the member stores them; only if the cluster has had any
 //! ```
 
 #![deny(clippy::disallowed_methods)]
@@ -32,6 +33,9 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, i
 use crate::apply::state::{alarms, auth, lease};
 use crate::published::members::MemberList;
 use crate::query;
+
+/// The bucket with the tenants. etcd ignores it.
+pub const TENANTS_BUCKET: &str = "daymark.tenants";
 
 /// Bytes that are read from the history at once.
 const PIECE_BYTES: usize = 4 << 20;
@@ -69,6 +73,15 @@ pub type CancelCheck<'a> = dyn Fn() -> Result<(), Error> + 'a;
 /// A callback that receives the bytes of the file in order, several pages at a time. An error cancels the export.
 pub type PageSink<'a> = dyn FnMut(Vec<u8>) -> Result<(), Error> + 'a;
 
+/// The source of the bucket [`TENANTS_BUCKET`].
+pub trait TenantRows: Send {
+    /// Calls `visit` with each row, in order, until it fails. Each pass calls this once, and must get the same rows.
+    fn visit(&self, visit: &mut VisitTenantRow<'_>) -> Result<(), Error>;
+}
+
+/// A callback that receives the key and the value of a row. An error cancels the export.
+pub type VisitTenantRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Error> + 'a;
+
 /// A prepared export: its size is known, and it is ready to be written. As long as this value exists, the member keeps
 /// the history that the file needs, even if clients request a compaction.
 pub struct Exported {
@@ -90,6 +103,7 @@ struct Content {
     keys: Sorted,
     /// The bucket continues with the history from this revision on.
     next_revision: i64,
+    tenants: Option<Box<dyn TenantRows>>,
 }
 
 /// A lease as etcd stores it in the bucket `lease` (`leasepb.Lease`).
@@ -115,6 +129,11 @@ impl Export<'_> {
     /// Returns [`Error::Internal`] if the state cannot be read. If a temporary file fails, returns [`Error::File`], or
     /// [`Error::NoSpaceForSnapshot`] if the disk is full.
     pub fn prepare(&self) -> Result<Exported, Error> {
+        self.prepare_with(None)
+    }
+
+    /// Like [`Export::prepare`], for a file that also has `tenants`.
+    pub fn prepare_with(&self, tenants: Option<Box<dyn TenantRows>>) -> Result<Exported, Error> {
         (self.check_cancelled)()?;
         let pin = self.keyspace.pin();
         let tables = pin.tables()?;
@@ -122,7 +141,7 @@ impl Export<'_> {
         let (leases, small) = (leases(&tables)?, self.small_buckets(&tables)?);
         drop(tables);
         let (keys, next_revision) = self.keys(&pin, revision, compact)?;
-        let content = Content { pin, revision, compact, leases, small, keys, next_revision };
+        let content = Content { pin, revision, compact, leases, small, keys, next_revision, tenants };
         let mut out = PageWriter { check_cancelled: self.check_cancelled, pass_on: &mut |_| Ok(()), records: 0 };
         let (extent, _) = content.fill(BboltWriter::draft(), &mut out)?;
         Ok(Exported { content, extent })
@@ -262,6 +281,22 @@ impl Content {
             bucket.put(&revision_key(sort_key(self.revision, 0, false)), &[]);
         }
         bucket.finish();
+        if let Some(tenants) = &self.tenants {
+            let mut bucket = writer.bucket(TENANTS_BUCKET.as_bytes());
+            tenants.visit(&mut |key, value| {
+                if bucket.is_draft() {
+                    bucket.count(key, value.len());
+                } else {
+                    bucket.put(key, value);
+                }
+                // A large row takes as long as many small ones.
+                if value.len() >= CHECK_BYTES {
+                    (out.check_cancelled)()?;
+                }
+                out.pass(&mut bucket)
+            })?;
+            bucket.finish();
+        }
         Ok(writer.finish())
     }
 

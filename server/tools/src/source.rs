@@ -1,11 +1,12 @@
 //! Client functions for `daymark backup`, `daymark migrate` and `daymark mirror`. Each of these commands copies data
 //! from a cluster, which is called the *source*. The source may be Daymark, or etcd 3.4 or later. These functions use
-//! only etcd's API.
+//! only etcd's API, except to ask for tenants.
 
 use std::collections::BTreeSet;
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use daymark_api::daymark::v1::ListedTenant;
 use daymark_api::etcdserverpb::ResponseHeader;
 use daymark_api::mvccpb::Event;
 use daymark_client::kv::GetOptions;
@@ -51,6 +52,17 @@ pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
         Ok(status) => Ok(Some(auth_version_of(status.auth_revision, status.enabled))),
         Err(error) if says(&error, "unknown method") => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+/// Lists the tenants of the source. Returns `None` if it can have none: etcd and earlier versions lack the call, and a
+/// tenant refuses it even to its root. Fails for any other user, who cannot know whether there are tenants.
+pub async fn tenants(client: &Client) -> Result<Option<Vec<ListedTenant>>, ClientError> {
+    let has_code = |error: &ClientError, code: &str| error.to_string().ends_with(code);
+    match client.tenants().list().await {
+        Err(error) if has_code(&error, "(Unimplemented)") => Ok(None),
+        Err(error) if has_code(&error, "(PermissionDenied)") => client.auth().role_list().await.map(|_| None),
+        listed => listed.map(Some),
     }
 }
 

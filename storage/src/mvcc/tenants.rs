@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::layout::{self, Position};
 use super::{Keyspace, KeyspaceState, compaction, large};
 use crate::backend::scope::{self, Scope};
-use crate::backend::{Backend, Direction, Family, Span, VisitRow, WriteBatch};
+use crate::backend::{Backend, Cursor, Family, Span, VisitRow, WriteBatch};
 use crate::error::{Result, StorageError};
 
 /// Prefix of the rows of the directory that say that a tenant exists. The id follows, as u64 BE.
@@ -46,12 +47,13 @@ impl Care {
 
 /// Calls `visit` with the rows of [`Family::Tenants`] in order, until it breaks. They are those of one moment, and
 /// written to another backend they are the same tenants. Deleted tenants and compacted history are left out.
-pub fn visit_image(backend: &dyn Backend, visit: &mut VisitRow<'_>) -> Result<()> {
-    // A single cursor keeps its files, whatever is merged or purged meanwhile.
-    let mut cursor = backend.iterate_once(Family::Tenants, Span::ALL, Direction::Forward)?;
+///
+/// `cursor` goes through that whole family, of the backend at `path`. A single cursor keeps its files, whatever is
+/// merged or purged meanwhile.
+pub fn visit_image(path: &Path, cursor: &mut dyn Cursor, visit: &mut VisitRow<'_>) -> Result<()> {
     let (mut ids, mut image) = (BTreeSet::new(), Image::default());
     while let Some((row, value)) = cursor.item() {
-        let (id, family, key) = scope::split(row).ok_or_else(|| undecodable(backend))?;
+        let (id, family, key) = scope::split(row).ok_or_else(|| undecodable(path))?;
         let is_needed = match id {
             scope::DIRECTORY => {
                 ids.extend(key.strip_prefix(RECORD_PREFIX).and_then(|id| id.try_into().ok()).map(u64::from_be_bytes));
@@ -61,7 +63,7 @@ pub fn visit_image(backend: &dyn Backend, visit: &mut VisitRow<'_>) -> Result<()
                 if image.id != id {
                     image = Image { id, ..Image::default() };
                 }
-                image.needs(family, key, value).ok_or_else(|| undecodable(backend))?
+                image.needs(family, key, value).ok_or_else(|| undecodable(path))?
             }
             _ => false,
         };
@@ -115,7 +117,7 @@ pub fn bump(backend: Arc<dyn Backend>, id: u64, by: i64) -> Result<()> {
     }
     scope.get(Family::Meta, layout::HASH_KEY, &mut hash)?;
     let stored = layout::decode_position(&position).zip(layout::decode_hash(&hash));
-    let (Position { current_revision, .. }, (_, sum)) = stored.ok_or_else(|| undecodable(&*scope))?;
+    let (Position { current_revision, .. }, (_, sum)) = stored.ok_or_else(|| undecodable(scope.path()))?;
     let what = format!("revision {current_revision} of the tenant {id} cannot be raised by {by}");
     let too_large = || StorageError::Format { path: scope.path().into(), what };
     let raised = current_revision.checked_add(by).filter(|raised| *raised < i64::MAX).ok_or_else(too_large)?;
@@ -129,6 +131,6 @@ pub fn bump(backend: Arc<dyn Backend>, id: u64, by: i64) -> Result<()> {
     Keyspace::open_with(scope, 0).map(drop)
 }
 
-fn undecodable(backend: &dyn Backend) -> StorageError {
-    StorageError::corrupt(backend.path(), 0, "a row of a tenant cannot be decoded")
+fn undecodable(path: &Path) -> StorageError {
+    StorageError::corrupt(path, 0, "a row of a tenant cannot be decoded")
 }

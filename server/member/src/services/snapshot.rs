@@ -25,6 +25,7 @@ use smallvec::smallvec;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::maintenance::Maintenance;
+use super::tenant_image::TenantImage;
 use crate::pool::long_work::aside;
 
 /// `Snapshot` calls that are served at the same time, such as scheduled backups and a manual one. Others wait.
@@ -173,7 +174,10 @@ impl SnapshotMaker {
             members: &self.published.members.load_full(),
             check_cancelled: &|| self.may_write(),
         };
-        export.prepare()
+        // A snapshot of the cluster has all its tenants.
+        let is_cluster = self.published.tenant.is_none();
+        let tenants = if is_cluster { TenantImage::take(self.published.keyspace.backend())? } else { None };
+        export.prepare_with(tenants.map(|tenants| Box::new(tenants) as _))
     }
 
     /// Writes the file and its checksum.

@@ -107,6 +107,19 @@ impl Bucket {
         Ok(listed.objects.iter().filter_map(file).collect())
     }
 
+    /// The client for the prefix `name` below this one. `name` has only letters, digits and dashes.
+    pub fn inner(&self, name: &str) -> Self {
+        let prefix = self.prefix.parts().chain([name.into()]).collect();
+        Self { shown: format!("{}{name}/", self.shown), prefix, ..self.clone() }
+    }
+
+    /// Returns the name of each prefix directly below this one.
+    pub fn prefixes(&self) -> anyhow::Result<Vec<String>> {
+        let (objects, prefix) = (self.store.objects.clone(), self.prefix.clone());
+        let listed = self.call(async move { objects.list_with_delimiter(Some(&prefix)).await })?;
+        Ok(listed.common_prefixes.iter().filter_map(|prefix| Some(prefix.filename()?.to_owned())).collect())
+    }
+
     /// Returns the first `bytes_max` bytes of the file `name`.
     pub fn beginning(&self, name: &str, bytes_max: u64) -> anyhow::Result<Bytes> {
         Ok(wait_for(self.fetch(&self.path(name)?, 0..bytes_max))?.0)

@@ -184,6 +184,8 @@ pub struct Catalog {
     numbers: Vec<SeriesNumber>,
     /// The name of each unfinished `.part` file, and the time in that name. A killed backup leaves such files behind.
     partial: Vec<(String, Time)>,
+    /// In the place of a tenant, the times at which it was found to be deleted.
+    deletions: Vec<Time>,
 }
 
 impl Catalog {
@@ -195,12 +197,35 @@ impl Catalog {
         let partial =
             |(name, _): &(String, u64)| Some((name.clone(), Entry::parse(name.strip_suffix(".part")?, 0)?.time));
         let numbers = files.iter().filter_map(|(name, _)| SeriesNumber::parse(name)).collect();
-        Ok(Self { now: Time::now(), entries, numbers, partial: files.iter().filter_map(partial).collect() })
+        let deletions = files.iter().filter_map(|(name, _)| Time::from_name(name.strip_suffix(".deleted")?)).collect();
+        Ok(Self { now: Time::now(), entries, numbers, partial: files.iter().filter_map(partial).collect(), deletions })
+    }
+
+    /// The name of the file which says that a tenant did not exist any more at `time`.
+    pub fn deletion_name(time: Time) -> String {
+        format!("{}.deleted", time.timestamp().strftime(TIME_IN_NAME))
+    }
+
+    /// The times of such files.
+    pub fn deletions(&self) -> &[Time] {
+        &self.deletions
+    }
+
+    /// The names of all files. Those that give meaning to the others come last.
+    pub fn names(&self) -> Vec<String> {
+        let names = self.entries.iter().map(Entry::name).chain(self.partial.iter().map(|(name, _)| name.clone()));
+        let names = names.chain(self.numbers.iter().map(SeriesNumber::name));
+        names.chain(self.deletions.iter().map(|time| Self::deletion_name(*time))).collect()
     }
 
     /// All files, the oldest first.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
+    }
+
+    /// The highest revision of any file, or 0.
+    pub fn newest_revision(&self) -> i64 {
+        self.entries.iter().map(Entry::revision).max().unwrap_or_default()
     }
 
     /// The files of one [series](Entry::series), the oldest first.
@@ -388,7 +413,7 @@ mod tests {
 
     fn catalog(entries: &[Entry]) -> Catalog {
         let now = entries.iter().map(|entry| entry.time).max().unwrap_or(Time(0));
-        Catalog { now, entries: entries.to_vec(), numbers: Vec::new(), partial: Vec::new() }
+        Catalog { now, entries: entries.to_vec(), numbers: Vec::new(), partial: Vec::new(), deletions: Vec::new() }
     }
 
     const DAY: i64 = 86_400_000;

@@ -15,10 +15,13 @@ use prost::Message;
 
 use super::catalog::Entry;
 use super::place::Place;
+use super::roster::Roster;
 use crate::source::ANY_KEY;
 
 /// The version of this format.
 const FORMAT: u32 = 1;
+/// The version of a file that names tenants. Earlier programs refuse it, because they would restore none of them.
+const FORMAT_TENANTS: u32 = 2;
 
 /// The content of one file: the changes of consecutive revisions.
 #[derive(Clone, PartialEq, Message)]
@@ -38,6 +41,9 @@ pub struct Changes {
     /// The events as a watch returns them. The events of one revision are never split between files.
     #[prost(message, repeated, tag = "5")]
     pub events: Vec<Event>,
+    /// The encoded [`Roster`]. Missing if the run did not follow the tenants of its cluster.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    encoded_roster: Option<bytes::Bytes>,
 }
 
 /// The point that the backup of a cluster has reached. A later `daymark backup run` uses it to check that the cluster
@@ -65,6 +71,12 @@ pub struct Position {
     /// The encoded [`Fingerprint`] of `revision`. Version 0.2.0 wrote none.
     #[prost(bytes = "vec", tag = "7")]
     fingerprint: Vec<u8>,
+    /// In the series of a tenant, its name.
+    #[prost(string, tag = "8")]
+    pub tenant_name: String,
+    /// In the series of a cluster with tenants, up to when all of them can be restored, in seconds since 1970.
+    #[prost(int64, optional, tag = "9")]
+    pub tenants_saved_secs: Option<i64>,
 }
 
 /// Records that the cluster had reached `revision` at the time `unix_millis`.
@@ -119,6 +131,17 @@ impl Changes {
         Self { format: FORMAT, position, ..Self::default() }
     }
 
+    /// Records which tenants the cluster has.
+    pub fn set_roster(&mut self, roster: Option<Roster>) {
+        self.format = if roster.as_ref().is_some_and(|it| !it.records.is_empty()) { FORMAT_TENANTS } else { FORMAT };
+        self.encoded_roster = roster.map(|roster| roster.encode_to_vec().into());
+    }
+
+    /// Which tenants the cluster had, if the run has followed them.
+    pub fn roster(&self) -> anyhow::Result<Option<Roster>> {
+        self.encoded_roster.clone().map(Roster::decode).transpose().context("the list of tenants is damaged")
+    }
+
     /// Encodes and compresses the changes. Returns the content of the file.
     pub fn pack(&self) -> std::io::Result<Vec<u8>> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -135,7 +158,8 @@ impl Changes {
             let mut bytes = Vec::new();
             GzDecoder::new(&packed[..]).read_to_end(&mut bytes).context("it is damaged")?;
             let changes = Self::decode(bytes::Bytes::from(bytes)).context("it is damaged")?;
-            ensure!(changes.format == FORMAT, "it has format {}: use a later version of Daymark", changes.format);
+            let is_known = matches!(changes.format, FORMAT | FORMAT_TENANTS);
+            ensure!(is_known, "it has format {}: use a later version of Daymark", changes.format);
             ensure!(changes.position.revision == entry.revision(), "it ends at revision {}", changes.position.revision);
             Ok(changes)
         };

@@ -13,7 +13,7 @@ use super::place::Place;
 /// Every second, the backup records a mark: the time and the cluster's revision. If the last mark before the wanted
 /// time is older than this, no backup was running, and the state at that time is unknown unless the next mark has the
 /// same revision.
-const MARK_AGE_MAX: Duration = Duration::from_secs(5);
+pub const MARK_AGE_MAX: Duration = Duration::from_secs(5);
 
 const SEE_LIST: &str = "daymark backup list shows what they have";
 
@@ -22,13 +22,13 @@ const SEE_LIST: &str = "daymark backup list shows what they have";
 pub struct Choice {
     /// Restore the state at this time, as in "2026-03-01 14:05" (local) or 2026-03-01T14:05Z. Default: the newest.
     #[arg(long, value_parser = Time::parse)]
-    time: Option<Time>,
+    pub time: Option<Time>,
     /// Restore the state at this revision.
     #[arg(long, conflicts_with = "time", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
     /// Look only at this series, as daymark backup list names it. Each restore or rebuild of a cluster begins a new one.
     #[arg(long, value_name = "NAME", value_parser = series_id)]
-    series: Option<u32>,
+    pub series: Option<u32>,
 }
 
 /// The state to restore.
@@ -122,7 +122,7 @@ fn at_time(place: &Place, catalog: &Catalog, spans: &[Span], time: Time) -> anyh
 
 /// Returns the last mark (a pair of time and revision) up to `time`, and the first one after it, if there is one. The
 /// start of `span` counts as a mark.
-fn marks_around(place: &Place, catalog: &Catalog, span: &Span, time: Time) -> anyhow::Result<(Mark, Option<Mark>)> {
+pub fn marks_around(place: &Place, catalog: &Catalog, span: &Span, time: Time) -> anyhow::Result<(Mark, Option<Mark>)> {
     // A file has the marks that were made since the previous file. It has none if it was written while a run was still
     // fetching older changes, so the search may need several files in both directions.
     let files: Vec<_> = catalog.series(span.series).filter(|entry| !entry.is_full()).collect();

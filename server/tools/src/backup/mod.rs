@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A restore starts from the newest full backup before the wanted revision, and applies the changes that follow that
-//! backup. `docs/formats/backup.md` describes the files. This file defines the sub-commands and implements `list`.
+//! backup. `docs/formats/backup.md` describes the files. Each tenant has such files of its own, see `roster.rs`.
 
 mod answer;
 mod bucket;
@@ -21,12 +21,18 @@ mod choice;
 mod clouds;
 mod compare;
 mod encryption;
+mod expiry;
+mod list;
 mod metrics;
 mod newest;
 mod place;
 mod recorder;
+mod replay;
 mod restore;
+mod roster;
 mod s3;
+mod scratch;
+mod tenant_restore;
 mod transport;
 mod verify;
 
@@ -35,10 +41,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use clap::{Args, Subcommand, ValueEnum};
-use serde_json::json;
+use clap::{Args, Subcommand};
 
-use self::catalog::{Catalog, Time};
+use self::list::ListArgs;
 pub use self::newest::{BackupsFlags, NewestBackup};
 use self::place::Place;
 use self::recorder::{INCOMPLETE, Recorder, Schedule};
@@ -46,7 +51,6 @@ use self::restore::RestoreArgs;
 use self::verify::VerifyArgs;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, duration};
-use crate::etcd_snapshot::status::size;
 
 /// How long the recorder may take to write its last changes after `--command-timeout` has passed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,6 +86,9 @@ pub struct RunArgs {
     /// Save what has changed since the last run, and exit. For cron and other schedulers.
     #[arg(long)]
     once: bool,
+    /// Do not record the changes of tenants. A restore then has them as they were at the last full backup.
+    #[arg(long, conflicts_with = "selected_tenant")]
+    without_tenants: bool,
     /// Serve the time of the last success at /metrics on this address, as in 0.0.0.0:2383.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "once")]
     listen_metrics: Option<SocketAddr>,
@@ -93,33 +100,13 @@ pub struct RunArgs {
     reach: ClientFlags,
 }
 
-/// The flags of `daymark backup list`.
-#[derive(Args, Clone, Debug)]
-pub struct ListArgs {
-    /// A directory, or s3://BUCKET/PREFIX.
-    #[arg(long, value_name = "PLACE")]
-    from: String,
-    /// Output format.
-    #[arg(short, long, value_enum, default_value = "table")]
-    write_out: Form,
-    #[command(flatten)]
-    store: s3::Flags,
-}
-
-#[derive(ValueEnum, Copy, Clone, Debug, PartialEq, Eq)]
-enum Form {
-    #[value(alias = "simple")]
-    Table,
-    Json,
-}
-
 impl BackupCommand {
     /// Runs the sub-command. The result goes to stdout, messages go to stderr.
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = Background::start()?;
         match self {
             Self::Run(args) => run(args, &runtime),
-            Self::List(args) => list(args, &runtime),
+            Self::List(args) => list::list(args, &runtime),
             Self::Restore(args) => restore::restore(args, &runtime),
             Self::Verify(args) => verify::verify(args, &runtime),
         }
@@ -162,32 +149,16 @@ fn record(
     let place = Place::open(&args.to, &args.store, runtime)?.encrypting(&args.keys)?;
     place.create()?;
     let schedule = Schedule { every: args.every, full_every: args.full_every, keep: args.keep };
-    let recorder = Recorder::new(runtime, &args.reach, place, schedule)?;
+    let mut recorder = Recorder::new(runtime, &args.reach, place, schedule)?;
+    if args.without_tenants {
+        errln!("warning: with --without-tenants, only the full backups have the tenants");
+    } else if let Some(name) = args.reach.tenant() {
+        errln!("backing up only the tenant {name}");
+    } else {
+        recorder.include_tenants(args.once)?;
+    }
     if let Some(address) = args.listen_metrics {
         metrics::serve(runtime, address, recorder.last_success())?;
     }
     if args.once { recorder.run_once() } else { recorder.run(stop, stopped) }
-}
-
-fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
-    let catalog = Catalog::read(&Place::open(&args.from, &args.store, runtime)?)?;
-    let spans = catalog.spans();
-    if args.write_out == Form::Json {
-        let end = |time: Time, revision: i64| json!({ "time": time.to_string(), "revision": revision });
-        let spans = spans.iter().map(|span| {
-            let (from, to) = (end(span.from_time, span.from_revision), end(span.to_time, span.to_revision));
-            let series = format!("{:08x}", span.series);
-            json!({ "series": series, "from": from, "to": to, "full_backups": span.full_backups, "bytes": span.bytes })
-        });
-        outln!("{}", json!({ "spans": spans.collect::<Vec<_>>() }));
-        return Ok(());
-    }
-    ensure!(!spans.is_empty(), "{} has no backups", args.from);
-    outln!("{:<22}{:<22}{:<28}{:<14}{:<10}SERIES", "FROM", "TO", "REVISIONS", "FULL BACKUPS", "SIZE");
-    for span in spans {
-        let (from, to) = (span.from_time.to_string(), span.to_time.to_string());
-        let revisions = format!("{} to {}", span.from_revision, span.to_revision);
-        outln!("{from:<22}{to:<22}{revisions:<28}{:<14}{:<9} {:08x}", span.full_backups, size(span.bytes), span.series);
-    }
-    Ok(())
 }

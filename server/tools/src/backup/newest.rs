@@ -41,11 +41,14 @@ impl BackupsFlags {
             let catalog = Catalog::read(&place)?;
             let Some(span) = catalog.newest(None)? else { anyhow::bail!("{place} has no backups") };
             let last = catalog.last_changes(span.series).map(|last| Position::read(&place, last)).transpose()?;
+            // A restore is as old as the tenant that is furthest behind.
+            let tenants = last.as_ref().and_then(|last| last.tenants_saved_secs);
+            let time = tenants.map_or(span.to_time, |secs| span.to_time.min(Time(secs.saturating_mul(1000))));
             Ok(NewestBackup {
                 series: format!("{:08x}", span.series),
                 revision: span.to_revision,
-                time: span.to_time.to_string(),
-                age: (!catalog.is_future(span.to_time)).then(|| Time::now().since(span.to_time)),
+                time: time.to_string(),
+                age: (!catalog.is_future(span.to_time)).then(|| Time::now().since(time)),
                 fingerprint: last.and_then(|last| last.fingerprint()),
             })
         };

@@ -33,6 +33,8 @@ const READ_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub struct Place {
     storage: Storage,
+    /// Whether this place is inside another one. It is then empty until something is written.
+    is_inner: bool,
     recipients: Option<Arc<Recipients>>,
     identities: Arc<Identities>,
 }
@@ -60,7 +62,7 @@ impl Place {
                 "{text:?} is neither a directory nor s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
             ),
         };
-        Ok(Self { storage, recipients: None, identities: Arc::default() })
+        Ok(Self { storage, is_inner: false, recipients: None, identities: Arc::default() })
     }
 
     /// Makes the place encrypt what it writes, if `flags` name public keys.
@@ -73,11 +75,47 @@ impl Place {
         Ok(Self { identities: Arc::new(Identities::from_flags(flags)?), ..self })
     }
 
+    /// The place `name` inside this one, with the same keys.
+    pub fn inner(&self, name: &str) -> Self {
+        let storage = match &self.storage {
+            Storage::Directory(dir) => Storage::Directory(dir.join(name)),
+            Storage::Bucket(bucket) => Storage::Bucket(Box::new(bucket.inner(name))),
+        };
+        Self { storage, is_inner: true, recipients: self.recipients.clone(), identities: self.identities.clone() }
+    }
+
+    /// Whether [`Place::inner`] has made this place.
+    pub fn is_inner(&self) -> bool {
+        self.is_inner
+    }
+
+    /// Returns names that include those of all places inside this one.
+    pub fn places(&self) -> anyhow::Result<Vec<String>> {
+        match &self.storage {
+            Storage::Directory(_) => Ok(self.list()?.into_iter().map(|(name, _)| name).collect()),
+            Storage::Bucket(bucket) => bucket.prefixes(),
+        }
+    }
+
+    /// Removes the directory, unless it has files.
+    pub fn remove_if_empty(&self) {
+        if let Storage::Directory(dir) = &self.storage {
+            // Files of other programs keep it.
+            let _ = fs::remove_dir(dir);
+        }
+    }
+
     /// Creates the directory if it is missing, with access for its owner only. Does nothing for a bucket: the bucket
     /// must already exist.
     pub fn create(&self) -> anyhow::Result<()> {
         let Storage::Directory(dir) = &self.storage else { return Ok(()) };
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| format!("could not create {self}"))
+        let create = || {
+            let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            let mut parents = dir.ancestors().skip(1).take(missing).filter(|_| self.is_inner);
+            parents.try_for_each(|parent| File::open(parent)?.sync_all())
+        };
+        create().with_context(|| format!("could not create {self}"))
     }
 
     /// Fails if the place would write in the clear although the backup `newest` is encrypted. A forgotten flag must not
@@ -97,7 +135,11 @@ impl Place {
             Storage::Bucket(bucket) => return bucket.list(),
         };
         let mut files = Vec::new();
-        for entry in fs::read_dir(dir)? {
+        let entries = match fs::read_dir(dir) {
+            Err(error) if self.is_inner && error.kind() == io::ErrorKind::NotFound => return Ok(files),
+            entries => entries?,
+        };
+        for entry in entries {
             let entry = entry?;
             match fs::metadata(entry.path()) {
                 Ok(found) => files.push((entry.file_name().to_string_lossy().into_owned(), found.len())),
@@ -127,6 +169,9 @@ impl Place {
             Some(recipients) => recipients.encrypt(note, fill, write),
             None => fill(write),
         };
+        if self.is_inner {
+            self.create()?;
+        }
         let written = match &self.storage {
             Storage::Directory(dir) => Output::open(&dir.join(name)).and_then(|output| save_to(output, fill)),
             Storage::Bucket(bucket) => bucket.write(name, fill),

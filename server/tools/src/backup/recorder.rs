@@ -3,10 +3,14 @@
 //! The [`Recorder`] watches all keys, and writes the events to a new file at regular intervals. Such a file is called a
 //! file of changes. From time to time the recorder also saves a full backup, which is a snapshot. A separate thread
 //! saves the snapshot, so that the watch continues without a gap. The files that belong to one unbroken history of
-//! revisions are called a series.
+//! revisions are called a series. Each tenant of the cluster gets a further recorder, see `tenants.rs`.
+
+mod follower;
+mod tenants;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -23,13 +27,17 @@ use daymark_state::snapshot_writer::Lease;
 use prost::Message;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::follower::End;
+use self::tenants::Tenants;
 use super::catalog::{Catalog, Content, Entry, SeriesNumber, Time};
 use super::changes::{Changes, Mark, Position};
+use super::expiry;
+use super::metrics::Success;
 use super::place::Place;
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
 use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
-use crate::etcd_snapshot::status::size;
+use crate::etcd_snapshot::status::{plural, size};
 use crate::source;
 
 /// How often the recorder notes the cluster's revision with the time (a `Mark`). This is the precision of a restore to
@@ -47,8 +55,6 @@ const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The deletion of expired files gives up after this many failures, because each may take long if the place is down.
-const FAILED_DELETES_MAX: usize = 8;
 /// The recorder lists the place after this many files of changes, to see whether they can still be restored.
 const FILES_BETWEEN_LISTS: u32 = 5;
 /// How long a recorder that was told to stop waits for a full backup that a restore needs.
@@ -68,11 +74,46 @@ pub struct Schedule {
     pub keep: Duration,
 }
 
-/// Backs up one cluster to one directory or bucket.
+/// The connection to a cluster, from which recorders are made.
+#[derive(Clone)]
+struct Source {
+    runtime: Background,
+    reach: ClientFlags,
+    endpoints: Vec<String>,
+    client: Client,
+    schedule: Schedule,
+}
+
+/// How many bytes of events a recorder holds: see [`FILE_BYTES_MAX`] and [`PENDING_BYTES_MAX`].
+#[derive(Copy, Clone)]
+struct Bounds {
+    file_bytes_max: usize,
+    pending_bytes_max: usize,
+}
+
+/// Whether a series needs a full backup, and why.
+#[derive(Copy, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    #[default]
+    None,
+    /// The last one is old, or many changes follow it.
+    Routine,
+    /// There is none, or users have changed since.
+    ForRestore,
+}
+
+/// Backs up one cluster, or one of its tenants, to one directory or bucket.
 pub struct Recorder {
     runtime: Background,
     reach: ClientFlags,
     endpoints: Vec<String>,
+    /// Empty unless this recorder is that of a tenant, in the backup of a whole cluster.
+    tenant_name: String,
+    /// The backups of the cluster's tenants, if this recorder has to keep them.
+    tenants: Option<Tenants>,
+    /// Up to when all tenants can be restored, in seconds since 1970. `i64::MAX` if there are none.
+    tenants_saved_secs: Arc<AtomicI64>,
+    bounds: Bounds,
     client: Client,
     history: History,
     place: Place,
@@ -130,24 +171,31 @@ impl Recorder {
     /// Creates a recorder that connects to a cluster with the client flags in `reach`. Fails if `place` cannot be
     /// listed.
     pub fn new(runtime: &Background, reach: &ClientFlags, place: Place, schedule: Schedule) -> anyhow::Result<Self> {
+        let (config, token) = reach.settings()?;
+        let endpoints = config.endpoints.clone();
+        let client = runtime.wait(async { source::connect(config, token) })?;
+        Self::with(Source { runtime: runtime.clone(), reach: reach.clone(), endpoints, client, schedule }, place)
+    }
+
+    fn with(Source { runtime, reach, endpoints, client, schedule }: Source, place: Place) -> anyhow::Result<Self> {
         let catalog = Catalog::read(&place)?;
         let newest = catalog.series_in_order().last().and_then(|&id| catalog.series(id).next_back());
         newest.map_or(Ok(()), |newest| place.check_stays_encrypted(&newest.name()))?;
         let last_success = Arc::new(AtomicI64::new(restorable_secs(&catalog)));
-        let (config, token) = reach.settings()?;
-        let endpoints = config.endpoints.clone();
-        let client = runtime.wait(async { source::connect(config, token) })?;
-        let (runtime, reach, stop) = (runtime.clone(), reach.clone(), mpsc::channel().1);
         Ok(Self {
             runtime,
             reach,
             endpoints,
+            tenant_name: String::new(),
+            tenants: None,
+            tenants_saved_secs: Arc::new(AtomicI64::new(i64::MAX)),
+            bounds: Bounds { file_bytes_max: FILE_BYTES_MAX, pending_bytes_max: PENDING_BYTES_MAX },
             history: client.history(KeyRange::All),
             client,
             place,
             schedule,
             last_success,
-            stop,
+            stop: mpsc::channel().1,
             is_stopped: false,
             full: None,
             expiry: None,
@@ -155,11 +203,25 @@ impl Recorder {
         })
     }
 
-    /// Returns a shared value that holds the time up to which a restore is possible, in seconds since 1970. The value
-    /// is 0 if there is no backup. Once the series has a full backup, the recorder updates the value after each file of
-    /// changes.
-    pub fn last_success(&self) -> Arc<AtomicI64> {
-        self.last_success.clone()
+    /// Makes the recorder keep a series for each tenant of the cluster, too. `is_once` says which kind of run follows.
+    pub fn include_tenants(&mut self, is_once: bool) -> anyhow::Result<()> {
+        let (runtime, reach, client) = (self.runtime.clone(), self.reach.clone(), self.client.clone());
+        let cluster = Source { runtime, reach, endpoints: self.endpoints.clone(), client, schedule: self.schedule };
+        self.tenants = Some(Tenants::start(cluster, self.place.clone(), self.tenants_saved_secs.clone(), !is_once)?);
+        Ok(())
+    }
+
+    /// Makes all further calls go to the tenant `name` of `cluster`.
+    fn select(&mut self, cluster: &Source, name: &str) -> Result<(), ClientError> {
+        self.client = cluster.client.in_tenant(name)?;
+        (self.history, self.tenant_name) = (self.client.history(KeyRange::All), name.to_owned());
+        Ok(())
+    }
+
+    /// Returns the time up to which a restore is possible. Once the series has a full backup, the recorder updates the
+    /// value after each file of changes.
+    pub fn last_success(&self) -> Success {
+        Success { own_secs: self.last_success.clone(), tenants_secs: self.tenants_saved_secs.clone() }
     }
 
     /// Makes one pass, for `--once`: saves the changes since the last run, makes a full backup if one is due, and
@@ -168,13 +230,17 @@ impl Recorder {
         let mut run = || {
             // Delete expired files first, because the place may be full. A failure must not keep the changes from being
             // saved, so only the second attempt, at the end, can fail the run.
-            try_to_delete_expired(&self.place, self.schedule.keep);
+            expiry::try_to_delete(&self.place, self.schedule.keep, None);
             let mut series = self.open_series()?;
             let fetched = self.fetch_once(&mut series);
             // Write even after a failure: if the cluster is lost, these are its last changes.
-            fetched.and(self.write(&mut series))?;
-            outln!("backed up to revision {} in {}", series.written_revision, self.place);
-            delete_expired(&self.place, self.schedule.keep)
+            let written = fetched.and(self.write(&mut series));
+            written.and(self.end_tenants(Some(&mut series), End::Complete))?;
+            let tenants = self.tenants.as_ref().and_then(Tenants::keys);
+            let count = tenants.as_ref().map(BTreeSet::len).filter(|count| *count > 0);
+            let count = count.map(|count| format!(", and {}", plural(count, "tenant"))).unwrap_or_default();
+            outln!("backed up to revision {} in {}{count}", series.written_revision, self.place);
+            expiry::delete(&self.place, self.schedule.keep, tenants.as_ref())
         };
         run().map_err(|error| self.explain(error))
     }
@@ -207,6 +273,7 @@ impl Recorder {
         let outcome = loop {
             let Err(error) = self.resume(&mut series) else { break Ok(()) };
             let error = self.explain(error);
+            self.tenants.iter().for_each(Tenants::note_failure);
             if self.is_stopped_within(Duration::ZERO) {
                 break Err(error.context(INCOMPLETE));
             }
@@ -220,29 +287,42 @@ impl Recorder {
             // If this fails, the next expiry deletes it.
             let _ = self.place.delete(&format!("{}.part", full.name));
         }
-        outcome
+        let tenants = self.end_tenants(series.as_mut(), End::By(Instant::now() + LAST_FULL_TIMEOUT));
+        outcome.and(tenants.map_err(|error| self.explain(error)))
     }
 
-    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next. The
-    /// series is replaced only after its pending changes are written, because the cluster may have lost or compacted
-    /// them.
+    /// Saves the last changes of the tenants, and then a file of `series` that says how far they are saved.
+    fn end_tenants(&self, series: Option<&mut Series>, end: End) -> anyhow::Result<()> {
+        let Some(tenants) = self.tenants.as_ref().filter(|tenants| tenants.has_any()) else { return Ok(()) };
+        let ended = tenants.end(end);
+        ended.and(series.map_or(Ok(()), |series| self.write_file(series)))
+    }
+
+    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next.
     fn resume(&mut self, current: &mut Option<Series>) -> anyhow::Result<()> {
+        self.recover(current)?;
+        current.as_mut().map_or(Ok(()), |series| self.record(series))
+    }
+
+    /// Leaves a series with a working watch in `current`. The series is replaced only after its pending changes are
+    /// written, because the cluster may have lost or compacted them.
+    fn recover(&mut self, current: &mut Option<Series>) -> anyhow::Result<()> {
         if let Some(series) = current
             && let Err(error) = self.write(series)
         {
             // The place may be full.
             self.begin_expiry();
-            if series.pending_bytes >= PENDING_BYTES_MAX || self.obstacle(&series.fingerprint)?.is_some() {
+            if series.pending_bytes >= self.bounds.pending_bytes_max || self.obstacle(&series.fingerprint)?.is_some() {
                 return Err(error);
             }
             // Collect more changes in memory. The old watch may have ended, or returned events that were not added.
             series.watcher = self.watch_after(series.fingerprint.revision)?;
             (series.checked_epoch, series.received) = (None, Vec::new());
-            return self.record(series);
+            return Ok(());
         }
         *current = None;
-        let series = current.insert(self.open_series()?);
-        self.record(series)
+        *current = Some(self.open_series()?);
+        Ok(())
     }
 
     fn record(&mut self, series: &mut Series) -> anyhow::Result<()> {
@@ -296,16 +376,22 @@ impl Recorder {
                 Some(_) => return Ok(()),
             };
             self.begin_full_if_due(series)?;
-            loop {
-                ensure!(Instant::now() < deadline, "it was stopped before the end of a full backup, so {lack}");
-                if self.full.as_ref().is_none_or(|full| full.thread.is_finished()) {
-                    break;
-                }
-                std::thread::sleep(Duration::from_millis(10));
-            }
+            let has_ended = Instant::now() < deadline && self.wait_for_full(Some(deadline));
+            ensure!(has_ended, "it was stopped before the end of a full backup, so {lack}");
             self.end_full(series).context(lack)?;
             self.catch_up(series, true)?;
         }
+    }
+
+    /// Waits until no full backup is under way. Returns false if `deadline` passes first.
+    fn wait_for_full(&self, deadline: Option<Instant>) -> bool {
+        while self.full.as_ref().is_some_and(|full| !full.thread.is_finished()) {
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return false;
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        true
     }
 
     /// Makes a full backup due if the files of `series` have gone, for example with their volume. The pending changes
@@ -313,13 +399,13 @@ impl Recorder {
     fn check_place(&self, series: &mut Series) {
         let catalog = match Catalog::read(&self.place) {
             Ok(catalog) => catalog,
-            Err(error) => return errln!("{} {error:#}", Time::now()),
+            Err(error) => return self.report(format_args!("{error:#}")),
         };
         if catalog.number_of(series.id).is_none() {
             series.unwritten_number = Some(catalog.next_number());
         }
         if series.full.is_some() && full_leading_to(&catalog, series.id, series.written_revision).is_none() {
-            errln!("{} files of the backup have gone from {}, so a full one follows", Time::now(), self.place);
+            self.report(format_args!("files of the backup have gone from {}, so a full one follows", self.place));
             series.full = None;
             self.last_success.store(restorable_secs(&catalog), Ordering::Relaxed);
         }
@@ -342,7 +428,9 @@ impl Recorder {
                 Err(error) => Some(format!("{error:#}")),
             };
             match obstacle {
-                Some(why) => errln!("the last backup cannot be continued, so a full one follows: {why}"),
+                Some(why) => {
+                    errln!("{}the last backup cannot be continued, so a full one follows: {why}", self.label())
+                }
                 None => continued = Some((id, last?)),
             }
         }
@@ -350,7 +438,7 @@ impl Recorder {
             Some(continued) => continued,
             None => {
                 let (id, fingerprint) = (rand::random(), self.runtime.wait(self.history.fingerprint(0))?);
-                errln!("the series {id:08x} begins at revision {}", fingerprint.revision);
+                errln!("{}the series {id:08x} begins at revision {}", self.label(), fingerprint.revision);
                 (id, (fingerprint, Position::default()))
             }
         };
@@ -424,28 +512,37 @@ impl Recorder {
         let mark = Mark { unix_millis: Time::now().0, revision: now.revision };
         let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
         ensure!(is_same, "the endpoints lead to another cluster now");
-        while series.fingerprint.revision < now.revision {
-            if series.received.is_empty() {
-                ensure!(self.receive(series, SILENCE_MAX)?, "the cluster sends no events");
-            }
-            let events = std::mem::take(&mut series.received);
-            self.add(series, events)?;
-            if series.pending_bytes >= FILE_BYTES_MAX {
-                self.write_or_keep(series)?;
-            }
+        if let Some(tenants) = &self.tenants {
+            tenants.observe()?;
         }
+        self.receive_up_to(series, now.revision)?;
         // Daymark's hash is cheap. It is kept current, because the cluster may be lost before the next file.
         let mut summarized = series.fingerprint.clone();
         if (ends_file || summarized.summary.is_some_and(|it| matches!(it.hash, Some(Hash::Keyspace(_)))))
             && let Err(error) = self.runtime.wait(self.history.summarize(&mut summarized))
         {
-            errln!("{} the hash of revision {} is not recorded: {error}", Time::now(), summarized.revision);
+            self.report(format_args!("the hash of revision {} is not recorded: {error}", summarized.revision));
         }
         // Mark and summary are of this history only if the stream has lasted, which even an idle watch must show.
         self.receive(series, Duration::ZERO)?;
         series.fingerprint = summarized;
         series.pending.marks.push(mark);
         series.asked_leases.clear();
+        Ok(())
+    }
+
+    /// Adds the events up to `revision`, or a few more, to the pending changes.
+    fn receive_up_to(&self, series: &mut Series, revision: i64) -> anyhow::Result<()> {
+        while series.fingerprint.revision < revision {
+            if series.received.is_empty() {
+                ensure!(self.receive(series, SILENCE_MAX)?, "the cluster sends no events");
+            }
+            let events = std::mem::take(&mut series.received);
+            self.add(series, events)?;
+            if series.pending_bytes >= self.bounds.file_bytes_max {
+                self.write_or_keep(series)?;
+            }
+        }
         Ok(())
     }
 
@@ -486,14 +583,14 @@ impl Recorder {
     /// Writes the pending changes. If that fails, keeps them in memory for a later attempt, because the cluster may
     /// compact them meanwhile. Returns the error only if the buffer is full.
     fn write_or_keep(&self, series: &mut Series) -> anyhow::Result<()> {
-        if series.pending_bytes >= PENDING_BYTES_MAX {
+        if series.pending_bytes >= self.bounds.pending_bytes_max {
             return self.write(series);
         }
         if series.failed_at.is_none_or(|at| at.elapsed() >= RETRY_PAUSE_MAX.min(self.schedule.every)) {
             let failure = self.write(series).err();
             series.failed_at = failure.is_some().then(Instant::now);
             if let Some(error) = failure {
-                errln!("{} the changes wait in memory: {error:#}", Time::now());
+                self.report(format_args!("the changes wait in memory: {error:#}"));
             }
         }
         Ok(())
@@ -501,26 +598,35 @@ impl Recorder {
 
     /// Writes a file of changes. A file without events is useful, too: it shows that nothing has changed.
     fn write(&self, series: &mut Series) -> anyhow::Result<()> {
-        let pending = &mut series.pending;
-        if pending.marks.is_empty() && pending.events.is_empty() {
+        if series.pending.marks.is_empty() && series.pending.events.is_empty() {
             return Ok(());
         }
+        self.write_file(series)
+    }
+
+    fn write_file(&self, series: &mut Series) -> anyhow::Result<()> {
+        let pending = &mut series.pending;
         if let Some(number) = series.unwritten_number {
             let name = SeriesNumber { time: Time::now(), series: series.id, number }.name();
             self.place.write(&name, |write| Ok(write(b"\n", 0)?))?;
             series.unwritten_number = None;
         }
         pending.position.set_fingerprint(&series.fingerprint);
+        pending.position.tenant_name.clone_from(&self.tenant_name);
+        let tenants_saved_secs = self.tenants_saved_secs.load(Ordering::Relaxed);
+        pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX);
+        pending.set_roster(self.tenants.as_ref().and_then(Tenants::roster));
         pending.leases = series.pending_leases.values().cloned().collect();
         let content = Content::Changes { after: series.written_revision, last: pending.position.revision };
         let (entry, bytes) = (Entry { time: Time::now(), series: series.id, content, bytes: 0 }, pending.pack()?);
         self.place.write_with_note(&entry.name(), &pending.position.to_note(), |write| Ok(write(&bytes, 0)?))?;
+        self.tenants.iter().for_each(Tenants::note_written);
         self.last_written.replace(Some((entry.name(), pending.position.clone())));
         if let Some(mark) = pending.marks.last().filter(|_| series.full.is_some()) {
             self.last_success.store(mark.unix_millis / 1000, Ordering::Relaxed);
         }
         *pending = Changes::after(pending.position.clone());
-        (series.written_revision, series.pending_bytes) = (entry.revision(), 0);
+        (series.written_revision, series.pending_bytes, series.failed_at) = (entry.revision(), 0, None);
         series.pending_leases.clear();
         series.asked_leases.clear();
         Ok(())
@@ -530,20 +636,26 @@ impl Recorder {
         Ok(self.runtime.wait(source::auth_version(&self.client))?.unwrap_or_default())
     }
 
+    /// Returns whether `series` needs a full backup, and the cluster's auth version.
+    fn need_of_full(&self, series: &Series) -> Result<(Need, u64), ClientError> {
+        let (position, auth_version) = (&series.pending.position, self.auth_version()?);
+        // Only a snapshot has the hashes of passwords.
+        let Some(full) = series.full.filter(|_| auth_version == position.auth_version) else {
+            return Ok((Need::ForRestore, auth_version));
+        };
+        let is_due = Time::now().since(full.time) >= self.schedule.full_every
+            || position.bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2);
+        Ok((if is_due { Need::Routine } else { Need::None }, auth_version))
+    }
+
     fn begin_full_if_due(&mut self, series: &Series) -> anyhow::Result<()> {
         if self.full.is_some() {
             return Ok(());
         }
-        let Position { auth_version: saved_auth_version, bytes_since_full, .. } = series.pending.position;
+        let bytes_since_full = series.pending.position.bytes_since_full;
         let Fingerprint { cluster_id, revision, .. } = series.fingerprint;
-        // Only a snapshot has the hashes of passwords.
-        let auth_version = self.auth_version()?;
-        let is_due = series.full.is_none_or(|full| {
-            Time::now().since(full.time) >= self.schedule.full_every
-                || auth_version != saved_auth_version
-                || bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2)
-        });
-        if !is_due {
+        let (need, auth_version) = self.need_of_full(series)?;
+        if need == Need::None {
             return Ok(());
         }
         let mut entry = Entry { time: Time::now(), series: series.id, content: Content::Full { revision }, bytes: 0 };
@@ -582,7 +694,7 @@ impl Recorder {
             self.endpoints.rotate_left(1);
         }
         let entry = entry.context("the full backup has failed")?;
-        errln!("{} saved the full backup {} ({})", Time::now(), entry.name(), size(entry.bytes));
+        self.report(format_args!("saved the full backup {} ({})", entry.name(), size(entry.bytes)));
         if entry.series == series.id {
             let position = &mut series.pending.position;
             position.auth_version = auth_version;
@@ -593,10 +705,21 @@ impl Recorder {
     }
 
     fn begin_expiry(&mut self) {
-        if self.expiry.as_ref().is_none_or(JoinHandle::is_finished) {
+        // The recorder of the cluster does this for its tenants.
+        if self.tenant_name.is_empty() && self.expiry.as_ref().is_none_or(JoinHandle::is_finished) {
             let (place, keep) = (self.place.clone(), self.schedule.keep);
-            self.expiry = Some(std::thread::spawn(move || try_to_delete_expired(&place, keep)));
+            let tenants = self.tenants.as_ref().and_then(Tenants::keys);
+            self.expiry = Some(std::thread::spawn(move || expiry::try_to_delete(&place, keep, tenants.as_ref())));
         }
+    }
+
+    /// What the messages of a tenant's recorder begin with.
+    fn label(&self) -> String {
+        if self.tenant_name.is_empty() { String::new() } else { format!("tenant {}: ", self.tenant_name) }
+    }
+
+    fn report(&self, message: fmt::Arguments<'_>) {
+        errln!("{} {}{message}", Time::now(), self.label());
     }
 
     fn watch_signals(&self, sender: mpsc::Sender<()>) -> anyhow::Result<()> {
@@ -618,21 +741,6 @@ impl Recorder {
             Some(cause) => self.reach.explain(cause.clone(), NEEDS_ROOT),
             None => error,
         }
-    }
-}
-
-/// Deletes the expired files. One that cannot be deleted is skipped, so that the place does not fill up behind it.
-/// Returns the first error.
-fn delete_expired(place: &Place, keep: Duration) -> anyhow::Result<()> {
-    let expired = Catalog::read(place)?.expired(keep);
-    let errors: Vec<_> = expired.iter().filter_map(|name| place.delete(name).err()).take(FAILED_DELETES_MAX).collect();
-    errors.into_iter().next().map_or(Ok(()), Err)
-}
-
-/// Like [`delete_expired`], but only prints the error.
-fn try_to_delete_expired(place: &Place, keep: Duration) {
-    if let Err(error) = delete_expired(place, keep) {
-        errln!("{} {error:#}", Time::now());
     }
 }
 

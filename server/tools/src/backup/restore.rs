@@ -1,41 +1,34 @@
 //! `daymark backup restore`: creates the data directory of one member, with the state at a given time or revision. The
 //! input is what `daymark backup run` has written: full backups, which are snapshots, and files of changes, which hold
-//! watch events.
+//! watch events. One tenant can also be restored to a snapshot file, or into a running cluster.
 //!
-//! This module chooses a full backup and the files of changes that follow it. The code of `daymark snapshot restore`
+//! `replay.rs` chooses a full backup and the files of changes that follow it. The code of `daymark snapshot restore`
 //! then builds the directory from them. By default the restored cluster continues at a much higher revision, and all
 //! earlier revisions count as compacted. A client that resumes a watch then gets an error instead of missing events.
 
-use std::path::Path;
-use std::sync::OnceLock;
-use std::sync::mpsc;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use daymark_api::mvccpb::event::EventType;
-use daymark_state::snapshot_writer::Lease;
-use daymark_storage::mvcc::{Keyspace, Revision, hash};
 
-use super::catalog::{Catalog, Entry};
-use super::changes::Changes;
-use super::choice::{Choice, Wanted};
-use super::compare::{Compared, Mismatch, compare};
+use super::catalog::Catalog;
+use super::choice::Choice;
 use super::place::Place;
+use super::replay::{Checks, Later, REVISION_GAP, raised, replay};
 use super::s3;
+use super::scratch::Scratch;
+use super::tenant_restore::{CHOOSE_ONE, Options, State, Tenants};
 use crate::blocking::Background;
-use crate::client_flags::boolean;
-use crate::etcd_snapshot::import::{LaterChanges, Numbering};
-use crate::etcd_snapshot::progress::Progress;
-use crate::etcd_snapshot::reader::Change;
-use crate::etcd_snapshot::restore::{NewDirectory, NewMember};
-
-/// A restored cluster continues at least this far above the newest revision in the backups. The gap must exceed the
-/// revisions that were lost with the old cluster, so that no client has seen a higher revision. The gap covers eleven
-/// days of 1,000 writes a second.
-const REVISION_GAP: i64 = 1_000_000_000;
-
-/// Threads that fetch and unpack files of changes. Each holds one file in memory.
-const READERS: usize = 4;
+use crate::client_flags::{ClientFlags, boolean};
+use crate::etcd_snapshot::import::Numbering;
+use crate::etcd_snapshot::input::{self, TemporaryFile};
+use crate::etcd_snapshot::output::Output;
+use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
+use crate::etcd_snapshot::restore::NewMember;
+use crate::etcd_snapshot::save::{PieceWriter, save_to};
+use crate::etcd_snapshot::tenants::TenantImport;
+use crate::tenant_fill::{self, Destination};
 
 /// The flags of `daymark backup restore`.
 #[derive(Args, Clone, Debug)]
@@ -63,179 +56,154 @@ pub struct RestoreArgs {
     store: s3::Flags,
     #[command(flatten)]
     keys: super::encryption::DecryptFlags,
+    /// Leave this tenant out of the restored cluster, for example because its files are damaged. May be repeated.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["selected_tenant", "to_snapshot", "into_tenant"])]
+    without_tenant: Vec<String>,
+    /// Write a snapshot in place of a data directory, usually of one --tenant: a file, a pipe, or - for standard
+    /// output.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["data_dir", "into_tenant", "bump_revision", "keep_revision"])]
+    to_snapshot: Option<PathBuf>,
+    /// Make the state, usually of one --tenant, a tenant with this name in the running cluster at --endpoints.
+    #[arg(long, value_name = "NAME", conflicts_with = "data_dir")]
+    into_tenant: Option<String>,
+    /// With --into-tenant: a tenant of that name is deleted once the restored one takes its place and its settings.
+    #[arg(long, requires = "into_tenant")]
+    replace: bool,
+    /// With --into-tenant: allow the first tenant although authentication is off outside the tenants.
+    #[arg(long, requires = "into_tenant")]
+    allow_unprotected: bool,
+    /// One tenant is first restored into a new directory inside this one. Default: TMPDIR, or else /tmp.
+    #[arg(long, value_name = "DIR")]
+    scratch_dir: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "One tenant of the backup, and the cluster of --into-tenant")]
+    reach: ClientFlags,
 }
 
 /// Runs `daymark backup restore`.
 pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
-    let directory = args.member.directory()?;
     if args.keep_revision {
         errln!("warning: with --keep-revision, clients that have seen later revisions miss events and are not told");
     }
-    let given = args.keep_revision.then_some(Numbering::Keep).or(args.bump_revision.map(Numbering::RaiseBy));
-    let path = Path::new(&args.from);
-    if args.from == "-" || path.metadata().is_ok_and(|found| !found.is_dir()) {
-        ensure!(!args.choice.is_given(), "a single snapshot has no --time, --revision or --series");
-        let file = directory.open(path, args.skip_hash_check == Some(true))?;
-        return directory.fill(&file, None, given.unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
+    ensure!(!args.is_snapshot() || !args.choice.is_given(), "a single snapshot has no --time, --revision or --series");
+    ensure!(args.reach.command_timeout().is_none(), "a restore has no --command-timeout");
+    // The name may come from a variable.
+    if let Some(name) = args.reach.tenant() {
+        errln!("restoring only the tenant {name}");
     }
-    let place = Place::open(&args.from, &args.store, runtime)?.decrypting(&args.keys)?;
+    if let Some(path) = &args.to_snapshot {
+        save_to(Output::open(path)?, |write| args.export(runtime, write))?;
+        errln!("wrote the snapshot {}; it has the revision and the history of the backup", path.display());
+        return Ok(());
+    }
+    if let Some(name) = &args.into_tenant {
+        return args.restore_online(name, runtime);
+    }
+    let directory = args.member.directory()?;
+    if args.reach.tenant().is_some() {
+        let (file, numbering) = args.exported(runtime)?;
+        return directory.fill(&file, None, numbering);
+    }
+    if args.is_snapshot() {
+        ensure!(args.without_tenant.is_empty(), "--without-tenant needs a continuous backup: delete it afterwards");
+        let file = directory.open(Path::new(&args.from), args.skips_checks())?;
+        return directory.fill(&file, None, args.numbering().unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
+    }
+    let place = args.place(runtime)?;
     let catalog = Catalog::read(&place)?;
     let wanted = args.choice.find(&place, &catalog)?;
-    // Rounded, so that all members get the same number even if backups are still being written.
-    let newest = catalog.entries().iter().map(Entry::revision).max().unwrap_or_default();
-    let numbering = given.unwrap_or(Numbering::RaiseTo((newest / REVISION_GAP + 2) * REVISION_GAP));
-    let checks = if args.skip_hash_check == Some(true) { Checks::Nothing } else { Checks::Hash };
-    fill(&directory, &place, &catalog, wanted, numbering, checks).map(drop)
-}
-
-/// What a restore checks, besides the checksums of the files.
-#[derive(Copy, Clone, PartialEq, Eq)]
-pub enum Checks {
-    Nothing,
-    /// The result is compared with what the backup has recorded for its revision, if anything.
-    Hash,
-    /// Also, the restored records are read again, and no damaged file is passed over.
-    Everything,
-}
-
-/// A full backup has later revisions than the wanted one.
-#[derive(Debug)]
-pub struct TooNew(i64);
-
-impl std::fmt::Display for TooNew {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "it has changes up to revision {}, the earliest that it can restore", self.0)
-    }
-}
-
-/// Fills `directory` from the newest full backup that leads to the wanted revision. If that file is unusable, tries
-/// older ones. Returns what the result was compared with.
-pub fn fill(
-    directory: &NewDirectory,
-    place: &Place,
-    catalog: &Catalog,
-    wanted: Wanted,
-    numbering: Numbering,
-    checks: Checks,
-) -> anyhow::Result<Compared> {
-    let covers = |full: &&Entry| {
-        wanted.time.is_none_or(|time| full.time <= time)
-            && (full.revision()..=catalog.span_of(full).to_revision).contains(&wanted.revision)
+    let tenants = Tenants::find(&place, &catalog, wanted)?;
+    let numbering = args.numbering().unwrap_or(raised(catalog.newest_revision()));
+    let options = Options { numbering: args.numbering(), checks: args.checks(), left_out: &args.without_tenant };
+    let mut build = |file: &EtcdFile, later: &Later<'_>| {
+        let report = |line, _: &_| errln!("{line}");
+        directory.fill_with(file, Some(later), numbering, &|import| tenants.restore(file, import, &options, &report))
     };
-    let mut failure = anyhow::anyhow!("the backups do not have revision {}", wanted.revision);
-    for full in catalog.full_backups(wanted.series).iter().rev().filter(covers) {
-        let name = full.name();
-        errln!("reading {name}");
-        // Each member has to choose the same file, so a failed download ends the restore.
-        let usable = place.snapshot(&name, full.bytes, directory.path())?.and_then(|file| {
-            let revision = file.revision()?;
-            ensure!(!wanted.is_exact || revision <= wanted.revision, TooNew(revision));
-            ensure!(revision >= full.revision(), "it ends at revision {revision}");
-            Ok(file)
-        });
-        let (files, compared) = (catalog.changes_after(full), OnceLock::new());
-        let later = Later { place, files, last: wanted.revision, checks, compared };
-        let filled = usable.and_then(|file| {
-            let filled = directory.fill(&file, Some(&later), numbering);
-            file.check().map(|()| filled)
-        });
-        match filled {
-            Ok(Ok(())) => return Ok(later.compared.into_inner().unwrap_or_default()),
-            Ok(Err(error)) if !error.is::<Mismatch>() => return Err(error),
-            Ok(Err(error)) | Err(error) => failure = error.context(format!("{name} cannot be used")),
-        }
-        if checks == Checks::Everything && !failure.is::<TooNew>() {
-            break;
-        }
-        errln!("{failure:#}; looking for an older full backup");
-    }
-    Err(failure)
+    replay(&place, &catalog, wanted, args.checks(), directory.path(), &mut build).map(drop)
 }
 
-/// The files of changes after a full backup, up to a revision.
-struct Later<'a> {
-    place: &'a Place,
-    files: Vec<Entry>,
-    last: i64,
-    checks: Checks,
-    compared: OnceLock<Compared>,
-}
-
-impl LaterChanges for Later<'_> {
-    fn last_revision(&self) -> i64 {
-        self.last
+impl RestoreArgs {
+    /// Whether `--from` is one snapshot.
+    fn is_snapshot(&self) -> bool {
+        self.from == "-" || Path::new(&self.from).metadata().is_ok_and(|found| !found.is_dir())
     }
 
-    fn check(&self, restored: &Keyspace, revision: i64) -> anyhow::Result<()> {
-        match self.checks {
-            Checks::Nothing => return Ok(()),
-            Checks::Hash => {}
-            Checks::Everything => _ = hash::verify(restored, 0).context("the restored records cannot be read back")?,
+    fn place(&self, runtime: &Background) -> anyhow::Result<Place> {
+        Place::open(&self.from, &self.store, runtime)?.decrypting(&self.keys)
+    }
+
+    /// The numbering that the flags ask for.
+    fn numbering(&self) -> Option<Numbering> {
+        self.keep_revision.then_some(Numbering::Keep).or(self.bump_revision.map(Numbering::RaiseBy))
+    }
+
+    fn skips_checks(&self) -> bool {
+        self.skip_hash_check == Some(true)
+    }
+
+    fn checks(&self) -> Checks {
+        if self.skips_checks() { Checks::Nothing } else { Checks::Hash }
+    }
+
+    fn scratch_parent(&self) -> PathBuf {
+        self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir)
+    }
+
+    /// Makes the chosen state the tenant `name` of a running cluster.
+    fn restore_online(&self, name: &str, runtime: &Background) -> anyhow::Result<()> {
+        let root = runtime.wait(async { self.reach.with_tenant(None).client() })?;
+        let explain = |error| tenant_fill::explain(&self.reach, error);
+        // Before the long work.
+        let existing = runtime.wait(root.tenants().get(name)).map_err(|error| explain(error.into()))?;
+        let serves = existing.and_then(|listed| listed.tenant).is_some_and(|tenant| !tenant.filling);
+        ensure!(self.replace || !serves, "the tenant {name} exists: give --replace, or another name");
+        let (file, numbering) = self.exported(runtime)?;
+        let (replace, allow_unprotected) = (self.replace, self.allow_unprotected);
+        let destination = Destination { name: name.to_owned(), replace, allow_unprotected, ..Destination::default() };
+        let (_, revision) = tenant_fill::fill(runtime, &root, &destination, &file, None, numbering).map_err(explain)?;
+        errln!("restored revision {revision} into the tenant {name}");
+        if !serves {
+            errln!("it has the default settings and no client names: give them with daymark tenant update");
         }
-        // A file has the fingerprint of its last revision, whose summary may be of an earlier one.
-        let ending = self.files.iter().rfind(|file| file.revision() == revision);
-        let mut compared = Compared::default();
-        for file in ending.into_iter().chain(self.files.iter().find(|file| file.revision() > revision)) {
-            let fingerprint = match Changes::read(self.place, file) {
-                Ok(changes) => changes.position.fingerprint(),
-                Err(error) if self.checks == Checks::Everything => return Err(error),
-                // Its events were not needed, or it would have failed before.
-                Err(_) => None,
-            };
-            if let Some(fingerprint) = fingerprint {
-                compare(restored, revision, &fingerprint, &mut compared)?;
-            }
-            if compared.summary.is_some() {
-                break;
-            }
-        }
-        self.compared.get_or_init(|| compared);
         Ok(())
     }
 
-    fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<Vec<Lease>> {
-        let mut reached = revision;
-        let adds = |file: &&Entry| {
-            let is_needed = reached < self.last && reached < file.revision();
-            reached = reached.max(file.revision());
-            is_needed
-        };
-        let files: Vec<_> = self.files.iter().filter(adds).collect();
-        let mut progress = Some(Progress::begin("adding changes", files.iter().map(|file| file.bytes).sum()));
-        let (mut leases, mut reached) = (Vec::new(), revision);
-        std::thread::scope(|scope| {
-            let reader = |first| {
-                let (sender, read) = mpsc::sync_channel(0);
-                let mut own = files.iter().skip(first).step_by(READERS);
-                scope.spawn(move || own.all(|file| sender.send(Changes::read(self.place, file)).is_ok()));
-                read
+    /// The chosen state as a temporary snapshot, and the numbering with which it is to be restored.
+    fn exported(&self, runtime: &Background) -> anyhow::Result<(EtcdFile, Numbering)> {
+        let copy = TemporaryFile::create(&self.scratch_parent())?;
+        let default = self.export(runtime, &mut |piece, _| copy.write(piece))?;
+        Ok((copy.open(Checksum::Required)?.0, self.numbering().unwrap_or(default)))
+    }
+
+    /// Restores one keyspace into a scratch directory, and writes it as a snapshot: the tenant of `--tenant`, or else a
+    /// cluster without tenants. Returns the default numbering for a restore of that snapshot.
+    fn export(&self, runtime: &Background, write: &mut PieceWriter<'_>) -> anyhow::Result<Numbering> {
+        let scratch = Scratch::create(&self.scratch_parent())?;
+        let mut import = TenantImport::new(&scratch.path().join("db"));
+        if !self.is_snapshot() {
+            let state = match self.reach.tenant() {
+                Some(name) => State::find(&self.place(runtime)?, name, &self.choice)?,
+                None => State::of_plain_cluster(self.place(runtime)?, &self.choice)?,
             };
-            let readers: Vec<_> = (0..READERS).map(reader).collect();
-            for (file, reader) in files.iter().zip(readers.iter().cycle()) {
-                let (changes, after) = (reader.recv()??, reached);
-                // The last revision starts the next step, which shows its own progress.
-                progress = progress.take().filter(|_| file.revision() < self.last);
-                progress.iter().for_each(|progress| progress.add(file.bytes));
-                let mut at = Revision { main: reached, sub: 0 };
-                for event in changes.events {
-                    let is_delete = event.r#type() == EventType::Delete;
-                    let kv = event.kv.with_context(|| format!("{} has an event without a key", file.name()))?;
-                    if kv.mod_revision <= after || kv.mod_revision > self.last {
-                        continue;
-                    }
-                    at = if kv.mod_revision == at.main {
-                        Revision { sub: at.sub + 1, ..at }
-                    } else {
-                        Revision::first_of(at.main + 1)
-                    };
-                    ensure!(kv.mod_revision == at.main, "{} lacks revision {}", file.name(), at.main);
-                    visit(Change { at, kv, is_delete })?;
-                }
-                reached = at.main;
-                leases.extend(changes.leases);
+            state.import(&mut import, 1, Numbering::Keep, self.checks())?;
+            errln!("found revision {} of series {:08x}", import.revision(1)?, state.wanted.series);
+            import.export(1, write)?;
+            return Ok(raised(state.catalog.newest_revision()));
+        }
+        let checksum = if self.skips_checks() { Checksum::Ignored } else { Checksum::Required };
+        let (file, _) = input::open(Path::new(&self.from), scratch.path(), checksum)?;
+        let tenants = file.tenants()?;
+        let id = match self.reach.tenant() {
+            Some(name) => {
+                let tenant = tenants.iter().find(|tenant| tenant.name == name);
+                let id = tenant.with_context(|| format!("the snapshot has no tenant {name:?}"))?.id;
+                import.copy(&file, &BTreeSet::from([id])).map(|()| id)?
             }
-            ensure!(reached >= self.last, "the changes end at revision {reached}, not {}", self.last);
-            Ok(leases)
-        })
+            None => {
+                ensure!(tenants.is_empty(), "{CHOOSE_ONE}");
+                import.import(1, &file, None, Numbering::Keep).map(|()| 1)?
+            }
+        };
+        import.export(id, write)?;
+        Ok(Numbering::RaiseBy(REVISION_GAP))
     }
 }

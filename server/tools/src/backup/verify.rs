@@ -1,11 +1,8 @@
 //! `daymark backup verify`: proves that a backup restores. It runs the code of `daymark backup restore` in a scratch
 //! directory, reads the result back, and compares it with the hash that the cluster had. It needs no running cluster.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::Context;
 use clap::Args;
 
 use super::catalog::Catalog;
@@ -13,10 +10,13 @@ use super::choice::{Choice, Wanted};
 use super::compare::Compared;
 use super::encryption::DecryptFlags;
 use super::place::Place;
-use super::restore::{Checks, TooNew, fill};
+use super::replay::{Checks, Later, TooNew, replay};
 use super::s3;
+use super::scratch::Scratch;
+use super::tenant_restore::{Options, State, Tenants};
 use crate::blocking::Background;
 use crate::etcd_snapshot::import::Numbering;
+use crate::etcd_snapshot::reader::EtcdFile;
 use crate::etcd_snapshot::restore::NewMember;
 
 /// The flags of `daymark backup verify`.
@@ -27,6 +27,12 @@ pub struct VerifyArgs {
     from: String,
     #[command(flatten)]
     choice: Choice,
+    /// Verify only this tenant. Default: the cluster with all its tenants.
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<String>,
+    /// Leave this tenant out. May be repeated.
+    #[arg(long, value_name = "NAME", conflicts_with = "tenant")]
+    without_tenant: Vec<String>,
     /// Restore into a new directory inside this one, and remove it afterwards. Default: TMPDIR, or else /tmp.
     #[arg(long, value_name = "DIR")]
     scratch_dir: Option<PathBuf>,
@@ -39,24 +45,41 @@ pub struct VerifyArgs {
 /// Runs `daymark backup verify`.
 pub fn verify(args: &VerifyArgs, runtime: &Background) -> anyhow::Result<()> {
     let place = Place::open(&args.from, &args.store, runtime)?.decrypting(&args.keys)?;
-    let catalog = Catalog::read(&place)?;
-    let wanted = args.choice.find(&place, &catalog)?;
+    let (place, catalog, wanted) = match &args.tenant {
+        Some(name) => {
+            State::find(&place, name, &args.choice).map(|state| (state.place, state.catalog, state.wanted))?
+        }
+        None => {
+            let catalog = Catalog::read(&place)?;
+            let wanted = args.choice.find(&place, &catalog)?;
+            (place, catalog, wanted)
+        }
+    };
+    let tenants = args.tenant.is_none().then(|| Tenants::find(&place, &catalog, wanted)).transpose()?;
+    let (numbering, checks) = (Numbering::RaiseBy(1), Checks::Everything);
+    let options = Options { numbering: Some(numbering), checks, left_out: &args.without_tenant };
+    let report = |line, compared: &_| outln!("{line} restores; {}", evidence(compared));
     let parent = args.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
-    let restore = |wanted: Wanted| {
+    let restore = |wanted: Wanted, tenants: Option<&Tenants<'_>>| {
         let scratch = Scratch::create(&parent)?;
-        let directory = NewMember::scratch(&scratch.0)?;
-        let compared = fill(&directory, &place, &catalog, wanted, Numbering::RaiseBy(1), Checks::Everything)?;
+        let directory = NewMember::scratch(scratch.path())?;
+        let mut build = |file: &EtcdFile, later: &Later<'_>| {
+            directory.fill_with(file, Some(later), numbering, &|import| {
+                tenants.map_or(Ok(()), |tenants| tenants.restore(file, import, &options, &report))
+            })
+        };
+        let compared = replay(&place, &catalog, wanted, checks, directory.path(), &mut build)?;
         outln!("revision {} of series {:08x} restores; {}", wanted.revision, wanted.series, evidence(&compared));
         anyhow::Ok(compared)
     };
-    let compared = restore(wanted)?;
+    let compared = restore(wanted, tenants.as_ref())?;
     // The backup has a hash for about one revision of each file, so a neighbour may have to serve.
     let has = |revision: &i64| {
         let mut spans = catalog.spans().into_iter().filter(|span| span.series == wanted.series);
         spans.any(|span| (span.from_revision..=span.to_revision).contains(revision))
     };
     match compared.other_summary_revision.filter(|_| compared.summary.is_none()).filter(has) {
-        Some(revision) => match restore(Wanted { revision, is_exact: true, time: None, ..wanted }) {
+        Some(revision) => match restore(Wanted { revision, is_exact: true, time: None, ..wanted }, None) {
             Err(error) if !error.is::<TooNew>() => Err(error),
             _ => Ok(()),
         },
@@ -74,25 +97,5 @@ fn evidence(Compared { samples, summary, .. }: &Compared) -> String {
             format!("it has the cluster's {} keys, of which {samples} were compared; it has no hash", summary.key_count)
         }
         None => format!("the backup has no hash of it; {samples} keys were compared"),
-    }
-}
-
-/// A directory that only its owner can read, and that is removed when dropped.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn create(parent: &Path) -> anyhow::Result<Self> {
-        let path = parent.join(format!("daymark-verify-{:016x}", rand::random::<u64>()));
-        let created = DirBuilder::new().mode(0o700).create(&path);
-        created.with_context(|| format!("could not create a directory in {}: give --scratch-dir", parent.display()))?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            errln!("warning: could not remove {}, which may hold restored keys: {error}", self.0.display());
-        }
     }
 }

@@ -42,7 +42,8 @@ use crate::migrate;
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
 /// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
 /// to the new cluster.
-const LONG_RUNNING: [&[&str]; 4] = [&["backup", "run"], &["migrate"], &["mirror"], &["tenant", "move"]];
+const LONG_RUNNING: [&[&str]; 5] =
+    [&["backup", "run"], &["backup", "restore"], &["migrate"], &["mirror"], &["tenant", "move"]];
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]

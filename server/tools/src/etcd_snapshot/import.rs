@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::ensure;
 use bytes::Bytes;
@@ -52,6 +53,17 @@ pub enum Numbering {
     RaiseTo(i64),
 }
 
+impl Numbering {
+    /// By how much `revision` is raised.
+    pub fn bump(self, revision: i64) -> i64 {
+        match self {
+            Self::Keep => 0,
+            Self::RaiseBy(bump) => bump,
+            Self::RaiseTo(raised) => (raised - revision).max(1),
+        }
+    }
+}
+
 /// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
 /// a continuous backup has recorded.
 pub trait LaterChanges {
@@ -79,8 +91,27 @@ pub fn import(
     members: &[MemberInfo],
     numbering: Numbering,
 ) -> anyhow::Result<(i64, u32)> {
+    let backend = open(dir)?;
+    let revision = import_keyspace(file, later, &backend, dir, Some((applied, members)), numbering)?;
+    Ok((revision, digest(&*backend)?))
+}
+
+/// Opens or creates the database of a restore.
+pub fn open(dir: &Path) -> anyhow::Result<Arc<dyn Backend>> {
     let options = RocksOptions { waits_for_space: false, compresses_flushes: true, ..RocksOptions::new(dir) };
-    let backend = RocksBackend::open(options)?;
+    Ok(RocksBackend::open(options)?)
+}
+
+/// Fills the empty `backend`, and returns the revision at which it continues. `member` has the last applied entry and
+/// the members, or is `None` for a tenant, whose rows the caller has to flush. Temporary files go to `dir`.
+pub fn import_keyspace(
+    file: &EtcdFile,
+    later: Option<&dyn LaterChanges>,
+    backend: &Arc<dyn Backend>,
+    dir: &Path,
+    member: Option<(LogId, &[MemberInfo])>,
+    numbering: Numbering,
+) -> anyhow::Result<i64> {
     let compact_of_file = file.compact_revision()?;
     // History would be written only to be dropped if the revision is raised.
     let compact = match numbering {
@@ -123,20 +154,20 @@ pub fn import(
     for alarm in file.alarms()? {
         alarms::import(&mut import, &alarm)?;
     }
-    members::import(&mut import, applied, members)?;
     let revision = import.revision().max(compact);
-    let bump = match numbering {
-        Numbering::Keep => 0,
-        Numbering::RaiseBy(bump) => bump,
-        Numbering::RaiseTo(raised) => (raised - revision).max(1),
-    };
+    let bump = numbering.bump(revision);
     file.check()?;
-    import.finish(applied, bump)?;
-    let digest = digest(&*backend)?;
-    if let Some(later) = later.filter(|_| is_faithful) {
-        later.check(&Keyspace::open(backend)?.0, revision)?;
+    if let Some((applied, members)) = member {
+        members::import(&mut import, applied, members)?;
+        import.finish(applied, bump)?;
+    } else {
+        import.row(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_OF_TENANT.to_le_bytes())?;
+        backend.write(&mut import.complete(bump)?)?;
     }
-    Ok((revision + bump, digest))
+    if let Some(later) = later.filter(|_| is_faithful) {
+        later.check(&Keyspace::open(backend.clone())?.0, revision)?;
+    }
+    Ok(revision + bump)
 }
 
 /// Passes changes to an import. Those below the compact revision are sorted by their keys first, as far as the disk has
@@ -197,7 +228,7 @@ impl Changes<'_> {
 
 /// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
 /// be read.
-fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
+pub fn digest(state: &dyn Backend) -> anyhow::Result<u32> {
     let (everything, mut hash) = (Span { start: b"", end: None }, Sha1::new());
     for family in [Family::Lease, Family::Meta] {
         backend::for_each(state, family, everything, &mut |key, value| {

@@ -20,5 +20,6 @@ pub(crate) mod reader;
 pub(crate) mod restore;
 pub(crate) mod save;
 pub(crate) mod status;
+pub(crate) mod tenants;
 
 pub use daymark_state::snapshot_writer as writer;

@@ -4,6 +4,7 @@
 //! etcd's buckets: the changes of keys, leases, users and alarms. [`BboltReader`] reads and checks the pages that hold
 //! these buckets.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -18,7 +19,7 @@ use daymark_storage::mvcc::Revision;
 use prost::Message;
 
 use super::progress::Progress;
-use super::writer::Lease;
+use super::writer::{Lease, TENANTS_BUCKET};
 
 /// The checksum after the database in a saved file.
 const CHECKSUM_BYTES: u64 = 32;
@@ -145,6 +146,20 @@ impl EtcdFile {
             Some(error) => Err(error.context(format!("bucket {name} of {}", self.path.display()))),
             None => Ok(read?),
         }
+    }
+
+    /// Calls `visit` for each row of the tenants, in order, until it breaks. Stops at the first error.
+    pub fn tenant_rows(
+        &self,
+        mut visit: impl FnMut(&[u8], &[u8]) -> anyhow::Result<ControlFlow<()>>,
+    ) -> anyhow::Result<()> {
+        let mut has_ended = false;
+        let read = self.rows(TENANTS_BUCKET, |key, value| {
+            has_ended = visit(key, value)?.is_break();
+            ensure!(!has_ended, "the visit has ended");
+            Ok(())
+        });
+        if has_ended { Ok(()) } else { read }
     }
 
     /// Calls `visit` for each change in the file, in the order of revisions. Stops at the first error.

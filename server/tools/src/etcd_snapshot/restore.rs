@@ -30,6 +30,7 @@ use super::import::{LaterChanges, Numbering, ROOM_BESIDE_STATE_BYTES, import};
 use super::input;
 use super::reader::{Checksum, EtcdFile, Integrity};
 use super::status::size;
+use super::tenants::TenantImport;
 use crate::client_flags::{ClientFlags, WithoutEffect, boolean};
 
 /// The term of the entries before the start of a restored log.
@@ -141,8 +142,19 @@ impl NewDirectory {
     /// Performs the restore: writes the member's database from `file`, and creates its empty Raft log. A continuous
     /// backup consists of a snapshot and the changes after it. `later` has these changes, or is `None` for a snapshot
     /// alone. `numbering` chooses the revision at which the cluster continues. If writing fails, the function removes
-    /// what it has written.
+    /// what it has written. The tenants are those in `file`.
     pub fn fill(&self, file: &EtcdFile, later: Option<&dyn LaterChanges>, numbering: Numbering) -> anyhow::Result<()> {
+        self.fill_with(file, later, numbering, &|import| import.copy_all(file, numbering))
+    }
+
+    /// Like [`NewDirectory::fill`], but `add_tenants` writes the tenants.
+    pub fn fill_with(
+        &self,
+        file: &EtcdFile,
+        later: Option<&dyn LaterChanges>,
+        numbering: Numbering,
+        add_tenants: &dyn Fn(&mut TenantImport) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let Self { config, founder, members, wal_dir, is_scratch } = self;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let member = config.data_dir.join("member");
@@ -160,7 +172,9 @@ impl NewDirectory {
             let unfinished = member.join(identity::RESTORING_DIR);
             let applied = LogId { term: TERM, index: members.len() as u64 };
             let (revision, digest) = import(file, later, &unfinished, applied, members, numbering)?;
-            let identity = ids::restored_identity(*founder, digest);
+            let mut tenants = TenantImport::new(&unfinished);
+            add_tenants(&mut tenants)?;
+            let identity = ids::restored_identity(*founder, digest ^ tenants.close());
             make_log(disk.clone(), wal_dir, identity, applied)?;
             #[allow(clippy::disallowed_methods, reason = "each restore has a pair id of its own")]
             Pairing::new(&*disk, &config.data_dir, wal_dir).renew(identity, rand::random())?;

@@ -15,7 +15,8 @@ use sha2::{Digest, Sha256};
 use super::cli::Form;
 use super::output::Output;
 use super::progress::Progress;
-use super::status::size;
+use super::reader::{Checksum, EtcdFile};
+use super::status::{plural, size};
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
 
@@ -76,6 +77,11 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
     tell(format!("Snapshot saved at {}", args.file.display()));
     if !version.is_empty() {
         tell(format!("Server version {version}"));
+    }
+    let tenants = is_file.then(|| EtcdFile::open(&args.file, Checksum::Ignored).and_then(|(file, _)| file.tenants()));
+    if let Some(tenants) = tenants.and_then(Result::ok).filter(|tenants| !tenants.is_empty()) {
+        let tenants = plural(tenants.len(), "tenant");
+        errln!("it has {tenants}; daymark restores them, but etcdutl and Daymark up to 0.3.0 would leave them out");
     }
     Ok(())
 }

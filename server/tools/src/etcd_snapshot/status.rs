@@ -22,6 +22,9 @@ pub struct Status {
     pub total_bytes: u64,
     /// etcd's storage version. Empty if the file does not record one.
     pub version: String,
+    /// The number of tenants. Their keys are not among `total_keys`. It is shown only if there are any, so that other
+    /// files have the output of etcdutl.
+    pub tenants: usize,
 }
 
 /// Reads and checks the whole snapshot at `path` (a file, a pipe, or `-` for standard input), and returns its summary.
@@ -52,48 +55,65 @@ pub fn status(path: &Path) -> anyhow::Result<Status> {
         Ok(())
     })?;
     let (total_keys, version) = (keys.len(), file.version()?.unwrap_or_default());
-    Ok(Status { hash, revision, total_keys, total_bytes: file.reader.byte_len(), version })
+    let tenants = file.tenants()?.len();
+    Ok(Status { hash, revision, total_keys, total_bytes: file.reader.byte_len(), version, tenants })
 }
 
 impl Status {
-    fn row(&self) -> [String; 5] {
-        [
+    fn row(&self) -> Vec<String> {
+        let row = [
             format!("{:x}", self.hash),
             self.revision.to_string(),
             self.total_keys.to_string(),
             size(self.total_bytes),
             self.version.clone(),
-        ]
+        ];
+        row.into_iter().chain((self.tenants > 0).then(|| self.tenants.to_string())).collect()
+    }
+
+    /// The number of tenants after `label`, or nothing if there are none.
+    fn tenants_after(&self, label: &str) -> String {
+        if self.tenants > 0 { format!("{label}{}", self.tenants) } else { String::new() }
     }
 
     /// Formats the summary for `--write-out=simple`: one line of comma-separated values.
     pub fn simple(&self) -> String {
-        self.row().join(", ")
+        let mut row = self.row();
+        if let Some(tenants) = row.get_mut(5) {
+            *tenants = plural(self.tenants, "tenant");
+        }
+        row.join(", ")
     }
 
     /// Formats the summary for `--write-out=json`.
     pub fn json(&self) -> String {
         format!(
-            "{{\"hash\":{},\"revision\":{},\"totalKey\":{},\"totalSize\":{},\"version\":{}}}",
+            "{{\"hash\":{},\"revision\":{},\"totalKey\":{},\"totalSize\":{},\"version\":{}{}}}",
             self.hash,
             self.revision,
             self.total_keys,
             self.total_bytes,
-            serde_json::Value::from(self.version.clone())
+            serde_json::Value::from(self.version.clone()),
+            self.tenants_after(",\"tenants\":")
         )
     }
 
     /// Formats the summary for `--write-out=fields`: one line for each field.
     pub fn fields(&self) -> String {
         format!(
-            "\"Hash\" : {}\n\"Revision\" : {}\n\"Keys\" : {}\n\"Size\" : {}\n\"Version\" : {}",
-            self.hash, self.revision, self.total_keys, self.total_bytes, self.version
+            "\"Hash\" : {}\n\"Revision\" : {}\n\"Keys\" : {}\n\"Size\" : {}\n\"Version\" : {}{}",
+            self.hash,
+            self.revision,
+            self.total_keys,
+            self.total_bytes,
+            self.version,
+            self.tenants_after("\n\"Tenants\" : ")
         )
     }
 
     /// Formats the summary for `--write-out=table`: a table with borders.
     pub fn table(&self) -> String {
-        let heads = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
+        let heads = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION", "TENANTS"];
         let row = self.row();
         let widths: Vec<usize> = heads.iter().zip(&row).map(|(head, cell)| head.len().max(cell.len())).collect();
         let line = |[left, middle, right]: [&str; 3]| {
@@ -124,6 +144,11 @@ pub fn size(bytes: u64) -> String {
     if value < 10.0 { format!("{value:.1} {}", UNITS[unit]) } else { format!("{value:.0} {}", UNITS[unit]) }
 }
 
+/// A number with its noun: `1 tenant`, `2 tenants`.
+pub fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,7 +163,14 @@ mod tests {
 
     #[test]
     fn forms() {
-        let status = Status { hash: 0xabc, revision: 7, total_keys: 3, total_bytes: 20_480, version: "3.7.0".into() };
+        let status = Status {
+            hash: 0xabc,
+            revision: 7,
+            total_keys: 3,
+            total_bytes: 20_480,
+            version: "3.7.0".into(),
+            tenants: 0,
+        };
         assert_eq!(status.simple(), "abc, 7, 3, 20 kB, 3.7.0");
         assert_eq!(status.json(), r#"{"hash":2748,"revision":7,"totalKey":3,"totalSize":20480,"version":"3.7.0"}"#);
         let lines: Vec<usize> = status.table().lines().map(|line| line.chars().count()).collect();

@@ -1,0 +1,307 @@
+//! Restores tenants from a continuous backup, for `daymark backup restore` and `verify`.
+//!
+//! The [`Roster`] of the cluster says which tenants existed. Each comes from its own series. If that has no state of
+//! the time, the tenant comes from the cluster's full backup, which has all tenants of its moment. Every tenant that is
+//! older than asked for, or missing, gets a warning.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use daymark_api::daymark::v1::Tenant;
+
+use super::catalog::{Catalog, Span, Time};
+use super::changes::{Changes, Position};
+use super::choice::{Choice, MARK_AGE_MAX, Wanted, marks_around};
+use super::compare::Compared;
+use super::place::Place;
+use super::replay::{Checks, Later, TooNew, raised, replay};
+use super::roster::{Roster, TenantKey, TenantRecord, in_parallel};
+use crate::etcd_snapshot::import::Numbering;
+use crate::etcd_snapshot::reader::EtcdFile;
+use crate::etcd_snapshot::status::plural;
+use crate::etcd_snapshot::tenants::TenantImport;
+
+/// The tenants of a cluster at the moment that is restored.
+pub struct Tenants<'a> {
+    cluster: &'a Place,
+    /// `None` if the backup did not follow them.
+    roster: Option<Roster>,
+    /// `None` for the end of the cluster's series.
+    time: Option<Time>,
+}
+
+/// How the tenants are restored.
+pub struct Options<'a> {
+    /// `None` raises each revision far above the backups.
+    pub numbering: Option<Numbering>,
+    pub checks: Checks,
+    /// The names of the tenants to leave out.
+    pub left_out: &'a [String],
+}
+
+/// A state in the backups of one tenant.
+pub struct State {
+    pub place: Place,
+    pub catalog: Catalog,
+    pub wanted: Wanted,
+    /// What it lacks of the state that was asked for.
+    lack: Option<String>,
+}
+
+impl<'a> Tenants<'a> {
+    /// Finds the tenants that `cluster` had in the state `wanted`.
+    pub fn find(cluster: &'a Place, catalog: &Catalog, wanted: Wanted) -> anyhow::Result<Self> {
+        let mut files: Vec<_> = catalog.series(wanted.series).filter(|entry| !entry.is_full()).collect();
+        files.sort_by_key(|entry| (entry.revision(), !catalog.is_future(entry.time), entry.time));
+        // The moment is in the first file that goes beyond it, or in the one before.
+        let beyond = match wanted.time {
+            Some(time) => files.iter().position(|entry| entry.time > time),
+            None => files.iter().position(|entry| entry.revision() > wanted.revision),
+        };
+        let end = beyond.map_or(files.len(), |beyond| beyond + 1);
+        let has_tenants = !TenantKey::all_in(cluster)?.is_empty();
+        let mut found = Self { cluster, roster: None, time: wanted.time };
+        for (place, file) in files.iter().enumerate().take(end).rev().take(2) {
+            let changes = match Changes::read(cluster, file) {
+                Ok(changes) => changes,
+                // A restore goes up to a damaged file, and needs none without events.
+                Err(_) if Some(place) == beyond || !has_tenants => continue,
+                Err(error) => return Err(error.context("the tenants of that time are unknown: choose another --time")),
+            };
+            found.roster = changes.roster()?;
+            if wanted.time.is_none() && beyond.is_some() {
+                // A revision of the cluster stands for the last moment at which it is known to have been current.
+                let mark = changes.marks.iter().rfind(|mark| mark.revision <= wanted.revision);
+                let Some(mark) = mark else {
+                    found.time = found.roster.as_ref().map(|roster| Time(roster.first_millis));
+                    continue;
+                };
+                found.time = Some(Time(mark.unix_millis));
+            }
+            if found.time.zip(found.roster.as_ref()).is_none_or(|(time, roster)| roster.first_millis <= time.0) {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether the cluster is known to have had tenants.
+    pub fn has_any(&self) -> bool {
+        self.records().next().is_some()
+    }
+
+    fn records(&self) -> impl Iterator<Item = &TenantRecord> {
+        self.roster.iter().flat_map(|roster| roster.at(self.time))
+    }
+
+    /// Adds the tenants to a restored member. `full` is the full backup that the member was restored from. `report`
+    /// gets a line for each tenant, and what its keys were compared with.
+    pub fn restore(
+        &self,
+        full: &EtcdFile,
+        import: &mut TenantImport,
+        options: &Options<'_>,
+        report: &dyn Fn(String, &Compared),
+    ) -> anyhow::Result<()> {
+        let stored = full.tenants()?;
+        let unfollowed = stored.iter().map(|tenant| TenantRecord { tenant: tenant.clone(), ..TenantRecord::default() });
+        let mut records: Vec<_> =
+            if self.roster.is_some() { self.records().cloned().collect() } else { unfollowed.collect() };
+        let mut absent = Vec::new();
+        for name in options.left_out {
+            let place = records.iter().position(|record| record.tenant.name == *name);
+            let place = place.with_context(|| format!("--without-tenant: there was no tenant {name:?}"))?;
+            absent.push(records.remove(place).tenant);
+            errln!("warning: the tenant {name} is left out");
+        }
+        let stored: BTreeSet<_> = stored.iter().map(TenantKey::of).collect();
+        let (mut restored, mut copied, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+        let mut stored_revisions = None;
+        for record in &records {
+            let Tenant { id, name, .. } = &record.tenant;
+            // Not a `Mismatch`, because an older full backup of the cluster would not help.
+            let failed = |error| anyhow!("tenant {name}: {error:#}; --without-tenant {name} restores all others");
+            let place = record.key().place(self.cluster);
+            let catalog = Catalog::read(&place).map_err(failed)?;
+            let newest = catalog.newest_revision().max(record.revision);
+            let state = self.state_of(record, place, catalog).map_err(failed)?;
+            let saved = state.as_ref().map_or(0, |state| state.wanted.revision);
+            if options.checks == Checks::Everything && self.time.is_none() && saved < record.saved_revision {
+                bail!("tenant {name}: files are missing; it was saved up to revision {}", record.saved_revision);
+            }
+            // If the tenant's own backup has failed for long, the cluster's full backup may be newer.
+            let is_stored = stored.contains(&record.key());
+            if is_stored && stored_revisions.is_none() && state.as_ref().is_some_and(|state| state.lack.is_some()) {
+                stored_revisions = Some(full.tenant_revisions()?);
+            }
+            let is_stored_newer = is_stored && stored_revisions.as_ref().and_then(|all| all.get(id)) > Some(&saved);
+            match state.filter(|state| state.lack.is_none() || !is_stored_newer) {
+                Some(state) => {
+                    let numbering = options.numbering.unwrap_or(raised(newest));
+                    let compared = state.import(import, *id, numbering, options.checks).map_err(failed)?;
+                    report(format!("tenant {name}: revision {saved} of series {:08x}", state.wanted.series), &compared);
+                    warnings.extend(state.lack.map(|lack| format!("tenant {name}: {lack}")));
+                }
+                None if is_stored => copied.push((&record.tenant, newest)),
+                None => {
+                    warnings.push(format!("tenant {name}: it is NOT RESTORED, because no backup has its data"));
+                    absent.push(record.tenant.clone());
+                    continue;
+                }
+            }
+            restored.push(record.tenant.clone());
+        }
+        import.copy(full, &copied.iter().map(|(tenant, _)| tenant.id).collect())?;
+        for (Tenant { id, name, .. }, newest) in copied {
+            let revision = import.revision(*id)?;
+            import.renumber(*id, options.numbering.unwrap_or(raised(newest.max(revision))))?;
+            warnings.push(format!(
+                "tenant {name}: it has revision {revision}, of the cluster's full backup. Its own backup has no \
+                 state of this time, so LATER CHANGES MAY BE MISSING"
+            ));
+        }
+        import.finish(full, &restored, &absent)?;
+        warnings.iter().for_each(|warning| errln!("warning: {warning}"));
+        if self.roster.is_none() && !stored.is_empty() {
+            errln!("warning: this backup did not follow tenants, so those created after its full backup are missing");
+        }
+        if !records.is_empty() {
+            let complete = records.len() - warnings.len();
+            errln!("{complete} of {} complete, {} older or missing", plural(records.len(), "tenant"), warnings.len());
+        }
+        Ok(())
+    }
+
+    /// The last state that the backups of a tenant have at this moment.
+    fn state_of(&self, record: &TenantRecord, place: Place, catalog: Catalog) -> anyhow::Result<Option<State>> {
+        let Some(roster) = &self.roster else { return Ok(None) };
+        // A later series may be of a cluster that was restored from this one.
+        let span = catalog.spans().into_iter().rfind(|span| {
+            (Some(span.series) == record.series || span.from_time.0 <= roster.last_millis)
+                && self.time.is_none_or(|time| span.from_time <= time)
+        });
+        let Some(span) = span else { return Ok(None) };
+        let Some(time) = self.time else {
+            let (revision, reached) = (span.to_revision, record.revision.max(record.saved_revision));
+            let lack = format!("the CHANGES AFTER {} ARE MISSING, from revision {revision} to {reached}", span.to_time);
+            let wanted = Wanted { series: span.series, revision, is_exact: false, time: None };
+            return Ok(Some(State { place, catalog, wanted, lack: (revision < reached).then_some(lack) }));
+        };
+        let (before, after) = marks_around(&place, &catalog, &span, time)?;
+        let at = Time(before.unix_millis);
+        let revision = before.revision.clamp(span.from_revision, span.to_revision);
+        // An idle tenant writes no files, but the roster shows that it has not changed.
+        let is_idle = record.revision == revision && time.since(Time(roster.last_millis)) <= MARK_AGE_MAX;
+        let is_current = time.since(at) <= MARK_AGE_MAX || after.is_some_and(|after| after.revision == revision);
+        let lack = match (before.revision > revision, is_idle || is_current) {
+            (true, _) => Some(format!("a file is missing, so the CHANGES AFTER REVISION {revision} ARE MISSING")),
+            (false, false) => Some(format!("its revision {revision} is of {at}; CHANGES UP TO {time} MAY BE MISSING")),
+            (false, true) => None,
+        };
+        let wanted = Wanted { series: span.series, revision, is_exact: true, time: Some(time) };
+        Ok(Some(State { place, catalog, wanted, lack }))
+    }
+}
+
+impl State {
+    /// The state that `choice` asks for of the tenant `name`. With `--time`, that is the tenant which had the name
+    /// then. Otherwise it is the one that has it now, or else the one that had it last.
+    pub fn find(cluster: &Place, name: &str, choice: &Choice) -> anyhow::Result<Self> {
+        let catalog = Catalog::read(cluster)?;
+        let newest =
+            |span: Span| Wanted { series: span.series, revision: span.to_revision, is_exact: false, time: None };
+        let moment = match (choice.series, choice.time) {
+            (Some(_), _) => None,
+            (None, Some(_)) => Some(choice.find(cluster, &catalog)?),
+            (None, None) => catalog.spans().pop().map(newest),
+        };
+        let tenants = moment.map(|moment| Tenants::find(cluster, &catalog, moment)).transpose()?;
+        let record = tenants.iter().flat_map(Tenants::records).find(|record| record.tenant.name == name);
+        let key = match (record, choice.time.filter(|_| moment.is_some())) {
+            (Some(record), _) => record.key(),
+            (None, Some(time)) => {
+                bail!("there was no tenant {name:?} at {time}; daymark backup list shows the tenants")
+            }
+            (None, None) => last_with_name(cluster, name, choice.series)?,
+        };
+        let place = key.place(cluster);
+        let catalog = Catalog::read(&place)?;
+        let elsewhere = "a full backup of the cluster may have it: give that file to --from";
+        ensure!(!catalog.spans().is_empty(), "the tenant {name} has no backups of its own; {elsewhere}");
+        if let (Some(tenants), Some(record), Some(time)) = (&tenants, record, choice.time) {
+            let state = tenants.state_of(record, place, catalog)?;
+            let state = state.with_context(|| format!("the backups of the tenant {name} begin after {time}"))?;
+            if let Some(lack) = &state.lack {
+                let (series, revision) = (state.wanted.series, state.wanted.revision);
+                bail!("tenant {name}: {lack}; --series {series:08x} --revision {revision} restores that state");
+            }
+            return Ok(state);
+        }
+        let wanted = choice.find(&place, &catalog)?;
+        if let Some(record) = record.filter(|record| !choice.is_given() && wanted.revision < record.revision) {
+            errln!("warning: the tenant {name} had reached revision {}; its last changes are missing", record.revision);
+        }
+        Ok(Self { place, catalog, wanted, lack: None })
+    }
+
+    /// The state that `choice` asks for of the cluster itself. Fails if the cluster had tenants.
+    pub fn of_plain_cluster(place: Place, choice: &Choice) -> anyhow::Result<Self> {
+        let catalog = Catalog::read(&place)?;
+        let wanted = choice.find(&place, &catalog)?;
+        ensure!(!Tenants::find(&place, &catalog, wanted)?.has_any(), "{CHOOSE_ONE}");
+        Ok(Self { place, catalog, wanted, lack: None })
+    }
+
+    /// Writes this state as the tenant `id`. Returns what the result was compared with.
+    pub fn import(
+        &self,
+        import: &mut TenantImport,
+        id: u64,
+        numbering: Numbering,
+        checks: Checks,
+    ) -> anyhow::Result<Compared> {
+        let dir = import.dir().to_owned();
+        let mut build = |file: &EtcdFile, later: &Later<'_>| {
+            ensure!(file.tenants()?.is_empty(), "{CHOOSE_ONE}");
+            import.import(id, file, Some(later), numbering)
+        };
+        match replay(&self.place, &self.catalog, self.wanted, checks, &dir, &mut build) {
+            // The first full backup of a tenant began by that time, but has a few later revisions.
+            Err(error) if error.is::<TooNew>() && self.wanted.time.is_some() && self.place.is_inner() => {
+                errln!("warning: {error:#}; that state, from a moment later, is restored");
+                replay(&self.place, &self.catalog, Wanted { is_exact: false, ..self.wanted }, checks, &dir, &mut build)
+            }
+            replayed => replayed,
+        }
+    }
+}
+
+/// The refusal to take a whole cluster for one tenant.
+pub const CHOOSE_ONE: &str = "this is the backup of a cluster with tenants: choose one with --tenant, or restore \
+                              all of them into a --data-dir";
+
+/// The last name that the backups of a tenant have for it. This needs no private key.
+pub fn name_in(place: &Place, catalog: &Catalog) -> anyhow::Result<Option<String>> {
+    let last = catalog.series_in_order().into_iter().rev().find_map(|series| catalog.last_changes(series));
+    last.map(|last| Ok(Position::read(place, last)?.tenant_name)).transpose()
+}
+
+/// Of the tenants whose last name was `name`, and that have `series`, the one that was backed up last.
+fn last_with_name(cluster: &Place, name: &str, series: Option<u32>) -> anyhow::Result<TenantKey> {
+    let look = |key: &TenantKey| {
+        let place = key.place(cluster);
+        let catalog = Catalog::read(&place)?;
+        // The damaged file of another tenant must not stop this restore.
+        let fits = series.is_none_or(|series| catalog.series(series).next().is_some())
+            && name_in(&place, &catalog).is_ok_and(|found| found.is_some_and(|found| found == name));
+        Ok(catalog.entries().last().filter(|_| fits).map(|last| (last.time, *key)))
+    };
+    let found = in_parallel(&TenantKey::all_in(cluster)?, look)?.into_iter().flatten().max();
+    let series = series.map(|series| format!(" with the series {series:08x}")).unwrap_or_default();
+    found.map(|(_, key)| key).with_context(|| {
+        format!(
+            "{cluster} has no tenant {name:?}{series}; daymark backup list shows its tenants. What backup run \
+             --tenant has written is restored without --tenant"
+        )
+    })
+}

@@ -1,0 +1,212 @@
+//! The tenants in a restore. A snapshot of a whole cluster has their rows in one bucket, as the member stores them.
+//! [`TenantImport`] writes these rows into a new database, or builds a tenant from a plain snapshot and later changes.
+//! It also writes one tenant of that database as a plain snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use daymark_api::daymark::v1::Tenant;
+use daymark_core::error::Error;
+use daymark_core::limits::EXPORT_SORT_BYTES;
+use daymark_state::apply::state::directory;
+use daymark_state::published::members::MemberList;
+use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
+use daymark_storage::backend::{Backend, Direction, Family, MemBackend, Span, WriteBatch};
+use daymark_storage::disk::{Disk, RealDisk};
+use daymark_storage::mvcc::{self, Keyspace, layout};
+use sha2::{Digest, Sha256};
+
+use super::import::{self, LaterChanges, Numbering};
+use super::progress::Progress;
+use super::reader::EtcdFile;
+use super::save::PieceWriter;
+use super::writer::Export;
+
+/// Rows are written in batches of this size.
+const BATCH_BYTES: usize = 4 << 20;
+/// The prefix of all rows of bookmarks, see `docs/formats/tables.md`.
+const BOOKMARK_PREFIX: &[u8] = b"bookmark/";
+
+impl EtcdFile {
+    /// The tenants in the file, without those that were being filled. Reads only the directory, which comes first.
+    pub fn tenants(&self) -> anyhow::Result<Vec<Tenant>> {
+        let rows = MemBackend::new();
+        copy_rows(self, &*rows, &BTreeSet::from([DIRECTORY]))?;
+        Ok(directory::read(&*rows)?.into_iter().filter(|tenant| !tenant.filling).collect())
+    }
+
+    /// The revision of each tenant, by its id. Reads all their rows.
+    pub fn tenant_revisions(&self) -> anyhow::Result<BTreeMap<u64, i64>> {
+        let mut revisions = BTreeMap::new();
+        self.tenant_rows(|row, value| {
+            if let Some((id, Family::Meta, layout::POSITION_KEY)) = scope::split(row) {
+                revisions.extend(layout::decode_position(value).map(|position| (id, position.current_revision)));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(revisions)
+    }
+}
+
+/// Adds tenants to the database of a restore. The database is opened only if there are any.
+pub struct TenantImport {
+    dir: PathBuf,
+    backend: Option<Arc<dyn Backend>>,
+    digest: u32,
+}
+
+impl TenantImport {
+    /// `dir` has the database, which nobody has open, or is missing.
+    pub fn new(dir: &Path) -> Self {
+        Self { dir: dir.into(), backend: None, digest: 0 }
+    }
+
+    /// The directory of the database. It may also take temporary files.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Writes all tenants of `file`, and completes the import. `numbering` applies to each.
+    pub fn copy_all(&mut self, file: &EtcdFile, numbering: Numbering) -> anyhow::Result<()> {
+        let tenants = file.tenants()?;
+        self.copy(file, &tenants.iter().map(|tenant| tenant.id).collect())?;
+        tenants.iter().try_for_each(|tenant| self.renumber(tenant.id, numbering))?;
+        self.finish(file, &tenants, &[])?;
+        if !tenants.is_empty() {
+            errln!("restored {}", super::status::plural(tenants.len(), "tenant"));
+        }
+        Ok(())
+    }
+
+    /// Writes the tenants `ids` as `file` has them.
+    pub fn copy(&mut self, file: &EtcdFile, ids: &BTreeSet<u64>) -> anyhow::Result<()> {
+        if ids.is_empty() { Ok(()) } else { copy_rows(file, &*self.backend()?, ids) }
+    }
+
+    /// Builds the tenant `id` from the plain snapshot `file` and the `later` changes. They replace an earlier attempt.
+    pub fn import(
+        &mut self,
+        id: u64,
+        file: &EtcdFile,
+        later: Option<&dyn LaterChanges>,
+        numbering: Numbering,
+    ) -> anyhow::Result<()> {
+        let scope = self.scope(id)?;
+        for family in Family::ALL {
+            let (mut cursor, mut batch) =
+                (scope.iterate(family, Span::ALL, Direction::Forward)?, WriteBatch::default());
+            while let Some((key, _)) = cursor.item() {
+                batch.delete(family, key);
+                cursor.advance()?;
+                if batch.byte_len() >= BATCH_BYTES || cursor.item().is_none() {
+                    scope.write(&mut batch)?;
+                }
+            }
+        }
+        import::import_keyspace(file, later, &scope, &self.dir, None, numbering).map(drop)
+    }
+
+    /// The revision of a tenant that was written.
+    pub fn revision(&mut self, id: u64) -> anyhow::Result<i64> {
+        Ok(Keyspace::open_with(self.scope(id)?, 0)?.0.current_revision())
+    }
+
+    /// Raises the revision of a tenant that was copied.
+    pub fn renumber(&mut self, id: u64, numbering: Numbering) -> anyhow::Result<()> {
+        let bump = numbering.bump(self.revision(id)?);
+        Ok(mvcc::tenants::bump(self.backend()?, id, bump)?)
+    }
+
+    /// Writes the directory, and makes everything durable. It has `tenants`, whose rows must have been written, and
+    /// what else the directory in `file` remembers, such as the ids that were used.
+    /// The clients of the `absent` tenants are refused.
+    pub fn finish(&mut self, file: &EtcdFile, tenants: &[Tenant], absent: &[Tenant]) -> anyhow::Result<()> {
+        let mut has_directory = false;
+        file.tenant_rows(|_, _| {
+            has_directory = true;
+            Ok(ControlFlow::Break(()))
+        })?;
+        if !has_directory && tenants.is_empty() && absent.is_empty() {
+            return Ok(());
+        }
+        let backend = self.backend()?;
+        copy_rows(file, &*backend, &BTreeSet::from([DIRECTORY]))?;
+        for (client, first) in directory::restore(&*backend, tenants, absent)? {
+            errln!("warning: the client name {client} has several tenants; check that {first} is to be its first one");
+        }
+        let mut batch = WriteBatch::default();
+        batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_TENANTS.to_le_bytes());
+        backend.write(&mut batch)?;
+        for id in tenants.iter().map(|tenant| tenant.id).chain([DIRECTORY]) {
+            self.digest = self.digest.rotate_left(1) ^ import::digest(&*self.scope(id)?)?;
+        }
+        Ok(backend.flush()?)
+    }
+
+    /// Closes the database. Returns a digest of the tenants, which is 0 if there are none.
+    pub fn close(self) -> u32 {
+        self.digest
+    }
+
+    /// Passes a plain snapshot of the tenant `id`, with its checksum, to `write`.
+    pub fn export(&mut self, id: u64, write: &mut PieceWriter<'_>) -> anyhow::Result<()> {
+        let (disk, (keyspace, _)) = (RealDisk::new(), Keyspace::open_with(self.scope(id)?, 0)?);
+        let export = Export {
+            disk: &disk,
+            dir: &self.dir,
+            memory_bytes: EXPORT_SORT_BYTES,
+            disk_bytes_max: disk.free_bytes(&self.dir).unwrap_or(0) / 4,
+            keyspace: &keyspace,
+            members: &MemberList::default(),
+            check_cancelled: &|| Ok(()),
+        };
+        let exported = export.prepare()?;
+        let (mut hasher, progress) = (Sha256::new(), Progress::begin("saving", exported.byte_len()));
+        let mut remaining = exported.byte_len() + Sha256::output_size() as u64;
+        exported.write(&|| Ok(()), &mut |pages| {
+            hasher.update(&pages);
+            progress.add(pages.len() as u64);
+            remaining -= pages.len() as u64;
+            write(&pages, remaining).map_err(|error| Error::File(error.to_string()))
+        })?;
+        Ok(write(&hasher.finalize(), 0)?)
+    }
+
+    fn backend(&mut self) -> anyhow::Result<Arc<dyn Backend>> {
+        match &self.backend {
+            Some(backend) => Ok(backend.clone()),
+            None => Ok(self.backend.insert(import::open(&self.dir)?).clone()),
+        }
+    }
+
+    fn scope(&mut self, id: u64) -> anyhow::Result<Arc<dyn Backend>> {
+        Ok(Scope::new(self.backend()?, id))
+    }
+}
+
+/// Writes the rows that `file` has for `ids`, which must not be empty. As outside the tenants, bookmarks are left out:
+/// their consumers may have seen later events.
+fn copy_rows(file: &EtcdFile, backend: &dyn Backend, ids: &BTreeSet<u64>) -> anyhow::Result<()> {
+    let (mut batch, mut found) = (WriteBatch::default(), BTreeSet::from([DIRECTORY]));
+    let progress = (ids.last() != Some(&DIRECTORY)).then(|| Progress::begin("restoring tenants", 0));
+    file.tenant_rows(|row, value| {
+        let (id, family, key) = scope::split(row).with_context(|| format!("{row:02x?} is no row of a tenant"))?;
+        if ids.last().is_none_or(|last| id > *last) {
+            return Ok(ControlFlow::Break(()));
+        }
+        if ids.contains(&id) && !(family == Family::Meta && key.starts_with(BOOKMARK_PREFIX)) {
+            found.insert(id);
+            batch.put(Family::Tenants, row, value);
+            progress.iter().for_each(|progress| progress.add((row.len() + value.len()) as u64));
+        }
+        if batch.byte_len() >= BATCH_BYTES {
+            backend.write(&mut batch)?;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    ensure!(ids.is_subset(&found), "the snapshot names a tenant, but has no data for it");
+    if batch.is_empty() { Ok(()) } else { Ok(backend.write(&mut batch)?) }
+}
