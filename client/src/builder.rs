@@ -91,8 +91,8 @@ impl ClientBuilder {
     }
 
     /// Sends all calls to the tenant with this name. The name grants nothing: the tenant must be open, or be bound to
-    /// the client's certificate, or the user must be one of its users or root of the cluster. The login tries the users
-    /// of the tenant first. If the server has no tenants, all calls fail, and none reaches the keys of that server.
+    /// the client's certificate, or the user must be one of its users or root of the cluster. If the server has no
+    /// tenants, all calls fail, and none reaches the keys of that server.
     ///
     /// A client whose certificate is bound to a tenant reaches that tenant without this call.
     ///

@@ -34,7 +34,7 @@ pub(crate) struct Generation(u64);
 pub(crate) struct Login {
     /// `None` if the client was created with a token, which cannot be renewed.
     credentials: Option<Credentials>,
-    /// The tenant whose users the login tries first.
+    /// The tenant that a login names. It differs from that of the calls after `Client::in_tenant`.
     tenant: Option<Arc<Selection>>,
     token: Mutex<Token>,
     /// Locked during a login. Has the time and the error of the last failed login.
@@ -117,28 +117,20 @@ impl Login {
     }
 
     async fn log_in(&self, pool: &Pool) -> Result<()> {
-        let value = match self.authenticate(pool, self.tenant.as_deref()).await {
-            // Root of the cluster may use every tenant, but is no user there. The tenant's refusal is the better error.
-            Err(error) if self.tenant.is_some() && is_refusal(&error) => match self.authenticate(pool, None).await {
-                Ok(Some(token)) => Some(token),
-                Err(outside) if !is_refusal(&outside) => return Err(outside),
-                _ => return Err(error),
-            },
-            outcome => outcome?,
-        };
+        let value = self.authenticate(pool).await?;
         let mut token = self.token.lock().expect("nobody panics while holding it");
         *token = Token { generation: token.generation + 1, value };
         Ok(())
     }
 
-    async fn authenticate(&self, pool: &Pool, tenant: Option<&Selection>) -> Result<Option<MetadataValue<Ascii>>> {
+    async fn authenticate(&self, pool: &Pool) -> Result<Option<MetadataValue<Ascii>>> {
         let Some(Credentials { user, password }) = &self.credentials else {
             let message = "etcdserver: invalid auth token".to_owned();
             return Err(ClientError::Refused { code: Code::Unauthenticated, message });
         };
         let call = |route: Route| {
             let mut request = Request::new(AuthenticateRequest { name: user.clone(), password: password.clone() });
-            if let Some(tenant) = tenant {
+            if let Some(tenant) = &self.tenant {
                 tenant.add_to(&mut request);
             }
             retry::answer(async move { AuthClient::new(route.channel).authenticate(request).await })
@@ -170,11 +162,6 @@ fn may_pass(error: &ClientError) -> bool {
         ClientError::Refused { code, message } => message.starts_with(BUSY) || *code == Code::DeadlineExceeded,
         _ => false,
     }
-}
-
-/// Whether the server has decided against a login.
-fn is_refusal(error: &ClientError) -> bool {
-    tenant::is_suspended(error) || (matches!(error, ClientError::Refused { .. }) && !may_pass(error))
 }
 
 fn token_value(token: &str) -> Result<MetadataValue<Ascii>> {

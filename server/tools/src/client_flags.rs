@@ -245,7 +245,7 @@ impl ClientFlags {
             || matches!(self.tls(), Ok(None)) || self.endpoint().is_ok_and(|endpoint| endpoint.starts_with("http://"));
         let remedy = if says("user name is empty") {
             "the cluster has users: give --user name:password"
-        } else if tenant::is_unknown(&error) {
+        } else if tenant::is_unknown(&error) || (self.tenant.is_some() && says("authentication failed")) {
             "check the name with `daymark tenant list`; a tenant that is not open needs its certificate, or --user with \
              one of its users or root of the cluster"
         } else if says("the tenant is suspended") {

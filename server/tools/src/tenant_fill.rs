@@ -38,9 +38,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const NEEDS_CLUSTER_ROOT: &str = "only root of the cluster manages tenants, and not with the certificate of a tenant";
 
 /// Parts of the refusals of the Tenants service, and what the operator can do about each.
-const REMEDIES: [(&str, &str); 2] = [
+const REMEDIES: [(&str, &str); 6] = [
     ("(Unimplemented)", "this server has no tenants: it is etcd, or a Daymark that needs an upgrade"),
     ("a tenant is selected, but", "to move all of it into a tenant, give --from-cluster"),
+    ("need authentication outside", "run `daymark auth enable` first, or accept that with --allow-unprotected"),
+    ("needs all members to run", "`daymark status` shows which member is down or needs an upgrade"),
+    ("with this name exists", "choose another name, or see it with `daymark tenant show`"),
+    ("cannot also be a user", "issue a certificate with another common name, or delete that user"),
 ];
 
 /// The tenant that a restore creates.

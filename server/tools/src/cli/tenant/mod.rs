@@ -341,9 +341,9 @@ impl RestoreArgs {
         let restore = move || {
             let (file, _) = input::open(&path, &std::env::temp_dir(), checksum)?;
             ensure!(
-                !file.buckets.iter().any(|bucket| String::from_utf8_lossy(&bucket.name).contains("tenant")),
-                "{} has a whole cluster with tenants, which one tenant cannot hold. Restore it with `daymark snapshot \
-                 restore`, start that member, and take the tenant from it with `daymark tenant save`",
+                file.tenants()?.is_empty(),
+                "{} has a whole cluster with tenants, which one tenant cannot hold; take one out of it with `daymark \
+                 backup restore --from FILE --tenant NAME --into-tenant NAME`",
                 path.display()
             );
             tenant_fill::fill(&runtime, &root, &destination, &file, None, numbering)
