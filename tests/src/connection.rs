@@ -36,7 +36,7 @@ pub type Answer = Result<Bytes, (u16, String)>;
 pub struct Connection {
     /// How long an answer may take.
     pub patience: Duration,
-    sender: SendRequest<Bytes>,
+    pub(crate) sender: SendRequest<Bytes>,
     driver: JoinHandle<()>,
 }
 
@@ -56,8 +56,14 @@ impl Connection {
 
     /// Speaks HTTP/2 over this.
     pub async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
-        let (sender, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
-        Self { patience: ANSWER_MAX, sender, driver: tokio::spawn(async move { drop(connection.await) }) }
+        Self::try_over(stream).await.expect("HTTP/2")
+    }
+
+    pub(crate) async fn try_over(
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> Result<Self, h2::Error> {
+        let (sender, connection) = h2::client::handshake(stream).await?;
+        Ok(Self { patience: ANSWER_MAX, sender, driver: tokio::spawn(async move { drop(connection.await) }) })
     }
 
     /// Calls a method with one message. `headers` are those beside gRPC's own.
@@ -125,7 +131,7 @@ fn first_message(bytes: &mut BytesMut) -> Option<Bytes> {
     (bytes.len() >= 5 + length).then(|| bytes.split_to(5 + length).split_off(5).freeze())
 }
 
-fn status(headers: &HeaderMap) -> Option<(u16, String)> {
+pub(crate) fn status(headers: &HeaderMap) -> Option<(u16, String)> {
     let code = headers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
     let text = headers.get("grpc-message").map_or(&b""[..], HeaderValue::as_bytes);
     Some((code, percent_decode(text).decode_utf8_lossy().into_owned()))

@@ -2,6 +2,7 @@
 //! with, running etcdctl, calling methods as anybody, remembering acknowledged writes, cutting the power of a file
 //! system, naming services in DNS, making certificates, noticing that the machine was held up. No tests here.
 
+pub mod caller;
 pub mod certificates;
 pub mod changing;
 pub mod cluster;
@@ -14,6 +15,7 @@ pub mod history;
 pub mod liar;
 pub mod links;
 pub mod names;
+pub mod neighbours;
 pub mod nemesis;
 pub mod normalise;
 pub mod pace;

@@ -66,6 +66,7 @@ type Events = Mutex<Vec<Event>>;
 pub struct Registers {
     shared: Arc<Shared>,
     endpoints: Vec<String>,
+    tenant: Option<&'static str>,
     /// The revision of the first write. A store that was used before may have compacted its earlier history.
     first: i64,
     clients: Vec<JoinHandle<()>>,
@@ -94,18 +95,29 @@ impl Registers {
     /// healthy. Each call goes to one member at random and is not repeated, so that most of them fail that meet a
     /// fault.
     pub async fn start(endpoints: &[String], registers: usize) -> Self {
-        Self::start_with(endpoints, registers, connect_all).await
+        Self::start_in(None, endpoints, registers).await
+    }
+
+    /// The same in a tenant, or outside the tenants.
+    pub async fn start_in(tenant: Option<&'static str>, endpoints: &[String], registers: usize) -> Self {
+        let connect_all = |endpoints: &[String]| endpoints.iter().map(|endpoint| connect(endpoint, tenant)).collect();
+        Self::start_with(tenant, endpoints, registers, connect_all).await
     }
 
     /// The same with clients as applications have them: they know all members, and repeat what can be repeated.
     pub async fn start_as_applications(endpoints: &[String], registers: usize) -> Self {
         let connect = |endpoints: &[String]| vec![Client::new(Config::new(endpoints)).expect("valid endpoints")];
-        Self::start_with(endpoints, registers, connect).await
+        Self::start_with(None, endpoints, registers, connect).await
     }
 
-    async fn start_with(endpoints: &[String], registers: usize, connect_all: fn(&[String]) -> Vec<Client>) -> Self {
+    async fn start_with(
+        tenant: Option<&'static str>,
+        endpoints: &[String],
+        registers: usize,
+        connect_all: impl Fn(&[String]) -> Vec<Client>,
+    ) -> Self {
         let shared = Arc::new(Shared::new(registers));
-        let client = connect(&endpoints[0]);
+        let client = connect(&endpoints[0], tenant);
         let first = create(&client, "begin".into(), "begin".into()).await.expect("a healthy cluster takes writes");
         for n in 0..registers {
             create(&client, register(n), value(0)).await.expect("a healthy cluster takes writes");
@@ -123,11 +135,12 @@ impl Registers {
         }
         let watch_one = |endpoint: &String| {
             let events = Arc::<Events>::default();
-            (events.clone(), tokio::spawn(watch(connect(endpoint), first, events)))
+            (events.clone(), tokio::spawn(watch(connect(endpoint, tenant), first, events)))
         };
         Self {
             shared,
             endpoints: endpoints.to_vec(),
+            tenant,
             first,
             clients,
             watchers: endpoints.iter().map(watch_one).collect(),
@@ -161,13 +174,13 @@ impl Registers {
             client.await.expect("a client does not panic");
         }
         let shared = self.shared;
-        let client = connect(&self.endpoints[0]);
+        let client = connect(&self.endpoints[0], self.tenant);
         let last = wait_recovered(&client).await;
         let mut histories = Vec::new();
         for (endpoint, (events, watcher)) in self.endpoints.iter().zip(self.watchers) {
             let live = wait_for(&events, last).await;
             watcher.abort();
-            let whole = replay(&connect(endpoint), self.first, last).await;
+            let whole = replay(&connect(endpoint, self.tenant), self.first, last).await;
             if live != whole {
                 let at = live.iter().zip(&whole).position(|(a, b)| a != b).unwrap_or(live.len().min(whole.len()));
                 let (a, b) = (live.get(at), whole.get(at));
@@ -326,14 +339,14 @@ fn value(counter: u64) -> String {
     format!("{counter:012}")
 }
 
-fn connect(endpoint: &str) -> Client {
+fn connect(endpoint: &str, tenant: Option<&str>) -> Client {
     let config = Config::new([endpoint]);
     let config = Config { request_timeout: Some(REQUEST_TIMEOUT), connect_timeout: CONNECT_TIMEOUT, ..config };
-    Client::new(Config { read_retries: 0, ..config }).expect("a valid endpoint")
-}
-
-fn connect_all(endpoints: &[String]) -> Vec<Client> {
-    endpoints.iter().map(|endpoint| connect(endpoint)).collect()
+    let mut builder = Client::builder(Config { read_retries: 0, ..config });
+    if let Some(tenant) = tenant {
+        builder = builder.tenant(tenant);
+    }
+    builder.build().expect("a valid endpoint")
 }
 
 fn any(clients: &[Client]) -> &Client {

@@ -7,9 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use daymark_api::etcdserverpb::HashKvRequest;
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    cluster::Cluster, nemesis::Nemesis, powercut::LoopDisk, process::Program, registers::Registers, seed, setting,
+    caller::Caller, cluster::Cluster, neighbours::Neighbours, nemesis::Nemesis, powercut::LoopDisk, process::Program,
+    registers::Registers, seed, setting,
 };
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
@@ -81,6 +83,39 @@ async fn five_members_lose_nothing_either() {
 #[tokio::test]
 async fn replicas_lose_nothing_either() {
     random_faults(3, 2, setting("DAYMARK_CHAOS_SECONDS", 40) / 2).await;
+}
+
+/// The same in a tenant, beside busy neighbours and clients outside the tenants.
+#[tokio::test]
+async fn a_tenant_loses_nothing_beside_busy_neighbours() {
+    let (seed, seconds) = (seed(), setting("DAYMARK_CHAOS_SECONDS", 40) / 2);
+    println!("seed {seed}, {seconds} s");
+    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--daymark-net-threads=3"]).await;
+    let neighbours = Neighbours::around("checked", &cluster.endpoints()).await;
+    let inside = Registers::start_in(Some("checked"), &cluster.endpoints(), REGISTERS).await;
+    let outside = Registers::start(&cluster.endpoints(), 2).await;
+    let (mut nemesis, is_wrong) = (Nemesis::new(seed), || inside.is_wrong() || outside.is_wrong());
+    let is_enough = |nemesis: &Nemesis| {
+        nemesis.seen.len() as u64 >= seconds / 4 && outside.checked() >= 500 && neighbours.writes() >= 100
+    };
+    for _ in 0..RUNS_MAX {
+        if !is_enough(&nemesis) {
+            nemesis.run(&mut cluster, Duration::from_secs(seconds), is_wrong).await;
+        }
+    }
+    let was_enough = is_enough(&nemesis);
+    println!("the neighbours wrote {} times, during {:?}", neighbours.writes(), nemesis.seen);
+    settle(&mut cluster, outside, "outside the tenants").await;
+    let verdict = inside.finish().await;
+    println!("in the tenant: {} calls checked, {} failed", verdict.checked, verdict.failed);
+    assert!(verdict.wrong.is_empty(), "{:#?}", verdict.wrong);
+    let mut hashes = Vec::new();
+    for endpoint in cluster.endpoints() {
+        let tenant = Caller::connect(&endpoint).await.tenant("checked");
+        hashes.push(tenant.ok(HashKvRequest { revision: verdict.revision }).await.hash);
+    }
+    assert_eq!(hashes, [hashes[0]; 3], "the members differ at revision {}", verdict.revision);
+    assert!(was_enough && verdict.checked >= 500, "too little has happened");
 }
 
 /// As in an upgrade: one after the other is stopped in order and started again.

@@ -17,6 +17,7 @@ use self::{
 };
 use daymark_tests::{
     etcd,
+    neighbours::Neighbours,
     process::{Dialect, Program, Server},
     seed, setting,
     wire::runtime,
@@ -69,6 +70,34 @@ fn generated_requests_get_the_same_answers_from_a_replica() {
     assert_eq!(difference.map(|first| format!("seed {seed}, request {}: {}", first.at, first.what)), None);
 }
 
+#[test]
+fn generated_requests_get_the_same_answers_in_a_tenant() {
+    let Some(oracle) = etcd::oracle_or_skip("generated_requests_get_the_same_answers_in_a_tenant") else { return };
+    let seed = seed();
+    let count = usize::try_from(setting("DAYMARK_DIFF_REQUESTS", 20_000) / 4).expect("fits");
+    let mut requests = generate(seed, count, Repertoire::Full);
+    requests.retain(|request| !governs_the_cluster(request));
+    let [theirs, ours] = [oracle, Program::daymark()].map(|program| Server::start(&program, &["--bcrypt-cost=4"]));
+    runtime().block_on(async {
+        let neighbours = Neighbours::around("compared", &[ours.endpoint()]).await;
+        if let Some(first) = compare(&theirs, &ours, Some("compared"), &requests, false).await {
+            panic!("seed {seed}, request {}: {}", first.at, first.what);
+        }
+        println!("seed {seed}: {} requests, beside {} writes of neighbours", requests.len(), neighbours.writes());
+        assert!(neighbours.writes() > 20, "the neighbours were idle");
+    });
+}
+
+/// Whether a tenant is denied the request.
+fn governs_the_cluster(request: &Request) -> bool {
+    const DENIED: [&str; 5] = ["/MemberRemove", "/MemberUpdate", "/MemberPromote", "/MoveLeader", "/Downgrade"];
+    match request {
+        Request::As(_, request) => governs_the_cluster(request),
+        Request::Call(call) => DENIED.iter().any(|end| call.path.ends_with(end)),
+        _ => false,
+    }
+}
+
 /// Whether a follower would answer otherwise than a sole member, too: it describes the cluster, or leaves it to the leader.
 fn depends_on_role(request: &Request) -> bool {
     match request {
@@ -84,12 +113,18 @@ fn run(oracle: &Program, ours: &Program, requests: &[Request]) -> Option<Differe
     // Passwords are hashed as cheaply as can be.
     let theirs = Server::start(oracle, &["--bcrypt-cost=4"]);
     let ours = Server::start(ours, &["--bcrypt-cost=4"]);
-    runtime().block_on(compare(&theirs, &ours, requests, old))
+    runtime().block_on(compare(&theirs, &ours, None, requests, old))
 }
 
-async fn compare(theirs: &Server, ours: &Server, requests: &[Request], old: bool) -> Option<Difference> {
+async fn compare(
+    theirs: &Server,
+    ours: &Server,
+    tenant: Option<&'static str>,
+    requests: &[Request],
+    old: bool,
+) -> Option<Difference> {
     let mut left = Side::connect(&theirs.endpoint(), old).await;
-    let mut right = Side::connect(&ours.endpoint(), old).await;
+    let mut right = Side::connect_to(tenant, &ours.endpoint(), old).await;
     // etcd brings watchers that start in the past up to date ten times a second: to compare what a compaction or a
     // cancel leaves of them, both must be given the time. A cancel also overtakes events that are on their way: etcd
     // puts watchers aside for a while when a stream has more than 128 answers to send.

@@ -115,8 +115,11 @@ impl Place {
         let bin = self.home.join("bin");
         fs::create_dir(&bin).expect("made");
         let (daymark, real) = (Program::daymark().binary, etcd::tool("etcd"));
+        // The tests clear the environment, in which a stand-in for the program finds the real one.
+        let export = |name: &str| Some(format!("export {name}='{}'\n", std::env::var(name).ok()?));
+        let exports: String = ["HOME", "CARGO_TARGET_DIR", "DAYMARK_PROGRAM"].into_iter().filter_map(export).collect();
         let choice = format!(
-            "#!/bin/sh\ncase $1 in gateway | grpc-proxy) exec '{}' \"$@\" ;; esac\nexec '{}' \"$@\"\n",
+            "#!/bin/sh\n{exports}case $1 in gateway | grpc-proxy) exec '{}' \"$@\" ;; esac\nexec '{}' \"$@\"\n",
             real.display(),
             daymark.display()
         );

@@ -63,14 +63,17 @@ struct Line {
     deleted_at: Option<i64>,
 }
 
-/// Adds the token of whoever asks at the moment.
-#[derive(Clone, Default)]
-struct Caller(Arc<Mutex<Option<String>>>);
+/// Adds the token of whoever asks at the moment, and the name of the tenant.
+#[derive(Clone)]
+struct Caller(Arc<Mutex<Option<String>>>, Option<&'static str>);
 
 impl Interceptor for Caller {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
         if let Some(token) = self.0.lock().expect("no panic while held").as_deref() {
             request.metadata_mut().insert("token", AsciiMetadataValue::try_from(token).expect("tokens are ASCII"));
+        }
+        if let Some(tenant) = self.1 {
+            request.metadata_mut().insert("daymark-tenant", AsciiMetadataValue::from_static(tenant));
         }
         Ok(request)
     }
@@ -100,16 +103,22 @@ pub struct Side {
 impl Side {
     /// Connects and opens the watch stream.
     pub async fn connect(endpoint: &str, old: bool) -> Self {
+        Self::connect_to(None, endpoint, old).await
+    }
+
+    /// The same in a tenant, or outside the tenants.
+    pub async fn connect_to(tenant: Option<&'static str>, endpoint: &str, old: bool) -> Self {
         let channel = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address").connect().await;
         let channel = channel.expect("the server is up");
         let limit = usize::try_from(i32::MAX).expect("fits");
         let (watch, mut queue) = mpsc::channel(64);
         let outgoing = stream::poll_fn(move |cx| queue.poll_recv(cx));
-        let client = WatchClient::new(channel.clone()).max_decoding_message_size(limit);
+        let client = WatchClient::with_interceptor(channel.clone(), Caller(Arc::default(), tenant))
+            .max_decoding_message_size(limit);
         let watched = Arc::default();
         // Opened aside: etcd sends the stream's headers only with its first answer.
         tokio::spawn(listen(client, outgoing, Arc::clone(&watched)));
-        let caller = Caller::default();
+        let caller = Caller(Arc::default(), tenant);
         let service = InterceptedService::new(channel, caller.clone());
         let kv = KvClient::new(service.clone()).max_decoding_message_size(limit);
         let lease = LeaseClient::new(service.clone());
@@ -385,7 +394,7 @@ impl Side {
 }
 
 async fn listen(
-    mut client: WatchClient<Channel>,
+    mut client: WatchClient<Service>,
     requests: impl Stream<Item = WatchRequest> + Send + 'static,
     watched: Arc<Mutex<Watched>>,
 ) {
