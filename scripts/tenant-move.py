@@ -59,16 +59,17 @@ class Cluster:
             self.daymark("user", "grant-role", user, "root")
         self.daymark("auth", "enable")
 
-    def daymark(self, *arguments: str) -> str:
-        return run([self.binary, *arguments, "--endpoints", self.endpoints, "--cacert", self.certificates.cert("ca"),
+    def daymark(self, *arguments: str, at: Server | None = None) -> str:
+        endpoints = at.client_url() if at else self.endpoints
+        return run([self.binary, *arguments, "--endpoints", endpoints, "--cacert", self.certificates.cert("ca"),
                     "--cert", self.certificates.cert("client"), "--key", self.certificates.key("client")])
 
-    def usage(self) -> dict[str, Any]:
-        usage: dict[str, Any] = json.loads(self.daymark("tenant", "show", "blue", "-w", "json"))["usage"]
+    def usage(self, at: Server | None = None) -> dict[str, Any]:
+        usage: dict[str, Any] = json.loads(self.daymark("tenant", "show", "blue", "-w", "json", at=at))["usage"]
         return usage
 
     def watchers(self) -> float:
-        return sum(metric(member.metrics(), "etcd_debugging_mvcc_watcher_total") for member in self.members)
+        return sum(self.usage(member)["watchers"] for member in self.members)
 
 
 class Relay(Server):
@@ -167,7 +168,10 @@ def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster
     load = Load(api, options.rate)
     load.wait_for_writes(options.objects)
     lists, watchers, began = metric(api.metrics(), LISTS), old.watchers(), time.monotonic()
+    if watchers == 0:
+        sys.exit("the tenant reports no watchers, so their return cannot be awaited")
     print(old.daymark("tenant", "move", "blue", "--to", new.endpoints, "--switch"), end="")
+    switched = time.monotonic()
     for relay, member in zip(relays, new.members, strict=True):
         relay.lead_to(member)
     last = old.usage()["revision"]
@@ -178,10 +182,11 @@ def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster
     load.end()
     relists = metric(api.metrics(), LISTS) - lists
     times = [began, *sorted(at for at, _ in load.written if at > began)]
-    pause = max(later - earlier for earlier, later in itertools.pairwise(times))
+    pause, resumed = max((later - earlier, later) for earlier, later in itertools.pairwise(times))
     print(f"{machine()}\n{new.usage()['keys']} keys, {watchers:.0f} watchers, moved at revision {last}; "
           f"{len(load.written)} writes, all watched, and {len(load.refused)} refused ones\n"
-          f"longest time without a write: {pause:.2f} s\nrelists: {relists:.0f}")
+          f"longest time without a write: {pause:.2f} s, until {resumed - switched:+.2f} s from the relays' change\n"
+          f"relists: {relists:.0f}")
     return pause <= PAUSE_SECONDS_MAX and relists == 0
 
 

@@ -160,6 +160,12 @@ impl Client {
     }
 
     /// The client of Daymark's Tenants service, with which root of the cluster manages tenants.
+    ///
+    /// ```no_run
+    /// # async fn example(root: daymark_client::Client) -> daymark_client::Result<()> {
+    /// root.tenants().create("blue", Default::default()).await?;
+    /// # Ok(()) }
+    /// ```
     pub fn tenants(&self) -> tenant::Tenants {
         tenant::Tenants::new(self.pool.clone())
     }

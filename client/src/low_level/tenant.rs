@@ -49,7 +49,9 @@ const UPDATE_ATTEMPTS_MAX: u32 = 8;
 ///
 /// root.tenants().branch("blue", "blue-test", 0, None).await?;
 /// root.tenants().update("blue-test", |settings| settings.open = true).await?;
-/// root.tenants().delete("blue-test").await?;
+/// root.tenants().rename("blue-test", "play").await?;
+/// println!("{:?} of {}", root.tenants().get("play").await?, root.tenants().list().await?.len());
+/// root.tenants().delete("play").await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -170,6 +172,13 @@ impl Tenants {
 
     /// As [`delete`](Self::delete), but only the tenant with this id. It tells a tenant that is being filled from the
     /// one that it shall replace.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, tenant::{Tenant, Tenants}};
+    /// # async fn example(tenants: Tenants, unfinished: Tenant) -> Result<()> {
+    /// tenants.delete_exactly(&unfinished.name, unfinished.id).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn delete_exactly(&self, name: &str, id: u64) -> Result<Tenant> {
         let answer = retry::write(&self.pool, |channel| {
             let request = self.pool.request(DeleteTenantRequest { name: name.to_owned(), id });
@@ -291,12 +300,24 @@ impl Selection {
 }
 
 /// Whether a call was refused because its tenant is suspended.
+///
+/// ```no_run
+/// # async fn example(client: daymark_client::Client) {
+/// let waits = client.kv().get("jobs/1").await.is_err_and(|error| daymark_client::tenant::is_suspended(&error));
+/// # }
+/// ```
 pub fn is_suspended(error: &ClientError) -> bool {
     matches!(error, ClientError::Unavailable(message) if message.starts_with(SUSPENDED))
 }
 
 /// Whether a call was refused because its tenant does not exist, or because the caller may not use it. The server does
 /// not reveal which.
+///
+/// ```no_run
+/// # async fn example(client: daymark_client::Client) {
+/// let is_gone = client.kv().get("jobs/1").await.is_err_and(|error| daymark_client::tenant::is_unknown(&error));
+/// # }
+/// ```
 pub fn is_unknown(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { message, .. } if message.starts_with(NO_SUCH_TENANT))
 }
