@@ -121,6 +121,7 @@ impl Client {
                 | Error::LeaderChanged
                 | Error::TooManyRequests
                 | Error::NoSpace
+                | Error::TenantChanged
                 | Error::NotForLearners,
             )) => {
                 if !writes.is_empty() {

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::clients::Client;
 use super::consumers::Consumer;
 use super::journal::fail;
+use super::neighbours;
 use super::net::Net;
 use super::node::{Node, Serving};
 use super::trouble::{Trouble, add_replica};
@@ -33,6 +34,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 const CLIENTS: std::ops::Range<usize> = 1..12;
 const WATCHERS: usize = 2;
 const CONSUMERS: usize = 2;
+/// Seeds that are a multiple of this run in a tenant.
+const SEEDS_A_TENANT: u64 = 3;
 
 pub struct Cluster {
     nodes: RefCell<Vec<Rc<Node>>>,
@@ -95,7 +98,7 @@ impl Cluster {
                 for serving in self.nodes().iter().filter_map(|node| node.serving()) {
                     let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
                     // One that was removed may end before it answers.
-                    let answer = timeout(ANSWER_MAX, serving.call(request)).await;
+                    let answer = timeout(ANSWER_MAX, serving.call_in(None, request)).await;
                     if let Ok(Some(Ok(Reply::MemberList(reply)))) = answer {
                         return reply.members;
                     }
@@ -190,7 +193,14 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
     let mut random = StdRng::seed_from_u64(seed);
     let members = if random.random_range(0..4) == 0 { 5 } else { 3 };
     let cluster = Rc::new(Cluster::new(members, lie, &mut random));
+    let is_in_tenant = seed.is_multiple_of(SEEDS_A_TENANT);
+    cluster.truth().tenant = is_in_tenant.then_some(neighbours::CHECKED);
     cluster.nodes().iter().for_each(|node| node.start());
+    let mut busy = None;
+    if is_in_tenant {
+        neighbours::create_tenants(&cluster).await;
+        busy = Some(spawn_local(neighbours::run(cluster.clone(), StdRng::from_rng(&mut random))));
+    }
     let first = cluster.wait_all_served().await.swap_remove(0);
     let replicas = random.random_range(0..5_u32).saturating_sub(2);
     for _ in 0..replicas {
@@ -235,10 +245,19 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
             fail("a watcher or a consumer does not get all events");
         }
     }
+    let mut place = String::new();
+    if let Some(busy) = busy {
+        let writes = busy.await.unwrap_or_else(|error| fail(error));
+        if writes == 0 {
+            fail("the neighbours have written nothing");
+        }
+        neighbours::check_equal(&cluster.wait_all_served().await).await;
+        place = format!(" in a tenant beside {writes} writes");
+    }
     let revision = check_equal(&cluster).await;
     let (answered, unanswered) = (cluster.answered.get(), cluster.unanswered.get());
     format!(
-        "{members} members and {replicas} replicas, {answered} answers, {unanswered} without, revision {revision}, recovered in {recovery:?}"
+        "{members} members and {replicas} replicas{place}, {answered} answers, {unanswered} without, revision {revision}, recovered in {recovery:?}"
     )
 }
 
@@ -247,7 +266,7 @@ async fn check_equal(cluster: &Cluster) -> i64 {
     let all = cluster.wait_all_served().await;
     let last = cluster.truth().last();
     let arrived = async {
-        while all.iter().any(|serving| serving.published.keyspace.current_revision() < last) {
+        while all.iter().any(|serving| serving.checked().keyspace.current_revision() < last) {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -257,7 +276,7 @@ async fn check_equal(cluster: &Cluster) -> i64 {
     let hashes: Vec<_> = all
         .iter()
         .map(|serving| {
-            let keyspace = &serving.published.keyspace;
+            let keyspace = &serving.checked().keyspace;
             let of_records = keyspace.hash(last, &|| false).unwrap_or_else(|error| fail(error));
             (of_records.map(|hash| hash.sum), keyspace.hash_everything(&|| false).unwrap_or_else(|error| fail(error)))
         })
@@ -266,7 +285,7 @@ async fn check_equal(cluster: &Cluster) -> i64 {
         fail(format_args!("the members' states differ at revision {last}: {hashes:x?}"));
     }
     for (serving, node) in all.iter().zip(cluster.nodes()) {
-        cluster.truth().note_history(node.id, &serving.published.keyspace, 1);
+        cluster.truth().note_history(node.id, &serving.checked().keyspace, 1);
     }
     last
 }

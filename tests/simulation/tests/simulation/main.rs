@@ -11,6 +11,7 @@ mod cluster;
 mod consumers;
 mod journal;
 mod machine;
+mod neighbours;
 mod net;
 mod node;
 mod rows;
@@ -79,8 +80,11 @@ fn clusters_keep_their_promises_whatever_happens() {
 
 #[test]
 fn a_seed_gives_the_same_run_each_time() {
-    let [first, second] = [(); 2].map(|()| run(1, "").unwrap_or_else(|told| panic!("{told}")));
-    assert_eq!(first, second);
+    // The second one runs in a tenant.
+    for seed in [1, 3] {
+        let [first, second] = [(); 2].map(|()| run(seed, "").unwrap_or_else(|told| panic!("{told}")));
+        assert_eq!(first, second);
+    }
 }
 
 /// Control of what checks the answers: here they are wrong.

@@ -21,6 +21,7 @@ use daymark_raft::{
     Applied, AppliedProgress, Apply, Bootstrap, Committed, End, Handle, Installed, MemberInfo, PeerOptions, RaftOptions,
 };
 use daymark_server::apply::Applier;
+use daymark_server::apply::registry::Registry;
 use daymark_server::apply::state::members::MEMBERSHIP;
 use daymark_server::auth::password::Passwords;
 use daymark_server::background::disk_space::{Directory, DiskSpaceWatch};
@@ -36,12 +37,12 @@ use daymark_server::net::handler::Handler;
 use daymark_server::peers;
 use daymark_server::published::Published;
 use daymark_server::published::mailbox::Mailbox;
-use daymark_server::request::{Context, NextMessage, Reply, Request, Sink};
+use daymark_server::request::{Context, NextMessage, Reply, Request, Route, Sink};
 use daymark_server::services::snapshot::Snapshots;
-use daymark_server::services::watch;
 use daymark_server::tenants::Tenants;
 use daymark_server::tenants::router::Router;
-use daymark_server::watch::{Engine, Options as WatchOptions, catch_up};
+use daymark_server::tenants::upkeep::TenantUpkeep;
+use daymark_server::watch::{Options as WatchOptions, catch_up};
 use daymark_storage::StorageError;
 use daymark_storage::disk::Disk;
 use daymark_storage::mvcc::Keyspace;
@@ -149,11 +150,14 @@ struct Process {
 pub struct Serving {
     pub published: Arc<Published>,
     pub raft: Handle,
+    pub registry: Arc<Registry>,
+    /// The tenant whose answers are checked.
+    tenant: Option<&'static str>,
     calls: mpsc::UnboundedSender<Call>,
 }
 
 enum Call {
-    Ask(Request, oneshot::Sender<Result<Reply, Error>>),
+    Ask(Option<&'static str>, Request, oneshot::Sender<Result<Reply, Error>>),
     /// All keys, from that revision on.
     Watch(i64, mpsc::UnboundedSender<pb::WatchResponse>),
     /// The events of a bookmark.
@@ -364,8 +368,18 @@ impl Node {
 impl Serving {
     /// Asks it something. None if its process is gone before it answers.
     pub async fn call(&self, request: Request) -> Option<Result<Reply, Error>> {
+        self.call_in(self.tenant, request).await
+    }
+
+    /// The state whose answers are checked. The member must have served a call in it.
+    pub fn checked(&self) -> Arc<Published> {
+        state_of(self.tenant, &self.published, &self.registry).expect("it has served")
+    }
+
+    /// The same in any tenant, or outside the tenants.
+    pub async fn call_in(&self, tenant: Option<&'static str>, request: Request) -> Option<Result<Reply, Error>> {
         let (answer, answered) = oneshot::channel();
-        self.calls.send(Call::Ask(request, answer)).ok()?;
+        self.calls.send(Call::Ask(tenant, request, answer)).ok()?;
         answered.await.ok()
     }
 
@@ -483,6 +497,8 @@ impl Start {
         let entrance = Entrance { member: id, queue: queue.clone(), applied: applier.applied(), truth: truth.clone() };
         // Mostly quick.
         let slowness = Duration::from_millis(random.random_range(0..40_u64).saturating_sub(30));
+        let tenant = truth.lock().expect("not held over a panic").tenant;
+        open_tenants(&registry)?;
         spawn_local(apply(applier, published.clone(), queue, slowness, (id, truth), on_fatal.clone()));
 
         let founder = |id: &u64| MemberInfo {
@@ -536,7 +552,12 @@ impl Start {
         spawn_local(watch_room(room, on_fatal.clone()));
         spawn_local(full_leader::run(published.clone(), raft.clone()));
         let upkeep = Upkeep::new(published.clone(), raft.clone(), members_on_disk);
-        spawn_local(keep_up(upkeep, raft.clone(), on_fatal.clone()));
+        spawn_local(keep_up(
+            upkeep,
+            TenantUpkeep::new(published.clone(), registry.clone()),
+            raft.clone(),
+            on_fatal.clone(),
+        ));
 
         let shared = Shared {
             published: published.clone(),
@@ -557,9 +578,10 @@ impl Start {
         };
         let frontend = Frontend::new(Arc::new(shared), 0, watching, Rc::new(SomeTime));
         spawn_local(frontend.clone().run());
-        let tenants = Tenants::new(frontend.shared.clone(), registry, Default::default());
+        let tenants = Tenants::new(frontend.shared.clone(), registry.clone(), Default::default());
         let router = Router::new(frontend.clone(), tenants);
-        spawn_local(router.answer_members(asked, Rc::new(String::new)));
+        spawn_local(router.clone().run());
+        spawn_local(router.clone().answer_members(asked, Rc::new(String::new)));
 
         frontend.reader.wait_joined().await?;
         let attributes = MemberAttributes { id, name: format!("m{id}"), ..Default::default() };
@@ -568,41 +590,63 @@ impl Start {
         }
         journal::tell(format_args!("{id} serves, at revision {}", published.keyspace.current_revision()));
         let (calls, mut called) = mpsc::unbounded_channel();
-        *process.serving.borrow_mut() = Some(Serving { published, raft, calls });
+        *process.serving.borrow_mut() = Some(Serving { published, raft, registry, tenant, calls });
         while let Some(call) = called.recv().await {
             match call {
-                Call::Ask(request, answer) => {
-                    let frontend = frontend.clone();
+                Call::Ask(tenant, request, answer) => {
+                    let router = router.clone();
                     spawn_local(async move {
-                        let answered = frontend.call(&Context::default(), request).await;
+                        let answered = router.call(&context_in(tenant), request).await;
                         // Its client may have given up.
                         let _ = answer.send(answered);
                     });
                 }
-                Call::Watch(from, told) => drop(spawn_local(watch_all(frontend.engine.clone(), from, told))),
-                Call::Resume(start, told) => drop(spawn_local(resume(frontend.clone(), start, told))),
+                Call::Watch(from, told) => drop(spawn_local(watch_all(router.clone(), context_in(tenant), from, told))),
+                Call::Resume(start, told) => drop(spawn_local(resume(router.clone(), context_in(tenant), start, told))),
             }
         }
         Err("nobody can ask it anything any more".into())
     }
 }
 
+fn context_in(tenant: Option<&str>) -> Context {
+    let route = tenant.map(|name| Arc::new(Route { name: Some(name.into()), ..Route::default() }));
+    Context { route, ..Context::default() }
+}
+
+/// Otherwise the first call would open a tenant on a real thread.
+fn open_tenants(registry: &Registry) -> Result<(), StorageError> {
+    registry.all().iter().try_for_each(|slot| slot.open().map(drop))
+}
+
+fn state_of(tenant: Option<&str>, zero: &Arc<Published>, registry: &Registry) -> Option<Arc<Published>> {
+    match tenant {
+        Some(name) => registry.index().by_name.get(name)?.opened().cloned(),
+        None => Some(zero.clone()),
+    }
+}
+
 /// Tells of all events from a revision on, as long as somebody listens.
-async fn watch_all(engine: Rc<RefCell<Engine>>, from: i64, told: mpsc::UnboundedSender<pb::WatchResponse>) {
+async fn watch_all(router: Rc<Router>, context: Context, from: i64, told: mpsc::UnboundedSender<pb::WatchResponse>) {
     let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     let create = pb::WatchCreateRequest { key, range_end, start_revision: from, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let sink = Sink::new(64 << 10);
-    let serving = watch::serve(engine, Context::default(), stream::iter([Ok(request)]), sink.clone());
+    let serving = router.watch(context, Box::pin(stream::iter([Ok(request)])), sink.clone());
     tokio::join!(serving, pass_on(&sink, told));
 }
 
 /// Tells of the events of a bookmark, as long as somebody listens.
-async fn resume(frontend: Rc<Frontend>, start: v1::WatchStart, told: mpsc::UnboundedSender<pb::WatchResponse>) {
+async fn resume(
+    router: Rc<Router>,
+    context: Context,
+    start: v1::WatchStart,
+    told: mpsc::UnboundedSender<pb::WatchResponse>,
+) {
     let request = v1::WatchRequest { request: Some(v1::watch_request::Request::Start(start)) };
     // It is small, so that the stream falls behind now and then.
     let sink = Sink::new(200);
-    let serving = frontend.watch_bookmark(Context::default(), Box::pin(stream::iter([Ok(request)])), sink.clone());
+    let serving = router.watch_bookmark(context, Box::pin(stream::iter([Ok(request)])), sink.clone());
     tokio::join!(serving, pass_on(&sink, told));
 }
 
@@ -726,7 +770,8 @@ async fn apply(
     (member, truth): (u64, Arc<Mutex<Truth>>),
     on_fatal: StopProcess,
 ) {
-    let mut seen = published.keyspace.current_revision();
+    let (registry, tenant) = (applier.registry(), truth.lock().expect("not held over a panic").tenant);
+    let mut seen = state_of(tenant, &published, &registry).map_or(1, |checked| checked.keyspace.current_revision());
     loop {
         if !slowness.is_zero() {
             sleep(slowness).await;
@@ -749,18 +794,20 @@ async fn apply(
                 installed
             }
         };
-        if let Err(error) = worked {
+        if let Err(error) = worked.and_then(|()| open_tenants(&registry)) {
             return on_fatal(&error.to_string());
         }
-        truth.lock().expect("not held over a panic").note_history(member, &published.keyspace, seen);
-        seen = published.keyspace.current_revision();
+        if let Some(checked) = state_of(tenant, &published, &registry) {
+            truth.lock().expect("not held over a panic").note_history(member, &checked.keyspace, seen);
+            seen = checked.keyspace.current_revision();
+        }
     }
 }
 
 /// The thread "upkeep".
-async fn keep_up(mut upkeep: Upkeep, raft: Handle, on_fatal: StopProcess) {
+async fn keep_up(mut upkeep: Upkeep, mut of_tenants: TenantUpkeep, raft: Handle, on_fatal: StopProcess) {
     loop {
-        if let Err(error) = upkeep.step() {
+        if let Err(error) = upkeep.step().and_then(|()| of_tenants.step()) {
             return on_fatal(&error.to_string());
         }
         // Far less than the real one: who is away for long gets a snapshot.

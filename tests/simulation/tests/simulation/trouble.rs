@@ -253,7 +253,7 @@ async fn change_members(cluster: Rc<Cluster>, asked: Serving, removed: Option<u6
             journal::tell(format_args!("{id} is to be removed"));
             cluster.nodes().iter().filter(|node| node.id == id).for_each(|node| node.may_be_removed());
             let request = Request::MemberRemove(pb::MemberRemoveRequest { id });
-            if let Ok(Some(Ok(_))) = timeout(CHANGE_MAX, asked.call(request)).await {
+            if let Ok(Some(Ok(_))) = timeout(CHANGE_MAX, asked.call_in(None, request)).await {
                 cluster.remove_node(id);
             }
         }
@@ -261,7 +261,7 @@ async fn change_members(cluster: Rc<Cluster>, asked: Serving, removed: Option<u6
             let peer_ur_ls = vec![format!("http://added-{number}:2380")];
             journal::tell(format_args!("{peer_ur_ls:?} is to be added"));
             let request = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls, is_learner: false });
-            if let Ok(Some(Ok(Reply::MemberAdd(reply)))) = timeout(CHANGE_MAX, asked.call(request)).await
+            if let Ok(Some(Ok(Reply::MemberAdd(reply)))) = timeout(CHANGE_MAX, asked.call_in(None, request)).await
                 && let Some(member) = reply.member
             {
                 cluster.add_node(member.id, number.into());
@@ -284,7 +284,7 @@ async fn change_replicas(cluster: Rc<Cluster>, asked: Serving, changed: Option<u
         None => return,
     };
     journal::tell(format_args!("{request:?} is asked for"));
-    let answer = timeout(CHANGE_MAX, asked.call(request)).await;
+    let answer = timeout(CHANGE_MAX, asked.call_in(None, request)).await;
     journal::tell(format_args!("the role of {changed:?} has changed: {}", matches!(answer, Ok(Some(Ok(_))))));
 }
 
@@ -292,7 +292,8 @@ async fn change_replicas(cluster: Rc<Cluster>, asked: Serving, changed: Option<u
 pub async fn add_replica(cluster: &Cluster, asked: &Serving, number: u32) -> bool {
     let peer_urls = vec![format!("http://replica-{number}:2380")];
     journal::tell(format_args!("{peer_urls:?} is to be added"));
-    let answer = timeout(CHANGE_MAX, asked.call(Request::ReplicaAdd(v1::AddReplicaRequest { peer_urls }))).await;
+    let answer =
+        timeout(CHANGE_MAX, asked.call_in(None, Request::ReplicaAdd(v1::AddReplicaRequest { peer_urls }))).await;
     let Ok(Some(Ok(Reply::ReplicaAdd(v1::ReplicasResponse { member: Some(member), .. })))) = answer else {
         return false;
     };

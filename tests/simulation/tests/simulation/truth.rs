@@ -22,6 +22,8 @@ pub type Write = (Bytes, Option<Bytes>);
 
 #[derive(Default)]
 pub struct Truth {
+    /// The tenant that all this is about. `None` is the store outside the tenants.
+    pub tenant: Option<&'static str>,
     /// Term and contents of each committed entry, by index.
     entries: BTreeMap<u64, (u64, u64)>,
     /// What happened at each revision; the first one is the empty store.
