@@ -331,6 +331,8 @@ fn a_restore_names_each_tenant_that_lacks_something() {
         assert!(refused.contains("tenant short: files are missing"), "{refused}");
         fs::remove_dir_all(host.place_of("lost").await).expect("removed");
         fs::remove_dir_all(host.place_of("new").await).expect("removed");
+        let refused = run(&mut host.backup(&["verify", "--revision", "2"])).await.expect_err("a series is missing");
+        assert!(refused.contains("tenant lost: "), "{refused}");
         fs::write(files(&host.place_of("damaged").await, ".changes").pop().expect("a file"), "?").expect("written");
         let refused = host.restored(host.backup(&["restore"])).await.err().expect("damaged");
         assert!(refused.contains("--without-tenant damaged restores all others"), "{refused}");
@@ -374,6 +376,8 @@ fn tenants_are_left_out_of_a_copy_only_on_request() {
         assert!(refused.expect_err("it has tenants").contains("choose one with --tenant"));
 
         let target = Server::start(&Program::daymark(), &[]);
+        let mirror = daymark(&["mirror", "", "--to", &target.endpoint()]);
+        Running::start(&mut host.connected(mirror)).says("the source has tenants", 1).await;
         let migrate =
             daymark(&["migrate", "--to", &target.endpoint(), "--snapshot", &host.file("move.db"), "--switch"]);
         let refused = run(&mut host.connected(migrate)).await.expect_err("it has tenants");

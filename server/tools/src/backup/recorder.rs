@@ -293,7 +293,7 @@ impl Recorder {
 
     /// Saves the last changes of the tenants, and then a file of `series` that says how far they are saved.
     fn end_tenants(&self, series: Option<&mut Series>, end: End) -> anyhow::Result<()> {
-        let Some(tenants) = self.tenants.as_ref().filter(|tenants| tenants.has_any()) else { return Ok(()) };
+        let Some(tenants) = self.tenants.as_ref().filter(|tenants| tenants.may_have_any()) else { return Ok(()) };
         let ended = tenants.end(end);
         ended.and(series.map_or(Ok(()), |series| self.write_file(series)))
     }
@@ -512,8 +512,9 @@ impl Recorder {
         let mark = Mark { unix_millis: Time::now().0, revision: now.revision };
         let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
         ensure!(is_same, "the endpoints lead to another cluster now");
-        if let Some(tenants) = &self.tenants {
-            tenants.observe()?;
+        if let Some(Err(error)) = self.tenants.as_ref().map(Tenants::follow) {
+            let error = self.explain(error.into());
+            self.report(format_args!("tenants are not backed up, because they cannot be listed: {error:#}"));
         }
         self.receive_up_to(series, now.revision)?;
         // Daymark's hash is cheap. It is kept current, because the cluster may be lost before the next file.

@@ -28,6 +28,8 @@ pub struct Tenants<'a> {
     roster: Option<Roster>,
     /// `None` for the end of the cluster's series.
     time: Option<Time>,
+    /// The time of the last list, if the backup could not list the tenants any more at that moment.
+    lost_at: Option<Time>,
 }
 
 /// How the tenants are restored.
@@ -60,7 +62,7 @@ impl<'a> Tenants<'a> {
         };
         let end = beyond.map_or(files.len(), |beyond| beyond + 1);
         let has_tenants = !TenantKey::all_in(cluster)?.is_empty();
-        let mut found = Self { cluster, roster: None, time: wanted.time };
+        let mut found = Self { cluster, roster: None, time: wanted.time, lost_at: None };
         for (place, file) in files.iter().enumerate().take(end).rev().take(2) {
             let changes = match Changes::read(cluster, file) {
                 Ok(changes) => changes,
@@ -78,6 +80,10 @@ impl<'a> Tenants<'a> {
                 };
                 found.time = Some(Time(mark.unix_millis));
             }
+            let marks = changes.marks.iter().map(|mark| Time(mark.unix_millis));
+            let marked = marks.filter(|at| found.time.is_none_or(|time| *at <= time)).max();
+            let listed = found.roster.as_ref().map(|roster| Time(roster.last_millis));
+            found.lost_at = listed.filter(|listed| marked.is_some_and(|marked| marked.since(*listed) > MARK_AGE_MAX));
             if found.time.zip(found.roster.as_ref()).is_none_or(|(time, roster)| roster.first_millis <= time.0) {
                 break;
             }
@@ -129,8 +135,11 @@ impl<'a> Tenants<'a> {
             if options.checks == Checks::Everything && self.time.is_none() && saved < record.saved_revision {
                 bail!("tenant {name}: files are missing; it was saved up to revision {}", record.saved_revision);
             }
-            // If the tenant's own backup has failed for long, the cluster's full backup may be newer.
             let is_stored = stored.contains(&record.key());
+            if options.checks == Checks::Everything && is_stored && state.is_none() && self.roster.is_some() {
+                bail!("tenant {name}: its own backup has no state of this time, only the cluster's full backup has it");
+            }
+            // If the tenant's own backup has failed for long, the cluster's full backup may be newer.
             if is_stored && stored_revisions.is_none() && state.as_ref().is_some_and(|state| state.lack.is_some()) {
                 stored_revisions = Some(full.tenant_revisions()?);
             }
@@ -165,7 +174,9 @@ impl<'a> Tenants<'a> {
         if self.roster.is_none() && !stored.is_empty() {
             errln!("warning: this backup did not follow tenants, so those created after its full backup are missing");
         }
-        if !records.is_empty() {
+        if let Some(time) = self.lost_at {
+            errln!("warning: the backup could not list tenants after {time}, so their LATER CHANGES MAY BE MISSING");
+        } else if !records.is_empty() {
             let complete = records.len() - warnings.len();
             errln!("{complete} of {} complete, {} older or missing", plural(records.len(), "tenant"), warnings.len());
         }

@@ -57,6 +57,10 @@ impl MirrorArgs {
                 "the target has {} keys with this prefix, which a mirror would delete: give --overwrite or --to-namespace",
                 copy.count
             );
+            // Only root can know.
+            if source::tenants(&source).await.is_ok_and(|tenants| tenants.is_some_and(|all| !all.is_empty())) {
+                errln!("warning: the source has tenants, which are not mirrored: run a mirror with --tenant for each");
+            }
             errln!("mirroring {} keys and their changes; stop it with Ctrl-C", original.count);
             let Err(error) = match self.overwrite {
                 true => source.mirror_overwriting(prefix, &target).await,

@@ -42,6 +42,8 @@ pub(super) struct Tenants {
     messages: mpsc::Sender<Message>,
     /// When the cluster has last answered that it knows no tenants.
     unknown_at: Cell<Option<Instant>>,
+    /// If the last list has failed, when such a failure was last reported.
+    failed_at: Cell<Option<Instant>>,
 }
 
 struct Shared {
@@ -92,18 +94,33 @@ impl Tenants {
             end: None,
         };
         std::thread::Builder::new().name("tenants".into()).spawn(move || scheduler.run(&received))?;
-        Ok(Self { cluster, shared, messages, unknown_at: Cell::new(None) })
+        Ok(Self { cluster, shared, messages, unknown_at: Cell::new(None), failed_at: Cell::new(None) })
+    }
+
+    /// Calls [`Tenants::observe`]. Its failure must not stop the cluster's own series, so it only stops the metric.
+    /// Returns the failure if it is to be reported.
+    pub fn follow(&self) -> Result<(), ClientError> {
+        let Err(error) = self.observe() else { return Ok(()) };
+        self.note_failure();
+        let listed_secs = self.shared.ledger.lock().times.map_or(0, |(_, last_millis)| last_millis / 1000);
+        self.shared.saved_secs.fetch_min(listed_secs, Ordering::Relaxed);
+        if self.failed_at.get().is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+            return Ok(());
+        }
+        self.failed_at.set(Some(Instant::now()));
+        Err(error)
     }
 
     /// Lists the tenants, notes them for the next roster, and lets the scheduler follow them. Returns whether the
     /// member knew the revisions of all.
-    pub fn observe(&self) -> Result<bool, ClientError> {
+    fn observe(&self) -> Result<bool, ClientError> {
         if self.unknown_at.get().is_some_and(|at| at.elapsed() < UNKNOWN_PAUSE) {
             return Ok(true);
         }
         let listed = self.cluster.runtime.wait(source::tenants(&self.cluster.client))?;
         // The time is taken after the answer, so that a restore to a time never includes a later write.
         let (now, is_known) = (Time::now(), listed.is_some());
+        self.failed_at.set(None);
         self.unknown_at.set((!is_known).then(Instant::now));
         let mut listed = listed.unwrap_or_default();
         listed.retain(|listed| listed.tenant.as_ref().is_some_and(|tenant| !tenant.filling));
@@ -139,13 +156,13 @@ impl Tenants {
     /// The tenants that exist, or `None` if that is not known.
     pub fn keys(&self) -> Option<BTreeSet<TenantKey>> {
         let ledger = self.shared.ledger.lock();
-        ledger.times.map(|_| ledger.current.keys().copied().collect())
+        ledger.times.filter(|_| self.failed_at.get().is_none()).map(|_| ledger.current.keys().copied().collect())
     }
 
-    /// Whether the run has seen a tenant since its last file.
-    pub fn has_any(&self) -> bool {
+    /// Whether the run has seen a tenant since its last file, or cannot tell.
+    pub fn may_have_any(&self) -> bool {
         let ledger = self.shared.ledger.lock();
-        !ledger.current.is_empty() || !ledger.ended.is_empty()
+        !ledger.current.is_empty() || !ledger.ended.is_empty() || self.failed_at.get().is_some()
     }
 
     /// Saves the last changes of all tenants, and stops the scheduler. Fails unless all of them can be restored.
