@@ -15,7 +15,7 @@ use std::{
     time::Instant,
 };
 
-use self::left_out::{LEFT_OUT, LONG, SLOW, TIME_CHECKS};
+use self::left_out::{LEFT_OUT, LONG, NOT_IN_A_TENANT, SLOW, TIME_CHECKS};
 use daymark_tests::{
     etcd, foreign,
     process::{Program, apart, clear_settings, may_run_apart},
@@ -90,7 +90,8 @@ fn etcds_own_tests_pass() {
 
 /// `asked` is nothing for those that are run each time, `all`, or the name of one.
 fn is_wanted(name: &str, asked: &str) -> bool {
-    let is_left_out = LEFT_OUT.iter().any(|(_, names)| names.contains(&name));
+    let in_tenant = if Program::daymark().binary.ends_with("in-tenant.sh") { NOT_IN_A_TENANT } else { &[] };
+    let is_left_out = LEFT_OUT.iter().chain(in_tenant).any(|(_, names)| names.contains(&name));
     match asked {
         "" => !is_left_out && !SLOW.contains(&name),
         "all" => !is_left_out,
@@ -101,7 +102,7 @@ fn is_wanted(name: &str, asked: &str) -> bool {
 
 /// A list that names what is not there would leave out something else than it says.
 fn assert_known(tests: &[Test]) {
-    let listed = LEFT_OUT.iter().flat_map(|(_, names)| *names).chain(SLOW).chain(LONG);
+    let listed = LEFT_OUT.iter().chain(NOT_IN_A_TENANT).flat_map(|(_, names)| *names).chain(SLOW).chain(LONG);
     let listed = listed.chain(TIME_CHECKS.iter().map(|check| &check.test));
     let whole = |name: &&str| name.split('/').next().unwrap_or_default().to_owned();
     let unknown: Vec<_> = listed.filter(|name| !tests.iter().any(|test| test.name == whole(name))).collect();

@@ -118,6 +118,55 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
     ("reads a sample out of etcd's repository that is not among the tests", &["TestEtcdExampleConfig"]),
 ];
 
+/// Left out as well if the tests run in a tenant, through `tests/tools/in-tenant.sh`.
+pub const NOT_IN_A_TENANT: &[(&str, &[&str])] = &[
+    (
+        "changes the members, the leader or the version, which a tenant may not",
+        &[
+            "TestAuthCluster",
+            "TestAuthMemberAdd",
+            "TestAuthMemberRemove",
+            "TestCtlV3AuthMemberUpdate",
+            "TestCtlV3ConsistentMemberList",
+            "TestCtlV3MemberAdd",
+            "TestCtlV3MemberAddAsLearner",
+            "TestCtlV3MemberAddAsLearnerWithOneMemberDown",
+            "TestCtlV3MemberListSerializable",
+            "TestCtlV3MemberPromoteWithAuthFromFollower",
+            "TestCtlV3MemberPromoteWithAuthFromLeader",
+            "TestCtlV3MemberUpdate",
+            "TestCtlV3MemberUpdateClientAutoTLS",
+            "TestCtlV3MemberUpdateClientTLS",
+            "TestCtlV3MemberUpdateNoTLS",
+            "TestCtlV3MemberUpdatePeerTLS",
+            "TestCtlV3MoveLeaderScenarios",
+            "TestCurlV3ClusterOperations",
+            "TestCurlV3MaintenanceDowngrade",
+            "TestCurlV3MaintenanceMoveleader",
+            "TestForceNewCluster",
+            "TestGrpcProxyAutoSync",
+            "TestIssue6361",
+            "TestMemberAdd",
+            "TestMemberRemove",
+            "TestMemberReplace",
+            "TestMemberReplaceWithLearner",
+            "TestReproduce20340",
+            "TestRuntimeReconfigDecreaseClusterSize",
+            "TestRuntimeReconfigGrowClusterSize",
+            "TestRuntimeReconfigRollingUpgrade",
+            "TestV3LearnerMetricApplyFromSnapshotTest",
+            "TestV3LearnerMetricRecover",
+        ],
+    ),
+    ("signs a token itself, which names no tenant", &["TestAuthJWTOnly"]),
+    ("expects the bytes of the cluster's id; a tenant has its own", &["TestCtlV3GetFormat"]),
+    ("expects an alarm in /health, which describes the member", &["TestHTTPHealthHandler"]),
+    (
+        "does not listen on a port of localhost, which the stand-in needs",
+        &["TestEtcdAdvertiseClientUnix", "TestEtcdMultiPeer"],
+    ),
+];
+
 /// Keep the machine busy for long and add little to the others. The three about delays want a machine for themselves.
 pub const SLOW: &[&str] = &[
     "TestCtlV3AuthCertCNWithWithConcurrentOperation",

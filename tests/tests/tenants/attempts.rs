@@ -239,7 +239,19 @@ async fn none_succeeds(flags: &[&str]) {
 
     let before = join_all(owners.iter().map(fingerprint)).await;
     let tenants = super::names(&host.root).await;
-    let mut watchers = join_all(OWN.map(async |name| host.certificate("root").await.tenant(name).watch(0).await)).await;
+    let mut watchers = Vec::new();
+    for name in OWN {
+        let mut watcher = host.certificate("root").await.tenant(name).watch(0).await;
+        watchers.push(tokio::spawn(async move {
+            loop {
+                let pairs = watcher.events(1).await;
+                assert!(pairs.iter().all(|pair| !contains(&pair.value, SECRET)), "the watcher of {name}: {pairs:?}");
+                if pairs.iter().any(|pair| pair.key == "last") {
+                    return;
+                }
+            }
+        }));
+    }
     let (succeeded, answered) = (RefCell::new(Vec::new()), Cell::new(0_u64));
     let work = async |lane: u64| {
         let mut random = StdRng::seed_from_u64(seed.wrapping_add(lane));
@@ -284,15 +296,9 @@ async fn none_succeeds(flags: &[&str]) {
     for owner in &owners {
         owner.put("key", SECRET).await;
     }
-    for (name, watcher) in OWN.iter().zip(&mut watchers) {
-        let last = host.root.tenant(name).put("last", "").await;
-        loop {
-            let pairs = watcher.events(1).await;
-            assert!(pairs.iter().all(|pair| !contains(&pair.value, SECRET)), "the watcher of {name}: {pairs:?}");
-            if pairs.last().is_some_and(|pair| pair.mod_revision == last) {
-                break;
-            }
-        }
+    for (name, watcher) in OWN.iter().zip(watchers) {
+        host.root.tenant(name).put("last", "").await;
+        watcher.await.expect("it has seen no secret");
     }
 }
 
