@@ -4,7 +4,7 @@
 //! The data goes through the cluster's log in small parts, one after the other, so other tenants are served meanwhile.
 //! No client sees the tenant before the last part, and a tenant that it replaces serves until then.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
@@ -197,7 +197,7 @@ fn wire_leases(leases: Vec<Lease>) -> impl Iterator<Item = FillLease> {
 #[derive(Default)]
 struct NewestChanges {
     hashers: [RandomState; 2],
-    positions: HashMap<[u64; 2], Revision>,
+    positions: BTreeMap<[u64; 2], Revision>,
 }
 
 impl NewestChanges {

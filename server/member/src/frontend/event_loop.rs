@@ -75,7 +75,7 @@ impl Frontend {
         self.engine.borrow_mut().on_tick();
         self.serve_watchers();
         let mut engine = self.engine.borrow_mut();
-        engine.forget_recent();
+        daymark_state::watch::tenant::forget_recent(&mut engine);
         let stats = engine.stats();
         tenant.set_watchers(self.thread, stats.watchers, stats.behind);
     }

@@ -31,7 +31,7 @@ use daymark_state::auth::password::Passwords;
 use daymark_state::check;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
-use daymark_state::watch::{Engine, Options as WatchOptions, catch_up};
+use daymark_state::watch::{Engine, Options as WatchOptions, catch_up, tenant};
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{Mutex, Notify};
 
@@ -159,7 +159,7 @@ impl Frontend {
     pub fn for_tenant(&self, shared: Arc<Shared>) -> Rc<Self> {
         let watch = WatchOptions { ring_bytes_max: TENANT_RING_BYTES_MAX, ..self.engine.borrow().options.clone() };
         let frontend = Self::build(shared, self.thread, watch, self.history_pool.clone(), Some(self));
-        frontend.engine.borrow_mut().share_backlog(&self.engine.borrow());
+        tenant::join_backlog(&mut frontend.engine.borrow_mut(), &self.engine.borrow());
         frontend
     }
 

@@ -104,7 +104,7 @@ impl Reader {
     pub async fn read_barrier(&self) -> Result<(), Error> {
         // If the leader is the only voter, it can name the read index at once.
         let index = self.raft.read_barrier_now();
-        if !index.is_some_and(|index| self.published.applied_index() >= index) {
+        if index.is_none_or(|index| self.published.applied_index() < index) {
             // The future is boxed, so it does not enlarge the calls that need not wait.
             Box::pin(self.wait_for_read_index()).await?;
         }

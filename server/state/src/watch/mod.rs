@@ -18,6 +18,7 @@ pub mod load;
 mod payload_cache;
 pub mod progress;
 pub mod ring;
+pub mod tenant;
 pub mod watcher;
 
 #[cfg(test)]
@@ -273,20 +274,6 @@ impl Engine {
     /// Sets the callback that stops the member if history cannot be read. The callback receives the reason.
     pub fn on_fatal(&mut self, call: Arc<dyn Fn(&str) + Send + Sync>) {
         self.on_fatal = call;
-    }
-
-    /// Makes this the engine of a tenant, whose unread responses may be a quarter of those of `whole`. Call this before
-    /// the first stream.
-    pub fn share_backlog(&mut self, whole: &Self) {
-        self.backlog = whole.backlog.quarter();
-    }
-
-    /// Empties the ring of recent events, unless a watcher is behind. A thread has an engine for each tenant, and
-    /// cannot afford a ring for each.
-    pub fn forget_recent(&mut self) {
-        if self.stats().behind == 0 {
-            self.ring.clear();
-        }
     }
 
     /// Adds a stream without watchers. Its responses go to `sink`. The engine sets the sink's callback, to learn when

@@ -16,6 +16,7 @@ use crate::client_flags::{self, ClientFlags, WithoutEffect};
 
 /// The sub-commands of `daymark snapshot`.
 #[derive(Subcommand, Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum SnapshotCommand {
     /// Save the state of a running member, of Daymark or etcd, to a file.
     ///

@@ -1,0 +1,16 @@
+//! A net thread has an [`Engine`] for each tenant that uses it. These functions bound the memory of all of them together.
+
+use super::Engine;
+
+/// Makes `engine` that of a tenant, whose unread responses may be a quarter of those of `whole`. Call this before its
+/// first stream.
+pub fn join_backlog(engine: &mut Engine, whole: &Engine) {
+    engine.backlog = whole.backlog.quarter();
+}
+
+/// Empties the ring of recent events, unless a watcher is behind. A thread cannot afford a full ring for each tenant.
+pub fn forget_recent(engine: &mut Engine) {
+    if engine.stats().behind == 0 {
+        engine.ring.clear();
+    }
+}
