@@ -240,6 +240,42 @@ groups:
             Look for a client of that member that hangs or is overloaded; `daymark top` names it. Restart it, or let it
             watch fewer keys.
 
+  # These rules count tenants, because only those that stand out have series of their own.
+  - name: daymark-tenants
+    rules:
+      - alert: DaymarkTenantQuotaNearlyReached
+        expr: max by (job) (daymark_tenants_near_quota) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Tenants of {{ $labels.job }} are near their quota ({{ $value }}). `daymark status` names them.
+          finding: tenant-quota-near
+          remedy: >-
+            Run `daymark compact --tenant NAME`. If that frees too little, run `daymark tenant update NAME --quota-bytes
+            BYTES`.
+
+      - alert: DaymarkTenantQuotaReached
+        expr: max by (job) (daymark_tenants_at_quota) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Tenants of {{ $labels.job }} have reached their quota ({{ $value }}). `daymark status` names them.
+          finding: tenant-quota-reached
+          remedy: >-
+            Run `daymark compact --tenant NAME`, then `daymark alarm disarm --tenant NAME`. If that frees too little,
+            run `daymark tenant update NAME --quota-bytes BYTES`.
+
+      - alert: DaymarkTenantFillStuck
+        expr: max by (job) (daymark_tenants_oldest_fill_seconds) >= 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: A tenant of {{ $labels.job }} has been filling for {{ $value | humanizeDuration }}.
+          finding: tenant-fill-stuck
+          remedy: >-
+            Repeat the command that has stopped, or delete the unfinished tenant. `daymark tenant list` shows it.
+
   - name: daymark-records
     rules:
       - alert: DaymarkLogLinesDropped

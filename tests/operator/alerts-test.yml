@@ -242,6 +242,32 @@ tests:
         eval_time: 16m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: a tenant grows to its quota, and a fill stops
+    interval: 1m
+    input_series:
+      - { series: 'daymark_tenants_near_quota{job="j", instance="m:1"}', values: 0x4 1x20 0x60 }
+      - { series: 'daymark_tenants_at_quota{job="j", instance="m:1"}', values: 0x25 1x60 }
+      - { series: 'daymark_tenants_oldest_fill_seconds{job="j", instance="m:1"}', values: 0+60x80 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantQuotaNearlyReached", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantQuotaNearlyReached", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantQuotaReached", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantQuotaReached", alertstate="firing"})
+        eval_time: 28m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantFillStuck", alertstate="firing"})
+        eval_time: 58m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantFillStuck", alertstate="firing"})
+        eval_time: 62m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
   - name: dropped log lines
     interval: 1m
     input_series:

@@ -356,6 +356,22 @@ group('one member', () => {
     }
   });
 
+  it('shows tenants, and their client names as text', async (t) => {
+    const page = await open(t, `${m.console}/#members`);
+    await shows(page, /The cluster is healthy/);
+    assert.equal(await page.locator('#to-tenants').count(), 0);
+    await m.fillTenant('amber', 100, { quota_bytes: 100_000, client_names: [MARKUP] });
+    await m.fillTenant('blue', 85_000, { quota_bytes: 100_000 });
+    await shows(page, /80 % or more of the quota: blue/);
+    await page.locator('#to-tenants').click();
+    const [amber, blue] = [[`amber\nfor ${MARKUP}`], ['blue']];
+    await showsRows(page, 'Tenants', [0], [blue, amber]);
+    await fitsBothWidths(page, 'tenants');
+    await page.getByLabel('Order by').selectOption('NAME');
+    await showsRows(page, 'Tenants', [0], [amber, blue]);
+    assert.equal(await page.locator('main img, main b').count(), 0);
+  });
+
   it('needs a login, and keeps to the rights of the user', async (t) => {
     for (const name of ['root', 'alice']) await m.call('auth/user/add', { name, password: `${name}'s` });
     await m.call('auth/user/grant', { user: 'root', role: 'root' });
@@ -366,7 +382,7 @@ group('one member', () => {
     });
     await m.call('auth/user/grant', { user: 'alice', role: 'reader' });
     const page = await open(t, `${m.console}/#members`);
-    await shows(page, /The cluster is healthy/);
+    await page.locator('#to-tenants').waitFor();
     await m.call('auth/enable');
     await page.getByLabel('Password').waitFor();
     assert.doesNotMatch(await page.locator('body').innerText(), /healthy|Members/);
@@ -380,6 +396,7 @@ group('one member', () => {
       'api/events',
       'v3/load/top',
       'v3/lease/leases',
+      'v3/tenant/list',
       'v3/auth/user/list',
       'v3/kv/range',
       'v3/kv/txn',
@@ -402,6 +419,9 @@ group('one member', () => {
     const key = base64('doc');
     assert.equal((await post(m, 'api/object', { key, after: '1' }, { authorization })).status, 403);
     assert.equal((await post(m, 'api/events', { events: [{ key, revision: '1' }] }, { authorization })).status, 403);
+    assert.doesNotMatch(await page.locator('body').innerText(), /Tenants|blue/);
+    await page.goto(`${m.console}/#tenants`);
+    await shows(page, /Only a user with the role root sees the tenants/);
     await page.goto(`${m.console}/#users`);
     await showsRows(page, 'Users', [0, 1], [['alice', 'reader']]);
     await showsRows(page, 'Roles', [0, 1], [['reader', 'read many/small/*']]);

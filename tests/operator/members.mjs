@@ -160,8 +160,9 @@ class Member {
   }
 
   /** Calls the JSON gateway on the port for clients. */
-  async call(path, request = {}) {
-    const response = await fetch(`${this.client}/v3/${path}`, { method: 'POST', body: JSON.stringify(request) });
+  async call(path, request = {}, headers = {}) {
+    const body = JSON.stringify(request);
+    const response = await fetch(`${this.client}/v3/${path}`, { method: 'POST', headers, body });
     const answer = await response.json();
     if (!response.ok) throw new Error(`${path}: ${answer.message}`);
     return answer;
@@ -170,6 +171,13 @@ class Member {
   /** Returns the revision. */
   async put(key, value, options = {}) {
     return (await this.call('kv/put', { key: base64(key), value: base64(value), ...options })).header.revision;
+  }
+
+  /** Creates a tenant, or takes the one with this name, and puts a value of this size into it. */
+  async fillTenant(name, bytes, settings = {}) {
+    const { tenants } = await this.call('tenant/list', { name });
+    if (!tenants) await this.call('tenant/create', { name, settings, allow_unprotected: true });
+    await this.call('kv/put', { key: base64('k'), value: base64(Buffer.alloc(bytes)) }, { 'daymark-tenant': name });
   }
 
   /** Changes a key of 1 MiB this often, while its watcher reads nothing. Returns a function that ends the watcher. */

@@ -93,6 +93,7 @@ describe('monitoring', () => {
 
   it('has data for every panel', async () => {
     await a.call('bookmark/create', { name: 'reader', key: base64('job') });
+    await eventually(() => a.fillTenant('blue', 100, { quota_bytes: 100_000 }));
     await eventually(async () => {
       await a.put('other', 'value');
       for (const query of dashboardQueries().filter((it) => !it.includes(OF_BACKUPS))) {
@@ -126,6 +127,13 @@ describe('monitoring', () => {
     await alerts('DaymarkBookmarkLagging', { job: OTHER_JOB, name: 'away' });
     await alerts('DaymarkSlowWatchers', { job: OTHER_JOB });
     endWatcher();
+  });
+
+  it('alerts for a tenant at its quota', async () => {
+    await a.fillTenant('blue', 85_000);
+    await alerts('DaymarkTenantQuotaNearlyReached', {});
+    await eventually(() => assert.rejects(a.fillTenant('blue', 85_000), /space exceeded/));
+    await alerts('DaymarkTenantQuotaReached', {});
   });
 
   it('alerts for certificates that end', async () => {

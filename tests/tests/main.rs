@@ -42,6 +42,8 @@ mod shell;
 mod snapshots;
 mod startup;
 mod tenant_backup;
+mod tenant_kamaji;
+mod tenant_operation;
 mod tenant_tools;
 mod tenants;
 mod tidy;

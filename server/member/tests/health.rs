@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
+use daymark_api::daymark::v1::{Bookmark, Lag, ListedTenant, Tenant, bookmark::State};
 use daymark_api::etcdserverpb as pb;
 use daymark_core::go_duration::parse_nanos;
 use daymark_core::text::is_hidden;
 use daymark_member::health::metrics::Metrics;
 use daymark_member::health::report::Report;
 use daymark_member::health::survey::{Member, Survey};
-use daymark_member::health::{self, Evidence, certificates, consumers, remedies, space};
+use daymark_member::health::{self, Evidence, certificates, consumers, remedies, space, tenants};
 use daymark_member::services::bookmark::LAG_BYTES_DEFAULT;
 use saphyr_parser::{Event, Parser};
 
@@ -45,7 +45,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
     let (reserves, assumed_mib) = (space::FREE_RESERVES_MIN, space::RESERVE_BYTES_ASSUMED >> 20);
     let lag_mib = (LAG_BYTES_DEFAULT * consumers::LAG_PERCENT_MAX / 100) >> 20;
-    let expected: [(&str, &str, String); 16] = [
+    let expected: [(&str, &str, String); 19] = [
         ("MemberDown", "member-down", remedies::MEMBER_DOWN.into()),
         ("MemberLost", "member-down", remedies::MEMBER_DISCONNECTED.into()),
         ("NoLeader", "quorum-lost", quorum),
@@ -61,6 +61,9 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("BookmarkLagging", "consumer-lags", remedies::consumer_lags("NAME")),
         ("BookmarkLost", "bookmark-lost", remedies::bookmark_lost("NAME")),
         ("SlowWatchers", "slow-watchers", remedies::SLOW_WATCHERS.into()),
+        ("TenantQuotaNearlyReached", "tenant-quota-near", remedies::tenant_quota_near("NAME")),
+        ("TenantQuotaReached", "tenant-quota-reached", remedies::tenant_quota_reached("NAME")),
+        ("TenantFillStuck", "tenant-fill-stuck", remedies::TENANT_FILL_STUCK.into()),
         ("BackupStale", "backup-stale", remedies::RUN_BACKUP.into()),
     ];
     let thresholds = [
@@ -71,6 +74,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("CertificateExpiresSoon", format!("< {} * 86400 ", certificates::NOTICE_SECS / 86_400)),
         ("BookmarkLagging", format!("_seconds[10m])) >= {} ", consumers::LAG_TIME.as_secs())),
         ("BookmarkLagging", format!("_bytes) >= {lag_mib} * 2^20 ")),
+        ("TenantFillStuck", format!(">= {} ", tenants::FILL_SECS_MAX)),
         ("BackupStale", format!("> {} ", secs(health::BACKUP_AGE_TEXT))),
     ];
     let mut alerts = alerts();
@@ -101,8 +105,8 @@ fn names_are_escaped_and_quoted_in_findings() {
         Bookmark { name: "-\u{202e}".into(), lag, ..Default::default() },
     ];
     let survey = &Survey { cluster_id: None, members, strays: Vec::new() };
-    let evidence =
-        Evidence { survey, earlier: None, bookmarks: &bookmarks, lag_time: consumers::LAG_TIME, now_secs: 0 };
+    let lag_time = consumers::LAG_TIME;
+    let evidence = Evidence { survey, earlier: None, bookmarks: &bookmarks, tenants: None, lag_time, now_secs: 0 };
     let findings = health::findings(&evidence, Vec::new());
     let text: String = findings.iter().map(|it| [&*it.summary, &it.cause, &it.remedy].concat()).collect();
     assert!(!text.contains(is_hidden), "{text:?}");
@@ -114,4 +118,18 @@ fn names_are_escaped_and_quoted_in_findings() {
     ] {
         assert!(text.contains(part), "{part} is missing: {text}");
     }
+}
+
+#[test]
+fn a_fill_is_reported_after_an_hour() {
+    let tenant = |name: &str, filling, created_unix_seconds| {
+        let tenant = Tenant { name: name.into(), filling, created_unix_seconds, ..Default::default() };
+        ListedTenant { tenant: Some(tenant), usage: None }
+    };
+    let list = [tenant("done", false, 0), tenant("stuck", true, 100), tenant("young", true, 3000)];
+    let survey = Survey { cluster_id: None, members: Vec::new(), strays: Vec::new() };
+    let at =
+        |now_secs| Vec::from_iter(tenants::findings(&survey, Some(&list), now_secs).into_iter().map(|it| it.summary));
+    assert_eq!(at(3699), [""; 0]);
+    assert_eq!(at(3700), ["The fill of a tenant has not ended after 60 minutes: stuck."]);
 }

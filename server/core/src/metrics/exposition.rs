@@ -11,7 +11,10 @@ pub type Labels<'a> = &'a [(&'a str, &'a dyn Display)];
 
 /// The body of one response to `/metrics`, while it is being written.
 #[derive(Default)]
-pub struct Exposition(String);
+pub struct Exposition {
+    text: String,
+    is_private: bool,
+}
 
 /// Writes a metric family: the time series ("rows") that share a name and differ in their labels. The `HELP` and `TYPE`
 /// lines are written with the first row, so a family without rows does not appear at all.
@@ -24,6 +27,16 @@ pub struct Family<'a> {
 }
 
 impl Exposition {
+    /// Begins a response on a listener of `--listen-metrics-urls`, which is for the operator alone.
+    pub fn private() -> Self {
+        Self { text: String::new(), is_private: true }
+    }
+
+    /// Whether the response may tell what one client must not know about another.
+    pub fn is_private(&self) -> bool {
+        self.is_private
+    }
+
     /// Writes a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.gauges(name, help).row(&[], value);
@@ -55,12 +68,12 @@ impl Exposition {
     }
 
     fn family<'a>(&'a mut self, name: &'a str, help: &'a str, kind: &'static str) -> Family<'a> {
-        Family { text: &mut self.0, name, help, kind, has_rows: false }
+        Family { text: &mut self.text, name, help, kind, has_rows: false }
     }
 
     /// Returns the text of all metrics that were written.
     pub fn finish(self) -> String {
-        self.0
+        self.text
     }
 }
 

@@ -94,7 +94,15 @@ impl Metrics {
 
     /// Returns the current values of all metrics in Prometheus' text format: the body of `/metrics`.
     pub fn text(&self) -> String {
-        let mut out = Exposition::default();
+        self.expose(Exposition::default())
+    }
+
+    /// The same for a listener of `--listen-metrics-urls`, see [`Exposition::private`].
+    pub fn private_text(&self) -> String {
+        self.expose(Exposition::private())
+    }
+
+    fn expose(&self, mut out: Exposition) -> String {
         (self.member)(self, &mut out);
         net::expose(&self.net, &mut out);
         self.health_checks(&mut out);

@@ -15,10 +15,11 @@ pub mod repairs;
 pub mod report;
 pub mod space;
 pub mod survey;
+pub mod tenants;
 
 use std::time::Duration;
 
-use daymark_api::daymark::v1::Bookmark;
+use daymark_api::daymark::v1::{Bookmark, ListedTenant};
 
 use finding::{Finding, Severity};
 use survey::Survey;
@@ -33,6 +34,8 @@ pub struct Evidence<'a> {
     pub earlier: Option<&'a Survey>,
     /// The bookmarks that the caller may see, in the order of [`consumers::sort`].
     pub bookmarks: &'a [Bookmark],
+    /// All tenants, if the caller may list them.
+    pub tenants: Option<&'a [ListedTenant]>,
     /// A consumer lags if an event has waited for this long. The default is [`consumers::LAG_TIME`].
     pub lag_time: Duration,
     /// The present time, in seconds since 1970.
@@ -41,7 +44,7 @@ pub struct Evidence<'a> {
 
 /// Returns all findings, problems first. `of_files` are the findings about the caller's own certificates.
 pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
-    let Evidence { survey, earlier, bookmarks, lag_time, now_secs } = *evidence;
+    let Evidence { survey, earlier, bookmarks, tenants, lag_time, now_secs } = *evidence;
     // Causes come before their effects.
     let mut findings = certificates::findings(survey, now_secs);
     findings.extend(of_files);
@@ -50,6 +53,7 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(repairs::findings(survey, now_secs));
     findings.extend(peers::findings(survey, has_expired));
     findings.extend(consumers::findings(survey, earlier, bookmarks, lag_time));
+    findings.extend(tenants::findings(survey, tenants, now_secs));
     findings.sort_by_key(|finding| finding.severity);
     findings
 }

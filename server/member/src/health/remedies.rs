@@ -9,6 +9,8 @@ pub const CORRUPT: &str = "Stop that member and run `daymark alarm disarm`. Then
 pub const SLOW_WATCHERS: &str = "Look for a client of that member that hangs or is overloaded; `daymark top` names it. \
                                  Restart it, or let it watch fewer keys.";
 pub const RUN_BACKUP: &str = "Start `daymark backup run` for this cluster, or read in its log why it fails.";
+pub const TENANT_FILL_STUCK: &str = "Repeat the command that has stopped, or delete the unfinished tenant. `daymark \
+                                     tenant list` shows it.";
 /// Follows [`bring_back`] where it is safe.
 pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup, or restart one surviving member with \
                                --force-new-cluster. Both may lose the newest writes.";
@@ -47,6 +49,21 @@ pub fn quota_near() -> String {
 
 pub fn quota_reached() -> String {
     format!("{SHRINK}, then `daymark alarm disarm`. {SHRINK_MORE}")
+}
+
+/// `tenant` is its name.
+pub fn tenant_quota_near(tenant: &str) -> String {
+    format!("Run `daymark compact --tenant {tenant}`. {}", raise_quota(tenant))
+}
+
+/// `tenant` is its name.
+pub fn tenant_quota_reached(tenant: &str) -> String {
+    let steps = format!("Run `daymark compact --tenant {tenant}`, then `daymark alarm disarm --tenant {tenant}`.");
+    format!("{steps} {}", raise_quota(tenant))
+}
+
+fn raise_quota(tenant: &str) -> String {
+    format!("If that frees too little, run `daymark tenant update {tenant} --quota-bytes BYTES`.")
 }
 
 /// `files` is the flag that names the certificate, or other words for it.

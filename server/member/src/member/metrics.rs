@@ -20,14 +20,16 @@ use daymark_state::watch::gauges::WatchGauges;
 use daymark_storage::wal::{Wal, WalStats};
 
 use super::certificates::OwnCertificates;
-use super::traffic;
+use super::{tenant_metrics, traffic};
 use crate::config::gates::FeatureGates;
 use crate::frontend::Shared;
+use crate::tenants::Tenants;
 
 /// Returns the function that writes all of these metrics at each scrape. `watched` has the watch statistics of each
 /// thread that serves clients, `name` is the member's name, and `gates` are the settings of `--feature-gates`.
 pub(super) fn source(
     shared: Arc<Shared>,
+    tenants: Arc<Tenants>,
     wal: Wal,
     watched: Arc<[Arc<WatchGauges>]>,
     name: String,
@@ -43,10 +45,12 @@ pub(super) fn source(
         features(&gates, out);
         data(published, out);
         disk(&shared, &wal, out);
-        watchers(&watched, out);
+        let tenants = tenant_metrics::list(&tenants);
+        watchers(&watched, tenant_metrics::watchers(&tenants), out);
         let records = published.keyspace.history_records_read();
         out.counter("daymark_watch_records_read_total", "records read for watchers that were behind", records);
         bookmarks(published, out);
+        tenant_metrics::expose(&tenants, published.is_auth_enabled(), out);
         published.counters.expose(metrics, out);
         published.failures.expose(out);
         published.promotions.expose(out);
@@ -223,13 +227,15 @@ pub(super) fn reserve_bytes(published: &Published) -> u64 {
     daymark_core::limits::disk_reserves(published.volume_bytes()).0
 }
 
-fn watchers(watched: &[Arc<WatchGauges>], out: &mut Exposition) {
+/// `in_tenants` and `behind_in_tenants` count watchers that `watched` lacks.
+fn watchers(watched: &[Arc<WatchGauges>], [in_tenants, behind_in_tenants]: [u64; 2], out: &mut Exposition) {
     let sum = |gauge: fn(&WatchGauges) -> &AtomicU64| -> u64 {
         watched.iter().map(|thread| gauge(thread).load(Ordering::Relaxed)).sum()
     };
     out.gauge("etcd_debugging_mvcc_watch_stream_total", "watch streams", sum(|thread| &thread.streams));
-    out.gauge("etcd_debugging_mvcc_watcher_total", "watchers", sum(|thread| &thread.watchers));
-    out.gauge("etcd_debugging_mvcc_slow_watcher_total", "watchers that are behind", sum(|thread| &thread.behind));
+    out.gauge("etcd_debugging_mvcc_watcher_total", "watchers", sum(|thread| &thread.watchers) + in_tenants);
+    let behind = sum(|thread| &thread.behind) + behind_in_tenants;
+    out.gauge("etcd_debugging_mvcc_slow_watcher_total", "watchers that are behind", behind);
     out.counter("etcd_debugging_mvcc_events_total", "events sent to watchers", sum(|thread| &thread.events_sent));
     let pending = sum(|thread| &thread.pending);
     out.gauge("etcd_debugging_mvcc_pending_events_total", "revisions that watchers have not seen yet", pending);

@@ -23,6 +23,7 @@ mod report;
 mod settings;
 mod start_log;
 mod storage;
+mod tenant_metrics;
 pub mod traffic;
 
 use std::fmt;

@@ -133,6 +133,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
     let source = metrics::source(
         shared.clone(),
+        tenants.clone(),
         parts.wal.clone(),
         watched.clone(),
         config.name.clone(),
@@ -140,7 +141,12 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         certificates.clone(),
     );
     let metrics = Metrics::new(net_threads, config.metrics_extensive, source);
-    let reporter = Reporter { shared: shared.clone(), watched: watched.clone(), certificates: certificates.clone() };
+    let reporter = Reporter {
+        shared: shared.clone(),
+        tenants: tenants.clone(),
+        watched: watched.clone(),
+        certificates: certificates.clone(),
+    };
     let console = (!config.listen_console.is_empty()).then(|| Console::new(reporter.clone()));
     let sampled = console.clone().map(|console| (console, metrics.clone(), parts.wal.clone()));
     let attributes = MemberAttributes {

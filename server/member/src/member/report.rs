@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde_json::{Value, json};
 
 use super::certificates::OwnCertificates;
-use super::metrics;
+use super::{metrics, tenant_metrics};
 use crate::frontend::Shared;
+use crate::tenants::Tenants;
 
 use daymark_core::machine::unix_secs;
 use daymark_core::metrics::exposition::Exposition;
@@ -21,6 +22,7 @@ use daymark_state::watch::gauges::WatchGauges;
 pub(super) struct Reporter {
     /// Gives access to raft, the applied state and the settings.
     pub shared: Arc<Shared>,
+    pub tenants: Arc<Tenants>,
     /// The statistics of watches, one for each thread that serves clients.
     pub watched: Arc<[Arc<WatchGauges>]>,
     pub certificates: OwnCertificates,
@@ -38,6 +40,7 @@ impl Reporter {
         let name = published.member_name(published.member_id).unwrap_or_default();
         metrics::diagnosis(&self.shared, &name, true, &mut diagnosis);
         let connected = self.shared.raft.peer_traffic().into_iter().filter(|peer| peer.open > 0);
+        let [in_tenants, behind_in_tenants] = tenant_metrics::watchers(&tenant_metrics::list(&self.tenants));
         json!({
             "version": daymark_core::version::VERSION,
             "time": unix_secs(),
@@ -55,8 +58,8 @@ impl Reporter {
             "reserveBytes": metrics::reserve_bytes(published),
             "refusesWrites": published.disk_space() != DiskSpace::Ok,
             "certificates": certificates.collect::<Vec<_>>(),
-            "watchers": self.watch_total(|thread| &thread.watchers),
-            "slowWatchers": self.watch_total(|thread| &thread.behind),
+            "watchers": self.watch_total(|thread| &thread.watchers) + in_tenants,
+            "slowWatchers": self.watch_total(|thread| &thread.behind) + behind_in_tenants,
             "connected": connected.map(|peer| id_text(peer.member_id)).collect::<Vec<_>>(),
             // In the text format of metrics.
             "diagnosis": diagnosis.finish(),

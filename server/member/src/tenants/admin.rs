@@ -175,7 +175,7 @@ fn validate(change: &mut TenantChange) -> Result<(), Error> {
 }
 
 /// A name must be fit for a host name, a header, a label of a metric and a directory of backups.
-fn check_name(name: &str) -> Result<(), Error> {
+pub(super) fn check_name(name: &str) -> Result<(), Error> {
     let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let is_valid = name.len() <= NAME_BYTES_MAX
         && name.as_bytes().first().is_some_and(is_plain)

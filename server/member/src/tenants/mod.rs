@@ -14,6 +14,7 @@ mod admin;
 mod branch;
 pub mod gate;
 mod guest;
+mod kamaji;
 pub mod router;
 mod select;
 mod supervisor;

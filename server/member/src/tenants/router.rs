@@ -20,6 +20,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::gate::{self, Gate, Lane};
 use super::guest::Guest;
+use super::kamaji::Kamaji;
 use super::select::Selected;
 use super::{Tenants, admin};
 use crate::access;
@@ -106,7 +107,8 @@ impl Router {
     /// Whether a call is certainly for tenant zero.
     #[inline]
     fn is_plain(&self, context: &Context) -> bool {
-        context.route.as_ref().is_none_or(|route| route.name.is_none() && !self.tenants.registry.is_used())
+        let Tenants { registry, options, .. } = &*self.tenants;
+        context.route.as_ref().is_none_or(|route| route.name.is_none() && !registry.is_used() && !options.kamaji)
     }
 
     async fn route(self: &Rc<Self>, context: &Context, request: Request) -> Result<Reply, Error> {
@@ -116,6 +118,9 @@ impl Router {
         match self.select(context).await? {
             Some(selected) => selected.call(request).await,
             None if admin::is_for_tenants(&request) => Box::pin(self.administer(context, request)).await,
+            None if self.tenants.options.kamaji && self.is_operator(context) => {
+                Box::pin(Kamaji(self).call(context, request)).await
+            }
             None => Frontend::call(&self.zero, context, request).await,
         }
     }

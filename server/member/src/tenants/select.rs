@@ -19,6 +19,7 @@ use daymark_state::published::tenancy::settings;
 use tokio::sync::watch;
 
 use super::guest::Guest;
+use super::kamaji::Kamaji;
 use super::router::Router;
 
 /// The user as whom root of tenant zero acts in a tenant. Authentication cannot be enabled without it.
@@ -47,6 +48,9 @@ impl Router {
     /// Returns the tenant of a call; `None` for tenant zero.
     pub(super) async fn select(&self, context: &Context) -> Result<Option<Selected>, Error> {
         let Some(route) = &context.route else { return Ok(None) };
+        if let Some(user) = route.client_name.as_deref().filter(|_| self.tenants.options.kamaji) {
+            Box::pin(Kamaji(self).admit(context, user)).await?;
+        }
         let selected = match self.select_now(context, route).await {
             // The tenant, the token or the setting may be in an entry that this member has not applied.
             Err(Error::NoSuchTenant | Error::InvalidAuthToken | Error::TenantSuspended | Error::TenantChanged) => {

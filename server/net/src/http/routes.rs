@@ -169,7 +169,7 @@ async fn plain<D: Handler>(
         }
         ("/debug/vars", Role::Client | Role::ClientHttp) => not_allowed(),
         ("/metrics", _) => {
-            let text = thread.metrics.text();
+            let text = if role == Role::Metrics { thread.metrics.private_text() } else { thread.metrics.text() };
             // As in etcd, the metrics do not include the scrape that reads them.
             thread.counters.scrapes.add(1);
             answer(StatusCode::OK, METRICS, text)

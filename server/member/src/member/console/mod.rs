@@ -29,8 +29,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::metrics;
 use super::report::{Reporter, id_text};
+use super::{metrics, tenant_metrics};
 use crate::config::Config;
 use crate::health::finding::Finding;
 use crate::health::report::Failure;
@@ -134,7 +134,11 @@ impl ConsoleSource for Console {
         self.is_ready.load(Ordering::Acquire)
     }
 
-    fn cluster<'a>(&'a self, bookmarks: LocalBoxFuture<'a, Option<Vec<Bookmark>>>) -> LocalBoxFuture<'a, Value> {
+    fn cluster<'a>(
+        &'a self,
+        bookmarks: LocalBoxFuture<'a, Option<Vec<Bookmark>>>,
+        sees_tenants: bool,
+    ) -> LocalBoxFuture<'a, Value> {
         Box::pin(async move {
             let published = &self.reporter.shared.published;
             let mut listed = published.known_members();
@@ -160,10 +164,12 @@ impl ConsoleSource for Console {
             survey.answers().for_each(|(_, report)| consumers::add_from_metrics(&mut bookmarks, report));
             consumers::sort(&mut bookmarks);
             let earlier = self.earlier_than(&survey);
+            let tenants = sees_tenants.then(|| tenant_metrics::list(&self.reporter.tenants));
             let evidence = Evidence {
                 survey: &survey,
                 earlier: earlier.as_deref(),
                 bookmarks: &bookmarks,
+                tenants: tenants.as_deref(),
                 lag_time: consumers::LAG_TIME,
                 now_secs: unix_secs() as i64,
             };
@@ -185,6 +191,7 @@ impl ConsoleSource for Console {
                 "findings": findings,
                 "bookmarks": bookmarks,
                 "bookmarkCount": count,
+                "showsTenants": tenants.is_some_and(|tenants| !tenants.is_empty()),
             })
         })
     }

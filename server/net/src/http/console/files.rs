@@ -29,6 +29,7 @@ const FILES: &[(&str, &str)] = files![
     "object.js",
     "plots.js",
     "space.js",
+    "tenants.js",
     "top.js",
     "users.js",
     "value.js",

@@ -62,6 +62,7 @@ const READS: &[Rpc] = &[
     Rpc::RoleList,
     Rpc::RoleGet,
     Rpc::Top,
+    Rpc::TenantList,
 ];
 const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
 /// Time between two progress responses of a watch.
@@ -88,8 +89,13 @@ pub trait ConsoleSource: Send + Sync {
     fn is_ready(&self) -> bool;
 
     /// Returns the members of the cluster with the state of each, and the findings of the health rules. `bookmarks`
-    /// yields those that the user may see, or `None` if they cannot be listed. Serves `/api/cluster`.
-    fn cluster<'a>(&'a self, bookmarks: LocalBoxFuture<'a, Option<Vec<v1::Bookmark>>>) -> LocalBoxFuture<'a, Value>;
+    /// yields those that the user may see, or `None` if they cannot be listed. The findings name tenants only if
+    /// the user `sees_tenants`. Serves `/api/cluster`.
+    fn cluster<'a>(
+        &'a self,
+        bookmarks: LocalBoxFuture<'a, Option<Vec<v1::Bookmark>>>,
+        sees_tenants: bool,
+    ) -> LocalBoxFuture<'a, Value>;
 
     /// Returns this member's measurements of the last hour, which the page plots. Serves `/api/samples`.
     fn samples(&self) -> Value;
@@ -177,7 +183,10 @@ async fn call<D: Handler>(
         document(source.scan(scan, prefix, from).await?)
     };
     match (path, rpc) {
-        ("/api/cluster", _) => document(source.cluster(Box::pin(bookmarks(&thread.handler, &user))).await),
+        ("/api/cluster", _) => {
+            let sees_tenants = source.is_ready() && may_list_tenants(&thread.handler, &user).await;
+            document(source.cluster(Box::pin(bookmarks(&thread.handler, &user)), sees_tenants).await)
+        }
         ("/api/samples", _) => document(source.samples()),
         _ if !source.is_ready() => {
             Err(Status::new(Code::Unavailable, "this member does not serve clients yet: it waits for a leader"))
@@ -218,6 +227,13 @@ async fn bookmarks<D: Handler>(handler: &Rc<D>, user: &Context) -> Option<Vec<v1
         Ok(Ok(Reply::BookmarkList(reply))) => Some(reply.bookmarks),
         _ => None,
     }
+}
+
+/// Whether the user may list tenants. The request is cheap, because no tenant has its name, and needs no leader.
+async fn may_list_tenants<D: Handler>(handler: &Rc<D>, user: &Context) -> bool {
+    let request = v1::ListTenantsRequest { name: "-".into(), serializable: true, ..Default::default() };
+    let user = Context { requires_leader: false, ..user.clone() };
+    handler.call(&user, request::Request::TenantList(Box::new(request))).await.is_ok()
 }
 
 /// Reads the JSON object of a request to `/api/`.

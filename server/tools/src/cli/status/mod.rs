@@ -3,7 +3,8 @@
 //!
 //! The module `probe` queries one endpoint and returns a `Report`. The module `survey` collects the reports of all
 //! members. The rules in `daymark_member::health` examine the reports and return `Finding`s. The modules
-//! `certificates`, `consumers` and `backups` fetch what the reports lack. This file runs these steps and prints the result.
+//! `certificates`, `consumers`, `tenants` and `backups` fetch what the reports lack. This file runs these steps and
+//! prints the result.
 
 mod backups;
 mod certificates;
@@ -11,6 +12,7 @@ mod consumers;
 mod handshake;
 mod probe;
 pub mod survey;
+mod tenants;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -22,6 +24,7 @@ use daymark_core::text;
 use daymark_member::health::finding::{Finding, Severity, count, size};
 use daymark_member::health::report::Report;
 use daymark_member::health::survey::{Member, Survey};
+use daymark_member::health::tenants::Totals;
 use daymark_member::health::{self, Evidence, peers};
 use serde_json::{Value, json};
 
@@ -67,8 +70,10 @@ impl StatusArgs {
             certificates::look_at_peers(connection, &mut survey).await;
             let bookmarks = consumers::bookmarks(connection, &survey).await;
             let (lag_time, now_secs) = (self.max_lag_time, unix_secs() as i64);
-            let evidence =
-                Evidence { survey: &survey, earlier: earlier.as_ref(), bookmarks: &bookmarks, lag_time, now_secs };
+            let tenants = tenants::list(connection, &survey).await;
+            let (earlier, tenants) = (earlier.as_ref(), tenants.as_deref());
+            let totals = Totals::known(&survey, tenants, now_secs);
+            let evidence = Evidence { survey: &survey, earlier, bookmarks: &bookmarks, tenants, lag_time, now_secs };
             let mut findings = health::findings(&evidence, certificates::of_files(connection, now_secs));
             if let Some(newest) = &newest_backup {
                 findings.extend(backups::findings(connection, &survey, newest, self.max_backup_age).await);
@@ -82,10 +87,12 @@ impl StatusArgs {
                 "leader": survey.leader().map(|(member, _)| member.name()),
                 "members": survey.members.iter().map(|member| member_json(&survey, member)).collect::<Vec<_>>(),
                 "bookmarks": bookmarks.iter().map(bookmark_json).collect::<Vec<_>>(),
+                "tenants": tenants::json(totals, tenants),
                 "backup": backup.map(backups::json),
                 "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
             });
             let text = overview(&survey, &bookmarks)
+                + &tenants::text(totals, tenants)
                 + &backup.map(backups::text).unwrap_or_default()
                 + &findings_text(&findings);
             self.connection.write_out.print(&text, &json)?;

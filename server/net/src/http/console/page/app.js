@@ -16,6 +16,7 @@ import { showLogin } from './login.js';
 import { showMembers } from './members.js';
 import { showPlots } from './plots.js';
 import { showSpace } from './space.js';
+import { showTenants } from './tenants.js';
 import { showTop } from './top.js';
 import { showUsers } from './users.js';
 import { showWatch } from './watch.js';
@@ -27,6 +28,7 @@ const PAGES = new Map([
   ['keys', { title: 'Keys', show: showKeys }],
   ['key', { title: 'Key', show: showKey, below: 'keys' }],
   ['watch', { title: 'Watch', show: showWatch }],
+  ['tenants', { title: 'Tenants', show: showTenants, needs: 'showsTenants' }],
   ['top', { title: 'Top', show: showTop }],
   ['lag', { title: 'Lag', show: showLag }],
   ['leases', { title: 'Leases', show: showLeases }],
@@ -44,6 +46,20 @@ let [visit, page] = [new AbortController(), new AbortController()];
 /** `{cluster, time}` */
 let state;
 let listener;
+/** The name of the page whose link is marked. */
+let current;
+
+/** Links the pages. One that `needs` a field of the cluster's state appears once that field is true. */
+function showLinks() {
+  refresh(
+    nav,
+    [...PAGES]
+      .filter(([name, it]) => !it.below && (!it.needs || state?.cluster[it.needs] || name === current))
+      .map(([name, it]) =>
+        h('a', { id: `to-${name}`, href: href(name), 'aria-current': name === current && 'page' }, it.title),
+      ),
+  );
+}
 
 async function showPage() {
   page.abort();
@@ -53,14 +69,8 @@ async function showPage() {
   const name = PAGES.has(wanted) ? wanted : 'members';
   const { title, show, below = name } = PAGES.get(name);
   document.title = `${title} · Daymark`;
-  fill(
-    nav,
-    [...PAGES]
-      .filter(([, it]) => !it.below)
-      .map(([other, it]) =>
-        h('a', { id: `to-${other}`, href: href(other), 'aria-current': other === below && 'page' }, it.title),
-      ),
-  );
+  current = below;
+  showLinks();
   const follow = (follower) => {
     listener = follower;
     if (state) listener(state);
@@ -85,6 +95,7 @@ async function refreshState(signal) {
     const cluster = await call('api/cluster', {}, AbortSignal.any([signal, AbortSignal.timeout(ANSWER_TIMEOUT_MS)]));
     if (signal.aborted) return;
     state = { cluster, time: new Date() };
+    showLinks();
     fill(connection);
     const [worst] = cluster.findings;
     const alike = cluster.findings.filter(({ severity }) => severity === worst.severity);

@@ -1,0 +1,240 @@
+//! The part of the health rules that looks at tenants: those at or near their quota, fills that do not end, and quotas
+//! that add up to more than the disk. The metrics count and rank tenants by the same rules.
+//!
+//! All findings are warnings, because the cluster and the other tenants serve meanwhile. Only root may list tenants.
+//! For other callers, the findings come from the totals in the metrics, and name no tenant.
+
+use std::cmp::Reverse;
+
+use daymark_api::daymark::v1::{ListedTenant, TenantUsage};
+use daymark_api::etcdserverpb::AlarmType;
+
+use super::finding::Severity::Warning;
+use super::finding::{Finding, count, listing, size, span};
+use super::remedies;
+use super::report::Report;
+use super::space::QUOTA_PERCENT_MAX;
+use super::survey::Survey;
+
+/// A tenant that has been filling for this long is reported. A fill of a gigabyte takes about a minute.
+pub const FILL_SECS_MAX: i64 = 3600;
+/// A finding names at most this many tenants, and counts the rest.
+const NAMED_MAX: usize = 5;
+
+/// One tenant of a list, with the questions that the rules ask about it.
+#[derive(Clone, Copy)]
+pub struct Row<'a>(pub &'a ListedTenant);
+
+impl<'a> Row<'a> {
+    /// The tenant's name.
+    pub fn name(self) -> &'a str {
+        self.0.tenant.as_ref().map_or("", |tenant| &tenant.name)
+    }
+
+    /// One figure of its usage. It is 0 while the tenant is being filled or opened.
+    pub fn used<T: Default>(self, figure: impl Fn(&TenantUsage) -> T) -> T {
+        self.0.usage.as_ref().map(figure).unwrap_or_default()
+    }
+
+    /// Its quota, or `None` if it has none.
+    pub fn quota_bytes(self) -> Option<i64> {
+        Some(self.0.tenant.as_ref()?.settings.as_ref()?.quota_bytes).filter(|bytes| *bytes > 0)
+    }
+
+    /// How much of its quota it uses, in percent.
+    pub fn percent(self) -> u64 {
+        self.quota_bytes().map_or(0, |quota| (self.used(|it| it.bytes).saturating_mul(100) / quota) as u64)
+    }
+
+    /// `filling`, `suspended`, `quota reached`, `alarm` or `ok`.
+    pub fn state(self) -> &'static str {
+        match () {
+            () if self.filling_since().is_some() => "filling",
+            () if self.is_suspended() => "suspended",
+            () if self.is_at_quota() => "quota reached",
+            () if self.used(|it| !it.alarms.is_empty()) => "alarm",
+            () => "ok",
+        }
+    }
+
+    fn filling_since(self) -> Option<i64> {
+        self.0.tenant.as_ref().filter(|tenant| tenant.filling).map(|tenant| tenant.created_unix_seconds)
+    }
+
+    fn is_suspended(self) -> bool {
+        self.0.tenant.as_ref().and_then(|tenant| tenant.settings.as_ref()).is_some_and(|settings| settings.suspended)
+    }
+
+    fn is_at_quota(self) -> bool {
+        self.used(|it| it.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace))
+    }
+
+    fn is_near_quota(self) -> bool {
+        self.percent() >= QUOTA_PERCENT_MAX && !self.is_at_quota()
+    }
+}
+
+/// A way to rank tenants.
+#[derive(Clone, Copy)]
+pub enum Rank {
+    Largest,
+    /// By the share of the quota that is used.
+    Fullest,
+    /// By recent requests a second.
+    Busiest,
+    /// By watchers that are behind, then by the bytes that bookmarks hold.
+    Lagging,
+}
+
+impl Rank {
+    /// The first `limit` of `tenants` in this order. A tenant for which the figure is 0 has no rank.
+    pub fn top(self, tenants: &[ListedTenant], limit: usize) -> Vec<Row<'_>> {
+        let figure = |row: Row<'_>| match self {
+            Self::Largest => (row.used(|it| it.bytes), 0),
+            Self::Fullest => (row.percent() as i64, 0),
+            Self::Busiest => (row.used(|it| (it.requests_per_second * 1000.0) as i64), 0),
+            Self::Lagging => row.used(|it| (it.watchers_behind, it.held_bytes)),
+        };
+        let mut rows: Vec<_> = tenants.iter().map(Row).filter(|row| figure(*row) > (0, 0)).collect();
+        let order = |row: &Row<'_>| Reverse(figure(*row));
+        if rows.len() > limit {
+            // The name keeps the choice among equals the same from one scrape to the next.
+            rows.select_nth_unstable_by_key(limit, |row| (order(row), row.name()));
+            rows.truncate(limit);
+        }
+        rows.sort_by_key(|row| (order(row), row.name()));
+        rows
+    }
+
+    /// The tenants that are among the first `limit` in any order, each once, the largest first.
+    pub fn top_of_any(tenants: &[ListedTenant], limit: usize) -> Vec<Row<'_>> {
+        let ranks = [Self::Largest, Self::Fullest, Self::Busiest, Self::Lagging];
+        let mut rows: Vec<_> = ranks.into_iter().flat_map(|rank| rank.top(tenants, limit)).collect();
+        rows.sort_by_key(|row| (Reverse(row.used(|it| it.bytes)), row.name()));
+        rows.dedup_by_key(|row| row.name());
+        rows
+    }
+}
+
+/// Sums and counts over all tenants.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Totals {
+    /// All tenants, also those that are suspended or being filled.
+    pub count: u64,
+    pub suspended: u64,
+    /// Tenants that have the alarm NOSPACE.
+    pub at_quota: u64,
+    /// Other tenants that use [`QUOTA_PERCENT_MAX`] of their quota.
+    pub near_quota: u64,
+    pub bytes: u64,
+    /// A tenant without a quota counts with its bytes.
+    pub quota_bytes: u64,
+    /// The age of the oldest tenant that is being filled, or 0.
+    pub fill_secs: u64,
+}
+
+impl Totals {
+    /// Adds up a complete list.
+    pub fn of(tenants: &[ListedTenant], now_secs: i64) -> Self {
+        let mut totals = Self { count: tenants.len() as u64, ..Self::default() };
+        for row in tenants.iter().map(Row) {
+            let bytes = row.used(|it| it.bytes);
+            totals.suspended += u64::from(row.is_suspended());
+            totals.at_quota += u64::from(row.is_at_quota());
+            totals.near_quota += u64::from(row.is_near_quota());
+            totals.bytes += bytes as u64;
+            totals.quota_bytes = totals.quota_bytes.saturating_add(row.quota_bytes().unwrap_or(bytes) as u64);
+            let age = row.filling_since().map_or(0, |since| (now_secs - since).max(0));
+            totals.fill_secs = totals.fill_secs.max(age as u64);
+        }
+        totals
+    }
+
+    /// The totals of `tenants`, or else those in the metrics of a member. `None` if the cluster knows no tenants.
+    pub fn known(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64) -> Option<Self> {
+        let reports = survey.leader().into_iter().chain(survey.answers());
+        let of_metrics = || reports.into_iter().find_map(|(_, report)| Self::of_metrics(report));
+        tenants.map(|tenants| Self::of(tenants, now_secs)).or_else(of_metrics)
+    }
+
+    fn of_metrics(report: &Report) -> Option<Self> {
+        let value = |name| report.metrics.value(name).unwrap_or(0.0) as u64;
+        Some(Self {
+            count: report.metrics.value("daymark_tenants")? as u64,
+            suspended: value("daymark_tenants_suspended"),
+            at_quota: value("daymark_tenants_at_quota"),
+            near_quota: value("daymark_tenants_near_quota"),
+            bytes: value("daymark_tenants_bytes"),
+            quota_bytes: value("daymark_tenants_quota_bytes"),
+            fill_secs: value("daymark_tenants_oldest_fill_seconds"),
+        })
+    }
+}
+
+/// Returns the findings about tenants. `tenants` is the complete list, if the caller may see it.
+pub fn findings(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64) -> Vec<Finding> {
+    let Some(totals) = Totals::known(survey, tenants, now_secs) else { return Vec::new() };
+    let those = |is_meant: &dyn Fn(Row<'_>) -> bool| {
+        let mut rows: Vec<_> = tenants.unwrap_or_default().iter().map(Row).filter(|row| is_meant(*row)).collect();
+        rows.sort_by_key(|row| Reverse(row.percent()));
+        rows
+    };
+    // A name that is valid for a tenant needs no quotes in a command.
+    let argument = |rows: &[Row<'_>]| if let [row] = rows { row.name().to_owned() } else { "NAME".to_owned() };
+    let mut findings = Vec::new();
+    if totals.at_quota > 0 {
+        let rows = those(&|row| row.is_at_quota());
+        findings.push(Warning.of(
+            "tenant-quota-reached",
+            format!("The quota refuses the writes of {}{}.", count(totals.at_quota, "tenant"), names(&rows)),
+            "Such a tenant has its own alarm NOSPACE. The other tenants serve.",
+            remedies::tenant_quota_reached(&argument(&rows)),
+        ));
+    }
+    if totals.near_quota > 0 {
+        let (rows, near) = (those(&|row| row.is_near_quota()), count(totals.near_quota, "tenant"));
+        findings.push(Warning.of(
+            "tenant-quota-near",
+            format!("The data of {near} fills {QUOTA_PERCENT_MAX} % or more of the quota{}.", names(&rows)),
+            "At its quota, a tenant refuses writes. History counts until the tenant is compacted.",
+            remedies::tenant_quota_near(&argument(&rows)),
+        ));
+    }
+    if totals.fill_secs >= FILL_SECS_MAX as u64 {
+        let rows = those(&|row| row.filling_since().is_some_and(|since| now_secs - since >= FILL_SECS_MAX));
+        findings.push(Warning.of(
+            "tenant-fill-stuck",
+            format!("The fill of a tenant has not ended after {}{}.", span(totals.fill_secs), names(&rows)),
+            "A restore, a move or a branch has stopped. The unfinished tenant serves nobody, and takes disk space.",
+            remedies::TENANT_FILL_STUCK,
+        ));
+    }
+    findings.extend(overcommitted(survey, &totals));
+    findings
+}
+
+/// A colon and the first names, or nothing if there are none.
+fn names(rows: &[Row<'_>]) -> String {
+    let more = rows.len().checked_sub(NAMED_MAX).filter(|more| *more > 0).map(|more| format!("{more} more"));
+    let names = rows.iter().take(NAMED_MAX).map(|row| row.name().to_owned()).chain(more);
+    if rows.is_empty() { String::new() } else { format!(": {}", listing(names)) }
+}
+
+fn overcommitted(survey: &Survey, totals: &Totals) -> Option<Finding> {
+    let usable = |report: &Report| Some(report.free_bytes()?.saturating_sub(report.reserve_bytes()?));
+    let disks = survey.answers().filter_map(|(member, report)| Some((usable(report)?, member)));
+    let (usable, member) = disks.min_by_key(|disk| disk.0)?;
+    let (growth, name) = (totals.quota_bytes.saturating_sub(totals.bytes), member.label());
+    (growth > usable).then(|| {
+        Warning.of(
+            "tenants-overcommitted",
+            format!("The quotas of the tenants add up to more than the disk of {name} can take."),
+            format!(
+                "The tenants may grow by {}, and {} are free above the reserve. A full disk stops the writes of all.",
+                size(growth),
+                size(usable)
+            ),
+            "Lower the quotas, or enlarge the volumes. If you overcommit on purpose, watch the free space.",
+        )
+    })
+}

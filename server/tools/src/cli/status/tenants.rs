@@ -1,0 +1,120 @@
+//! Fetches the tenants of a cluster for `daymark status`, and shows those that stand out.
+
+use std::collections::BTreeMap;
+
+use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
+use daymark_member::health::finding::{count, size};
+use daymark_member::health::report::Report;
+use daymark_member::health::survey::Survey;
+use daymark_member::health::tenants::{Rank, Row, Totals};
+use futures_util::future::join_all;
+use prost::Message;
+use serde_json::{Value, json};
+
+use crate::cli::connection::Connection;
+use crate::cli::output;
+
+/// The table has this many of the largest, fullest, busiest and most lagging tenants each.
+const RANKED_IN_TEXT: usize = 5;
+const RANKED_IN_JSON: usize = 20;
+
+/// Lists all tenants, with the requests, connections and watchers of all members that answer. Returns `None` if there
+/// are no tenants, or if the caller may not list them.
+pub async fn list(connection: &Connection, survey: &Survey) -> Option<Vec<ListedTenant>> {
+    let has_tenants = |report: &&Report| match report.metrics.value("daymark_tenants") {
+        Some(count) => count > 0.0,
+        // A port may serve no metrics.
+        None => report.metrics.value("etcd_server_id").is_none(),
+    };
+    let reports = survey.answers().map(|(_, report)| report).filter(|report| report.status.is_some());
+    let mut reports: Vec<_> = reports.filter(has_tenants).collect();
+    // The replicated figures are those of the first answer.
+    reports.sort_by_key(|report| !report.is_leader());
+    let answers = join_all(reports.into_iter().map(|report| ask(connection, report))).await;
+    let mut lists = answers.into_iter().flatten();
+    let mut tenants = lists.next()?;
+    for list in lists {
+        let others: BTreeMap<_, _> = list.into_iter().filter_map(|it| Some((it.tenant?.id, it.usage?))).collect();
+        for ListedTenant { tenant, usage } in &mut tenants {
+            if let (Some(sum), Some(other)) = (usage, tenant.as_ref().and_then(|tenant| others.get(&tenant.id))) {
+                sum.requests_per_second += other.requests_per_second;
+                sum.refused += other.refused;
+                sum.connections += other.connections;
+                sum.watchers += other.watchers;
+                sum.watchers_behind += other.watchers_behind;
+            }
+        }
+    }
+    Some(tenants)
+}
+
+async fn ask(connection: &Connection, report: &Report) -> Option<Vec<ListedTenant>> {
+    let request = ListTenantsRequest { serializable: true, ..Default::default() }.encode_to_vec().into();
+    let call = async { connection.client(&report.endpoint)?.raw().read("/daymark.v1.Tenants/List", request).await };
+    Some(ListTenantsResponse::decode(connection.in_time(call).await.ok()?).ok()?.tenants)
+}
+
+/// The totals and a table, or nothing without tenants.
+pub fn text(totals: Option<Totals>, tenants: Option<&[ListedTenant]>) -> String {
+    let Some(totals) = totals.filter(|totals| totals.count > 0) else { return String::new() };
+    let suspended = if totals.suspended > 0 { format!(", {} suspended", totals.suspended) } else { String::new() };
+    let (all, bytes, quotas) = (count(totals.count, "tenant"), size(totals.bytes), size(totals.quota_bytes));
+    let line = format!("\n{all}{suspended}: {bytes} of data, {quotas} of quotas.");
+    let ranked = Rank::top_of_any(tenants.unwrap_or_default(), RANKED_IN_TEXT);
+    if ranked.is_empty() {
+        return line + "\n";
+    }
+    let header = ["TENANT", "STATE", "SIZE", "REQUESTS/S", "REFUSED", "WATCHERS", "BEHIND", "BOOKMARKS HOLD"];
+    let cells = |row: Row<'_>| {
+        let quota = row.quota_bytes().map(|quota| format!(" of {}", size(quota as u64))).unwrap_or_default();
+        [
+            row.name().to_owned(),
+            row.state().to_owned(),
+            size(row.used(|it| it.bytes as u64)) + &quota,
+            format!("{:.1}", row.used(|it| it.requests_per_second)),
+            row.used(|it| it.refused).to_string(),
+            row.used(|it| it.watchers).to_string(),
+            row.used(|it| it.watchers_behind).to_string(),
+            size(row.used(|it| it.held_bytes as u64)),
+        ]
+    };
+    let rows: Vec<_> = [header.map(String::from)].into_iter().chain(ranked.into_iter().map(cells)).collect();
+    format!("{line} The largest, fullest, busiest and most lagging:\n\n{}", output::table(&rows))
+}
+
+/// The field `tenants` of `daymark status -w json`. It is null if the cluster knows no tenants, as etcd.
+pub fn json(totals: Option<Totals>, tenants: Option<&[ListedTenant]>) -> Value {
+    let Some(totals) = totals else { return Value::Null };
+    let mut json = json!({ "count": totals.count });
+    if totals.count == 0 {
+        return json;
+    }
+    json["suspended"] = totals.suspended.into();
+    json["bytes"] = totals.bytes.into();
+    json["quota_bytes"] = totals.quota_bytes.into();
+    let ranks = [
+        ("largest", Rank::Largest),
+        ("fullest", Rank::Fullest),
+        ("busiest", Rank::Busiest),
+        ("lagging", Rank::Lagging),
+    ];
+    for (field, rank) in ranks {
+        json[field] = tenants.map_or(Value::Null, |all| rank.top(all, RANKED_IN_JSON).into_iter().map(one).collect());
+    }
+    json
+}
+
+fn one(row: Row<'_>) -> Value {
+    json!({
+        "name": row.name(),
+        "state": row.state(),
+        "bytes": row.used(|it| it.bytes),
+        "quota_bytes": row.quota_bytes(),
+        "requests_per_second": row.used(|it| it.requests_per_second),
+        "refused": row.used(|it| it.refused),
+        "connections": row.used(|it| it.connections),
+        "watchers": row.used(|it| it.watchers),
+        "watchers_behind": row.used(|it| it.watchers_behind),
+        "held_bytes": row.used(|it| it.held_bytes),
+    })
+}
