@@ -229,13 +229,15 @@ fn with_environment(
     for depth in 0..arguments.len() {
         let Some(inner) = command.find_subcommand(&arguments[depth]) else { break };
         if connects(inner) {
-            let is_long_running = LONG_RUNNING.iter().any(|names| arguments.get(..names.len()).is_some_and(|it| it == *names));
-            let variables = variables.into_iter().filter(|(variable, _)| match client_flags::flag_of(variable).as_deref() {
-                Some("command-timeout") => !is_long_running,
-                // That command takes its tenant as an argument.
-                Some("tenant") => inner.get_name() != "tenant",
-                _ => true,
-            });
+            let is_long_running =
+                LONG_RUNNING.iter().any(|names| arguments.get(..names.len()).is_some_and(|it| it == *names));
+            let variables =
+                variables.into_iter().filter(|(variable, _)| match client_flags::flag_of(variable).as_deref() {
+                    Some("command-timeout") => !is_long_running,
+                    // That command takes its tenant as an argument.
+                    Some("tenant") => inner.get_name() != "tenant",
+                    _ => true,
+                });
             let rest = arguments.split_off(depth);
             arguments.extend(match depth == 0 && data::Command::has_subcommand(inner.get_name()) {
                 true => data::arguments::as_etcdctl_reads(inner, rest, variables),
