@@ -14,21 +14,21 @@ from release_inputs import Inputs, output
 USER = 65532
 SECOND = 1_000_000_000
 MEDIA = "application/vnd.oci.image"
-# Libraries of containers and adapters, whose functions are compiled again for each type. Not std: a backtrace finds its
-# own ends by names in it.
-GENERIC_CRATES = ["core", "alloc", "hashbrown", "tokio", "futures_util", "http_body_util", "prost", "anyhow", "tracing"]
-# Their names, those of C++'s standard library, and those of tables and constants. A backtrace does without.
-UNNEEDED_SYMBOLS = [
-    *(f"_ZN{len(crate)}{crate}*" for crate in GENERIC_CRATES),
-    *(f"_ZN{length}_$LT${crate}..*" for crate in GENERIC_CRATES for length in ("??", "???")),
-    "_ZN??_$LT$$RF$*", "_ZSt*", "_ZNSt*", "_ZNKSt*", "_ZT[VIS]*", "GCC_except_table*", "anon.*", ".L*",
+# The functions that a backtrace of a panic has to name: ours, openraft's, and those of std, by which it finds its own
+# ends. The program in the archive and the packages has all names.
+NAMED_CRATES = ["daymark", "openraft", "std"]
+NEEDED_SYMBOLS = [
+    *(f"_ZN{length}{crate}*" for crate in NAMED_CRATES for length in ("[0-9]", "[0-9][0-9]")),
+    *(f"_ZN{length}_$LT${crate}*" for crate in NAMED_CRATES for length in ("??", "???")),
+    "_R*", "main",
 ]
 
 
 def smaller_program(inputs: Inputs) -> bytes:
     with tempfile.TemporaryDirectory() as work:
         program = Path(work) / "daymark"
-        output("objcopy", "--wildcard", *(f"--strip-symbol={names}" for names in UNNEEDED_SYMBOLS), inputs.program_path, program)
+        kept = (f"--keep-symbol={names}" for names in NEEDED_SYMBOLS)
+        output("objcopy", "--wildcard", "--strip-all", *kept, inputs.program_path, program)
         return program.read_bytes()
 
 
