@@ -329,8 +329,9 @@ const NOT_ASKED: &[(&str, &str)] = &[
 fn every_text_of_the_error_table_is_asked_for() {
     let source = daymark_tests::package().join("../server/core/src/error.rs");
     let source = std::fs::read_to_string(source).expect("the table of errors");
-    // etcd has no bookmarks; `bookmarks.rs` and the tests of their table ask for these texts.
-    let texts: Vec<_> = source.lines().filter_map(table_text).filter(|text| !text.contains("bookmark")).collect();
+    // etcd has neither bookmarks nor tenants. The tests of those ask for their texts.
+    let is_shared = |text: &String| !text.contains("bookmark") && !text.contains("tenant");
+    let texts: Vec<_> = source.lines().filter_map(table_text).filter(is_shared).collect();
     assert!(texts.len() > 60, "the table was found: {} texts", texts.len());
     let mut asked: Vec<String> = refusals::rows().iter().chain(&refused_callers::rows()).filter_map(asserted).collect();
     asked.sort();

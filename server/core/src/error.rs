@@ -355,6 +355,7 @@ mod tests {
             Error::File(text()),
             Error::Inner(Box::new(Error::EmptyKey)),
             Error::Protocol(text()),
+            Error::TenantInvalid("REASON".into()),
             Error::Internal(text()),
         ];
         Error::plain().into_iter().chain(others).collect()

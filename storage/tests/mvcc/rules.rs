@@ -377,7 +377,7 @@ fn the_log_does_not_go_back() {
 
 #[test]
 fn an_unknown_format_version_is_refused_and_named() {
-    for (bytes, named) in [(&4u32.to_le_bytes()[..], "format version is 4"), (b"?", "cannot be read")] {
+    for (bytes, named) in [(&99u32.to_le_bytes()[..], "format version is 99"), (b"?", "cannot be read")] {
         let backend = MemBackend::new();
         let mut batch = WriteBatch::default();
         batch.put(Family::Meta, b"mvcc/format", bytes);

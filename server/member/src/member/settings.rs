@@ -120,6 +120,8 @@ fn log_service(config: &Config) {
         "daymark-net-threads" = net_threads(config.net_threads),
         "daymark-scrub-interval" = duration_text(config.scrub_interval),
         "daymark-share-core" = config.shares_core,
+        "daymark-tenant-domain" = ?config.tenants.domains,
+        "daymark-kamaji" = config.tenants.kamaji,
         "further settings"
     );
 }

@@ -97,6 +97,10 @@ impl FieldWriter<'_> {
     }
 
     fn put_number<E: serde::de::Error>(self, number: &Number) -> Result<bool, E> {
+        if let (Some(Kind::Double), Some(float)) = (self.kind(), number.as_f64()) {
+            prost::encoding::double::encode(self.field.number(), &float, self.out);
+            return Ok(true);
+        }
         let whole = || number.as_f64().filter(|float| float.fract() == 0.0).map(|float| float as i128);
         let number = number.as_i128().or_else(whole).ok_or_else(|| self.misfit())?;
         let signed = |number: i64| number as u64;

@@ -24,6 +24,8 @@ pub(crate) struct Message<'a> {
 /// The encoded value of a field.
 enum Wire<'a> {
     Varint(u64),
+    /// The API has no other type of eight bytes, and no list of these.
+    Double(f64),
     Bytes(&'a [u8]),
 }
 
@@ -88,6 +90,7 @@ impl Serialize for Value<'_> {
             (Kind::Uint32, Wire::Varint(value)) => serializer.serialize_u32(*value as u32),
             (Kind::Int64, Wire::Varint(value)) => serializer.collect_str(&(*value as i64)),
             (Kind::Uint64, Wire::Varint(value)) => serializer.collect_str(value),
+            (Kind::Double, Wire::Double(value)) => serializer.serialize_f64(*value),
             (Kind::Enum(names), Wire::Varint(value)) => match names.get_value(*value as i32) {
                 Some(named) => serializer.serialize_str(named.name()),
                 None => serializer.serialize_i32(*value as i32),
@@ -104,13 +107,18 @@ impl Serialize for Value<'_> {
 impl Wire<'_> {
     /// Whether this is zero or empty. Such a value means the same as an absent field.
     fn is_zero(&self) -> bool {
-        matches!(self, Self::Varint(0) | Self::Bytes([]))
+        matches!(self, Self::Varint(0) | Self::Double(0.0) | Self::Bytes([]))
     }
 }
 
 /// Takes the next field of a message; `None` at its end.
 fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
     let (number, wire_type) = decode_key(rest).ok()?;
+    if wire_type == WireType::SixtyFourBit {
+        let (bytes, left) = rest.split_first_chunk()?;
+        *rest = left;
+        return Some((number, Wire::Double(f64::from_le_bytes(*bytes))));
+    }
     let value = take_varint(rest)?;
     if wire_type == WireType::Varint {
         return Some((number, Wire::Varint(value)));

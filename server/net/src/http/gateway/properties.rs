@@ -43,6 +43,8 @@ fn any_value(random: &mut StdRng, kind: &Kind, depth: usize) -> Value {
         Kind::Int64 => Value::I64(number),
         Kind::Uint32 => Value::U32(number as u32),
         Kind::Uint64 => Value::U64(number as u64),
+        // Eighths have few digits, so the parser's rounding plays no part.
+        Kind::Double => Value::F64(f64::from(number as i32) / 8.0),
         Kind::Enum(_) => Value::EnumNumber(number as i32),
         Kind::Message(descriptor) => Value::Message(any_message(random, descriptor, depth + 1)),
         Kind::String => {
