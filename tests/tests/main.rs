@@ -30,6 +30,7 @@ mod lost_disks;
 mod maintenance;
 mod measuring;
 mod operations;
+mod overload;
 mod packaging;
 mod partitions;
 mod pauses;

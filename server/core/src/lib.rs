@@ -4,6 +4,8 @@
 
 #![deny(clippy::unwrap_used)]
 
+#[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
+pub mod backlog;
 pub mod budget;
 pub mod command;
 pub mod error;

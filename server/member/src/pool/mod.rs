@@ -6,18 +6,58 @@ pub mod long_work;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
+use daymark_core::backlog::{Backlog, Caller};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_storage::mvcc::IsWanted;
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Limits how many blocking threads the reads of one net thread use at a time. Clones share the limit.
 #[derive(Clone)]
 pub struct Pool {
-    turns: Arc<Semaphore>,
+    turns: Arc<Turns>,
     /// Set for a tenant, whose reads get this before they queue for `turns`.
-    own_turn: Option<Arc<Semaphore>>,
+    own_turn: Option<Arc<Turns>>,
+}
+
+/// Permits that are handed out in order of arrival.
+struct Turns {
+    permits: Arc<Semaphore>,
+    /// How many wait for one, and their pace.
+    queue: Mutex<(usize, Backlog)>,
+}
+
+impl Turns {
+    fn new(permits: usize) -> Arc<Self> {
+        Arc::new(Self { permits: Arc::new(Semaphore::new(permits)), queue: Mutex::default() })
+    }
+
+    async fn take(&self) -> Result<OwnedSemaphorePermit, Error> {
+        /// Leaves the queue, also if the caller gives up.
+        struct Queued<'a>(&'a Turns);
+        impl Drop for Queued<'_> {
+            fn drop(&mut self) {
+                let (queued, backlog) = &mut *self.0.queue.lock();
+                *queued -= 1;
+                if *queued == 0 {
+                    backlog.clear();
+                }
+            }
+        }
+        // This overtakes nobody: a permit that is returned goes to the first in the queue.
+        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
+            return Ok(permit);
+        }
+        self.queue.lock().0 += 1;
+        let _queued = Queued(self);
+        // This fails only if the semaphore is closed, which never happens.
+        let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
+        self.queue.lock().1.advance(Instant::now());
+        Ok(permit)
+    }
 }
 
 /// Lets work on another thread check whether its caller is still waiting for the result.
@@ -71,14 +111,24 @@ impl Drop for CancelOnDrop {
 
 impl Default for Pool {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(limits::POOL_READS_MAX)), own_turn: None }
+        Self { turns: Turns::new(limits::POOL_READS_MAX), own_turn: None }
     }
 }
 
 impl Pool {
     /// The same pool for one tenant, which has only one read in it at a time. So tenants take turns.
     pub fn for_tenant(&self) -> Self {
-        Self { turns: self.turns.clone(), own_turn: Some(Arc::new(Semaphore::new(1))) }
+        Self { turns: self.turns.clone(), own_turn: Some(Turns::new(1)) }
+    }
+
+    /// Fails with `TooManyRequests` if a read of the current caller would wait until its deadline.
+    pub fn admit(&self) -> Result<(), Error> {
+        let Some(Caller { deadline: Some(deadline) }) = Caller::current() else { return Ok(()) };
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        self.own_turn.iter().chain([&self.turns]).try_for_each(|turns| {
+            let (queued, backlog) = &*turns.queue.lock();
+            backlog.admit(*queued, time_left)
+        })
     }
 
     /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll
@@ -88,12 +138,11 @@ impl Pool {
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let own_turn = match self.own_turn.clone() {
-            Some(own_turn) => Some(own_turn.acquire_owned().await.map_err(|_| Error::Stopped)?),
+        let own_turn = match &self.own_turn {
+            Some(own_turn) => Some(own_turn.take().await?),
             None => None,
         };
-        // Work starts in order of arrival. This fails only if the semaphore is closed, which never happens.
-        let turn = self.turns.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
+        let turn = self.turns.take().await?;
         let (_waits, caller) = CancelOnDrop::begin();
         let job = daymark_core::threads::spawn_blocking(move || {
             // The permit is kept until the work ends, even if the caller stops waiting: the work still uses its

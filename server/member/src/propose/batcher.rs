@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use daymark_core::backlog::{self, Backlog};
 use daymark_core::command::{self, Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
@@ -69,6 +70,8 @@ struct Batches {
     open: Batch,
     /// Closed batches that wait until fewer are in flight.
     full: VecDeque<Batch>,
+    /// The pace of `full`.
+    backlog: Backlog,
     /// The bytes of `open` and `full`.
     waiting_bytes: usize,
     in_flight: VecDeque<InFlight>,
@@ -191,6 +194,19 @@ impl Batcher {
             state.remove_abandoned();
             self.work.notify_one();
         }
+    }
+
+    /// Fails with `TooManyRequests` if the write of the current caller would wait until it times out.
+    #[inline]
+    pub fn admit(&self) -> Result<(), Error> {
+        let state = self.state.borrow();
+        if state.full.is_empty() || state.is_leaderless {
+            return Ok(());
+        }
+        let Some(caller) = backlog::Caller::current() else { return Ok(()) };
+        let now = state.turn.unwrap_or_else(Instant::now).into_std();
+        let time_left = caller.deadline.map_or(self.timeout, |deadline| deadline.saturating_duration_since(now));
+        state.backlog.admit(state.full.len(), time_left.min(self.timeout))
     }
 
     /// Adds a command to the open batch, and returns a future for the result of applying it. Fails with
@@ -348,6 +364,9 @@ impl Batcher {
 
 impl Batches {
     fn close_open(&mut self) {
+        if self.full.is_empty() {
+            self.backlog.clear();
+        }
         let batch = self.open.take();
         self.full.push_back(batch);
     }
@@ -362,6 +381,9 @@ impl Batches {
             None if ends_turn && !self.open.callers.is_empty() => self.open.take(),
             None => return None,
         };
+        if !self.full.is_empty() {
+            self.backlog.advance(Instant::now().into_std());
+        }
         self.waiting_bytes -= bytes.len();
         let number = self.next_number;
         self.next_number += 1;
@@ -473,6 +495,30 @@ mod tests {
             assert_eq!(counts(&sent), [3, 2]);
             let state = batcher.state.borrow();
             assert_eq!((state.full.len(), state.full[0].callers.len(), state.open.callers.len()), (1, 1, 1));
+        });
+    }
+
+    #[test]
+    fn a_backlog_refuses_only_callers_that_would_be_late() {
+        run(async || {
+            let (batcher, _mailbox, _sent) = batcher();
+            batcher.set_keys_max(1);
+            let _queued: Vec<_> = (0..1000).map(|_| submit(&batcher, 1)).collect();
+            let admit = |millis| {
+                let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
+                let _current = backlog::Caller { deadline }.enter();
+                batcher.admit()
+            };
+            assert_eq!(admit(1), Ok(()), "a queue that stands still has no pace");
+            for batch in 0..10 {
+                std::thread::sleep(Duration::from_millis(1));
+                batcher.handle_replies(replies(batch, &[1]));
+                batcher.seal(false);
+            }
+            assert_eq!(admit(500), Err(Error::TooManyRequests));
+            assert_eq!(batcher.admit(), Ok(()), "the member's own commands");
+            batcher.state.borrow_mut().full.truncate(1);
+            assert_eq!(admit(5000), Ok(()));
         });
     }
 

@@ -85,6 +85,10 @@ impl Proposer {
         reserved: Option<Box<dyn Any>>,
     ) -> Result<Submitted, Error> {
         check::size(message, self.settings.max_request_bytes)?;
+        // An operator's commands, such as a compaction, may be the remedy for an overload.
+        if matches!(kind, Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant) {
+            self.batcher.admit()?;
+        }
         self.batcher.submit_in(self.tenant, kind, keys, identity.as_ref(), message, reserved)
     }
 

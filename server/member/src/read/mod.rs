@@ -264,6 +264,7 @@ impl Reader {
         &self,
         read: impl FnOnce(&mut Long<'_>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
+        self.pool.admit()?;
         let share = self.answers.share();
         // The rest of the message is small.
         let bytes_max = self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES;

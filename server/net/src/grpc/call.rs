@@ -12,6 +12,7 @@ use std::task;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daymark_core::backlog::Caller;
 use daymark_core::budget::Budget;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
@@ -192,7 +193,7 @@ impl<D: Handler> Call<D> {
                 let timeline = self.timeline();
                 let mut answer = pin!(self.answer(message));
                 let answer = poll_fn(move |cx| {
-                    let _current = timeline.as_ref().map(Timeline::enter);
+                    let _current = (timeline.as_ref().map(Timeline::enter), Caller { deadline }.enter());
                     answer.as_mut().poll(cx)
                 });
                 match deadline {

@@ -1,0 +1,130 @@
+//! Decides whether a call may join a queue. Under overload a queue grows until each call reaches its head only after
+//! the client has given up, and then the member works for nobody. So a call is refused at once if the queue ahead of it
+//! would use up its time. The calls that are admitted are served in time, and the queue stays as short as the deadlines.
+//!
+//! The network layer makes a [`Caller`] the current one of the thread while it polls a unary call. The owner of a queue
+//! keeps a [`Backlog`]. A queue that is empty, or merely stands still, refuses nobody.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use crate::error::Error;
+
+/// The pace of a queue is taken from this many steps.
+const STEPS: usize = 32;
+/// With fewer steps, the pace is unknown.
+const STEPS_MIN: usize = 6;
+
+thread_local! {
+    static CURRENT: Cell<Option<Caller>> = const { Cell::new(None) };
+}
+
+/// The client of a unary call.
+#[derive(Clone, Copy, Debug)]
+pub struct Caller {
+    /// When it gives up, if it has said so.
+    pub deadline: Option<Instant>,
+}
+
+impl Caller {
+    /// The client whose call this thread is polling. The member's own work has none, and is never refused.
+    pub fn current() -> Option<Self> {
+        CURRENT.get()
+    }
+
+    /// Makes this the current caller until the result is dropped. Never keep the result across an `await`.
+    #[inline]
+    pub fn enter(self) -> Entered {
+        CURRENT.set(Some(self));
+        Entered
+    }
+}
+
+/// The result of [`Caller::enter`].
+pub struct Entered;
+
+impl Drop for Entered {
+    #[inline]
+    fn drop(&mut self) {
+        CURRENT.set(None);
+    }
+}
+
+/// The pace at which a queue has moved since it was last empty.
+#[derive(Default)]
+pub struct Backlog {
+    /// When the latest entry has left the queue, if others stayed.
+    moved: Option<Instant>,
+    /// A ring of the times between two such moments, of which `count.min(STEPS)` are set.
+    steps: [Duration; STEPS],
+    count: usize,
+}
+
+impl Backlog {
+    /// Notes that the head of the queue has got its turn, and that others still wait.
+    pub fn advance(&mut self, now: Instant) {
+        if let Some(moved) = self.moved.replace(now) {
+            self.steps[self.count % STEPS] = now.saturating_duration_since(moved);
+            self.count += 1;
+        }
+    }
+
+    /// Notes that nothing waits. The next backlog may have other work, so it learns its own pace.
+    pub fn clear(&mut self) {
+        (self.moved, self.count) = (None, 0);
+    }
+
+    /// Fails if a call with so much time left would spend more than three quarters of it behind `queued` entries. The
+    /// rest is for the work itself, and for the error of the estimate.
+    pub fn admit(&self, queued: usize, time_left: Duration) -> Result<(), Error> {
+        let steps = &self.steps[..self.count.min(STEPS)];
+        if steps.len() < STEPS_MIN {
+            return Ok(());
+        }
+        // Without the longest step: one pause of the disk, or one election, says nothing about the pace.
+        let sum = steps.iter().sum::<Duration>() - steps.iter().max().copied().unwrap_or_default();
+        let wait = sum.mul_f64(queued as f64 / (steps.len() - 1) as f64);
+        if wait > time_left / 4 * 3 { Err(Error::TooManyRequests) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn after(steps_ms: impl IntoIterator<Item = u64>) -> Backlog {
+        let (mut backlog, mut now) = (Backlog::default(), Instant::now());
+        backlog.advance(now);
+        for step in steps_ms {
+            now += Duration::from_millis(step);
+            backlog.advance(now);
+        }
+        backlog
+    }
+
+    #[test]
+    fn only_a_call_that_would_be_late_is_refused() {
+        let backlog = after([10; 8]);
+        assert_eq!(backlog.admit(74, SECOND), Ok(()));
+        assert_eq!(backlog.admit(76, SECOND), Err(Error::TooManyRequests));
+        assert_eq!(backlog.admit(76, 2 * SECOND), Ok(()));
+    }
+
+    #[test]
+    fn a_pause_or_an_earlier_backlog_refuses_nobody() {
+        assert_eq!(after([10, 10, 5000, 10, 10, 10, 10]).admit(70, SECOND), Ok(()));
+        assert_eq!(after([500; 3]).admit(1000, SECOND), Ok(()), "the pace is unknown");
+        assert_eq!(after([500; 9].into_iter().chain([1; STEPS])).admit(700, SECOND), Ok(()));
+        let mut earlier = after([500; 9]);
+        earlier.clear();
+        assert_eq!(earlier.admit(1000, SECOND), Ok(()));
+    }
+
+    #[test]
+    fn entries_that_leave_in_pairs_count_with_their_mean() {
+        let backlog = after([0, 20].repeat(STEPS));
+        assert_eq!((backlog.admit(70, SECOND), backlog.admit(85, SECOND)), (Ok(()), Err(Error::TooManyRequests)));
+    }
+}
