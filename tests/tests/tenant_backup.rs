@@ -12,7 +12,7 @@ use daymark_client::kv::{GetOptions, PutOptions};
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::cluster::WAIT_MAX;
 use daymark_tests::process::{Program, Server};
-use daymark_tests::{etcd, wire::runtime};
+use daymark_tests::{etcd, retry, wire::runtime};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -125,6 +125,12 @@ impl Host {
     }
 }
 
+/// Without optimisation each future of a test has its own place on the stack, and long tests have too many for it.
+fn block_on(test: impl AsyncFnOnce() + Send) {
+    let thread = std::thread::Builder::new().name(retry::this_test()).stack_size(32 << 20);
+    std::thread::scope(|scope| drop(thread.spawn_scoped(scope, || runtime().block_on(test())).expect("a thread")));
+}
+
 fn text(path: &Path) -> String {
     path.to_str().expect("UTF-8").to_owned()
 }
@@ -189,7 +195,7 @@ async fn assert_raised(server: &Server, expected: &[Contents]) {
 
 #[test]
 fn a_snapshot_of_the_cluster_restores_every_tenant() {
-    runtime().block_on(async {
+    block_on(async || {
         let host = Host::start(&[]).await;
         let plain = fs::read(host.save().await.0).expect("a file");
         assert!(!plain.windows(15).any(|bytes| bytes == b"daymark.tenants"));
@@ -240,7 +246,7 @@ fn a_snapshot_of_the_cluster_restores_every_tenant() {
 #[test]
 fn etcd_starts_on_a_snapshot_that_has_tenants() {
     let Some(oracle) = etcd::oracle_or_skip("etcd_starts_on_a_snapshot_that_has_tenants") else { return };
-    runtime().block_on(async {
+    block_on(async || {
         let host = Host::start(&["blue"]).await;
         let ((file, said), data_dir) = (host.save().await, host.file("etcd"));
         assert!(said.contains("etcdutl") && said.contains("would leave them out"), "{said}");
@@ -253,7 +259,7 @@ fn etcd_starts_on_a_snapshot_that_has_tenants() {
 
 #[test]
 fn a_backup_follows_creation_rename_and_deletion() {
-    runtime().block_on(async {
+    block_on(async || {
         let mut host = Host::start(&["blue", "green", "idle", "red"]).await;
         let mut recorder = Running::start(&mut host.backup(&["run", "--every", "200ms"]));
         recorder.says("saved the full backup", 5).await;
@@ -315,7 +321,7 @@ fn a_backup_follows_creation_rename_and_deletion() {
 
 #[test]
 fn a_restore_names_each_tenant_that_lacks_something() {
-    runtime().block_on(async {
+    block_on(async || {
         let host = Host::start(&["damaged", "lost", "short", "whole"]).await;
         host.once(&[]).await;
         let first = contents(&host.root).await;
@@ -355,7 +361,7 @@ fn a_restore_names_each_tenant_that_lacks_something() {
 
 #[test]
 fn tenants_are_left_out_of_a_copy_only_on_request() {
-    runtime().block_on(async {
+    block_on(async || {
         let host = Host::start(&["blue"]).await;
         host.root.auth().user_add("reader", "secret").await.expect("added");
         host.root.auth().role_add("reader").await.expect("added");
@@ -387,7 +393,7 @@ fn tenants_are_left_out_of_a_copy_only_on_request() {
 
 #[test]
 fn one_tenant_is_backed_up_like_an_etcd() {
-    runtime().block_on(async {
+    block_on(async || {
         let host = Host::start(&["blue", "green"]).await;
         let blue = host.tenant("blue");
         host.once(&["--tenant", "blue"]).await;
@@ -406,7 +412,7 @@ fn one_tenant_is_backed_up_like_an_etcd() {
 
 #[test]
 fn files_of_a_deleted_tenant_stay_for_the_kept_time() {
-    runtime().block_on(async {
+    block_on(async || {
         let host = Host::start(&["blue", "green"]).await;
         let (place, expected) = (host.place_of("blue").await, keys(&host.tenant("blue"), 0).await);
         host.once(&[]).await;
@@ -427,7 +433,7 @@ fn files_of_a_deleted_tenant_stay_for_the_kept_time() {
 fn many_tenants_go_encrypted_to_an_object_store() {
     let test = "many_tenants_go_encrypted_to_an_object_store";
     let (Some(age), Some(store)) = (tool(test, "age-1.3.1", "age"), Minio::start(test, None)) else { return };
-    runtime().block_on(async {
+    block_on(async || {
         // More than the steps that run at once.
         let names: Vec<_> = (0..40).map(|number| format!("tenant-{number:02}")).collect();
         let mut host = Host::start(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
