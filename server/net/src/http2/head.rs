@@ -81,7 +81,8 @@ impl Head {
         }
         if name == b"content-length" {
             let digits = !value.is_empty() && value.len() < 20 && value.iter().all(u8::is_ascii_digit);
-            let length = value.iter().fold(0_u64, |sum, digit| sum.wrapping_mul(10) + u64::from(digit & 15));
+            let length =
+                value.iter().fold(0_u64, |sum, digit| sum.wrapping_mul(10).wrapping_add(u64::from(digit & 15)));
             if !digits || self.content_length.is_some_and(|before| before != length) {
                 return Err("an invalid content-length");
             }
@@ -228,6 +229,7 @@ mod tests {
             ("content-length", "-1"),
             ("content-length", ""),
             ("content-length", "100000000000000000000"),
+            ("content-length", "18446744073709551616"),
             (":status", "200"),
             (":protocol", "websocket"),
             (":path", "/again"),
