@@ -19,8 +19,8 @@ const PAGE_BYTES_MAX: u64 = 256 << 20;
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=65_536;
 /// Maximum depth of a tree. Even with only two elements per branch no file has such a depth.
 const LEVELS_MAX: usize = 64;
-/// Maximum number of buckets; etcd has about a dozen. Buckets of a forged file can share their pages, so each may cost a
-/// scan of the whole file.
+/// Maximum number of buckets; etcd has about a dozen. Buckets of a forged file can share their pages, so each may cost
+/// a scan of the whole file.
 const BUCKETS_MAX: usize = 256;
 const META_BYTES: usize = 64;
 

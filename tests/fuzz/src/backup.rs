@@ -54,11 +54,8 @@ fn check_names(names: Vec<String>) -> bool {
 
 fn check_file(content: Vec<u8>) -> bool {
     let read = |content| Changes::read(&Place { names: Vec::new(), content }, &ENTRY);
-    if let Ok(bytes) = unpack(&content, UNPACKED_BYTES_MAX) {
-        assert!(bytes.len() as u64 <= UNPACKED_BYTES_MAX);
-    } else {
-        return false;
-    }
+    let Ok(unpacked) = unpack(&content, UNPACKED_BYTES_MAX) else { return false };
+    assert!(unpacked.is_empty() || unpack(&content, unpacked.len() as u64 - 1).is_err(), "the bound does not hold");
     let Ok(changes) = read(content) else { return false };
     assert_eq!(read(changes.pack().expect("memory takes everything")).ok().as_ref(), Some(&changes));
     let note = Position::decode(&changes.position.to_note()[..]).expect("a valid note");

@@ -93,7 +93,7 @@ fn seeds() -> Vec<Vec<u8>> {
         ("meta", vec![row("finishedCompactRev", revision(2)), row("storageVersion", b"3.7.0".to_vec())]),
     ];
     // A branch above three leaves, one of them with an overflow page.
-    let tree: Buckets = vec![("key", vec![change(2, 3900), change(3, 8000), change(4, 1)])];
+    let tree: Buckets = vec![("key", vec![change(2, 3900), change(3, 8120), change(4, 1)])];
     // Our writer stores no bucket inside its parent, as etcd does. So this one moves the only leaf into the root.
     let mut inline = file_of(&vec![("key", vec![change(2, 1)])]);
     let (leaf, root) = inline[3 * PAGE_BYTES..].split_at_mut(PAGE_BYTES);

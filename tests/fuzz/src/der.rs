@@ -2,7 +2,8 @@
 //! is never trusted with a wrong signature.
 //!
 //! Each part of an input is parsed as it is. The harness also signs each part as the content of a certificate, so that
-//! verification gets past the signatures to the constraints and policies. The first part is the leaf, the last the root.
+//! verification gets past the signatures to the constraints and policies. The first part is the leaf, and the last
+//! is the root.
 
 use std::sync::LazyLock;
 
@@ -23,7 +24,7 @@ fn key() -> Vec<u8> {
 
 fn element(tag: u8, value: &[u8]) -> Vec<u8> {
     let length = match (value.len() as u16).to_be_bytes() {
-        [0, low @ ..128] => vec![low],
+        [0, low @ 0..128] => vec![low],
         [0, low] => vec![0x81, low],
         [high, low] => vec![0x82, high, low],
     };

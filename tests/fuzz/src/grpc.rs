@@ -90,7 +90,7 @@ fn harness(input: &[u8]) -> bool {
     sent.extend(frame(HEADERS, END_HEADERS, 1, &head(rpc, &encoding)));
     let mut pieces = body.chunks(if frame_bytes == 0 { 16_384 } else { frame_bytes.into() });
     // Some clients end the body with an empty frame.
-    let last = if frame_bytes % 2 == 0 { pieces.next_back() } else { None };
+    let last = if frame_bytes.is_multiple_of(2) { pieces.next_back() } else { None };
     pieces.for_each(|piece| sent.extend(frame(DATA, 0, 1, piece)));
     sent.extend(frame(DATA, END_STREAM, 1, last.unwrap_or_default()));
 
@@ -135,7 +135,7 @@ fn seeds() -> Vec<Vec<u8>> {
             add(GZIP | 2, 3, &framed(1, &gzip(&request)));
         }
         if rpc == Rpc::Put {
-            add(GZIP | COMPRESS | 11 << 4, 0, &request);
+            add(GZIP | COMPRESS | (11 << 4), 0, &request);
         }
         if rpc.kind() == RpcKind::BidiStream {
             add(3, 9, &framed(0, &request).repeat(3));

@@ -48,7 +48,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> 
 /// The complete frames at the start of `bytes`.
 pub(crate) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = Frame<'_>> {
     std::iter::from_fn(move || {
-        let (&[a, b, c, kind, flags, d, e, f, g], rest) = bytes.split_first_chunk()?;
+        let (&[a, b, c, kind, flags, d, e, f, g], rest) = bytes.split_first_chunk::<9>()?;
         let payload;
         (payload, bytes) = rest.split_at_checked(u32::from_be_bytes([0, a, b, c]) as usize)?;
         Some(Frame { kind, flags, stream: u32::from_be_bytes([d & 127, e, f, g]), payload })

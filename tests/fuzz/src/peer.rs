@@ -40,7 +40,11 @@ fn read_frames(bytes: Vec<u8>, pace: u8) -> Vec<(u8, Bytes)> {
 /// Decodes a payload and encodes it again; `None` if it is refused.
 fn recode(decoder: u8, payload: Bytes) -> Option<Bytes> {
     match decoder {
-        MEMBERSHIP => membership_of(&payload).ok().map(|found| encode_members(found.id, &found.members)),
+        MEMBERSHIP => {
+            // The encoder needs a voter.
+            let found = membership_of(&payload).ok().filter(|found| found.members.iter().any(|it| it.has_vote))?;
+            Some(encode_members(found.id, &found.members))
+        }
         MANIFEST => {
             let manifest = Manifest::decode(&[&payload[..], &crc32c(&payload).to_le_bytes()].concat()).ok()?;
             let bytes: u128 = manifest.files.iter().map(|file| u128::from(file.bytes)).sum();
@@ -90,7 +94,7 @@ fn raft_payloads(membership: &[u8]) -> Vec<(u8, Vec<u8>)> {
     vec![
         (0, [&b"DAYMARKP\x01\0\x01"[..], &numbers(&[1, 2, 3]), b"\x050.3.0"].concat()),
         (1, [&b"DAYMARKP\x01\x01\0"[..], &numbers(&[1, 2]), b"\x050.3.0"].concat()),
-        (2, [&numbers(&[1, 1]), vote, id, id, &[3, 0, 0, 0], &heads, &[1; 17], membership].concat()),
+        (2, [&numbers(&[1, 1])[..], vote, id, id, &[3, 0, 0, 0], &heads, &[1; 17], membership].concat()),
         (3, tagged(0, id)),
         (4, [vote, id, id].concat()),
         (5, tagged(3, vote)),

@@ -47,7 +47,7 @@ pub fn serve(protocol: Protocol, socket: Socket) -> Outcome {
         let _entered = runtime.enter();
         LocalSet::new().block_on(runtime, serving);
     });
-    Outcome { requests: handler.requests.take(), written: std::mem::take(&mut written.lock()) }
+    Outcome { requests: handler.requests.take(), written: std::mem::take(&mut *written.lock()) }
 }
 
 fn options() -> NetOptions {

@@ -12,7 +12,7 @@ use daymark_storage::sim_disk::SimDisk;
 
 #[test]
 fn a_configuration_with_very_many_keys_is_refused() {
-    let keys = |count| (0..count).map(|number| format!("key{number}: 1\n")).collect::<String>();
+    let keys = |count: usize| (0..count).map(|number| format!("key{number}: 1\n")).collect::<String>();
     assert!(file::parse(&keys(1000)).is_ok());
     assert_eq!(file::parse(&keys(1001)).err().as_deref(), Some("more than 1000 keys side by side"));
 }
@@ -96,5 +96,5 @@ fn no_number_in_a_log_overflows() {
             }
         }
     }
-    assert_eq!(failed, [], "seed, record, offset and value");
+    assert!(failed.is_empty(), "seed, record, offset and value: {failed:?}");
 }

@@ -6,7 +6,9 @@ use daymark_fuzz::{INPUT_BYTES_MAX, TARGETS, Target};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const MUTATIONS: usize = 300;
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+}
 
 fn hex(input: &[u8]) -> String {
     input.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -31,9 +33,11 @@ fn every_seed_is_accepted() {
 
 #[test]
 fn mutated_seeds_break_no_rule() {
-    for target in TARGETS {
-        let (seeds, mut random, mut refused) = ((target.seeds)(), StdRng::seed_from_u64(1), 0);
-        for seed in seeds.iter().cycle().take(MUTATIONS) {
+    let (mutations, first) = (setting("DAYMARK_FUZZ_MUTATIONS", 300), setting("DAYMARK_SEED", 1));
+    println!("DAYMARK_SEED={first}");
+    let fuzz = |target: &Target| {
+        let (seeds, mut random, mut refused) = ((target.seeds)(), StdRng::seed_from_u64(first), 0);
+        for seed in seeds.iter().cycle().take(mutations as usize) {
             let mut input = seed.clone();
             for _ in 0..random.random_range(1..4) {
                 let at = random.random_range(0..input.len());
@@ -41,13 +45,16 @@ fn mutated_seeds_break_no_rule() {
                     0 => input.truncate(at + 1),
                     1 => input.insert(at, random.random()),
                     2 => input[at..].iter_mut().take(8).for_each(|byte| *byte = 0xff),
-                    _ => input[at] ^= 1 << random.random_range(0..8),
+                    _ => input[at] ^= 1_u8 << random.random_range(0..8_u32),
                 }
             }
             refused += usize::from(!run(target, &input));
         }
+        println!("{}: {refused} of {mutations} refused", target.name);
         assert!(refused > 0, "{} accepts everything", target.name);
-    }
+    };
+    let failed = TARGETS.into_iter().filter(|target| catch_unwind(|| fuzz(target)).is_err());
+    assert_eq!(failed.map(|target| target.name).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
@@ -56,7 +63,7 @@ fn inputs_that_have_shown_a_fault_are_handled() {
     for line in faults.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let [name, result, digits] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("malformed: {line}") };
         let target = TARGETS.iter().find(|target| target.name == name).expect("a target");
-        let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits");
+        let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits");
         let input: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
         assert_eq!(if run(target, &input) { "accepted" } else { "refused" }, result, "{line}");
     }
