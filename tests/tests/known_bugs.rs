@@ -38,7 +38,8 @@ fn every_patch_applies() {
 #[test]
 fn the_manual_lists_exactly_the_patches() {
     let page = fs::read_to_string(root().join("docs/known-bugs.md")).expect("the page");
-    let first_cells = page.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once("` |")?.0));
+    let (_, table) = page.split_once("## The bugs").expect("the heading of the list");
+    let first_cells = table.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once("` |")?.0));
     let mut listed: Vec<_> = first_cells.collect();
     listed.sort_unstable();
     assert_eq!(listed, bugs());
