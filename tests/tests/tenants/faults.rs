@@ -158,10 +158,12 @@ async fn followers_renew_leases_and_a_new_leader_ends_them() {
         // Another member may not have applied the creation yet.
         put_leased(&other.tenant(name), "key", 7, ttl).await;
         let tenant = root.tenant(name);
+        // A renewal has the revision of the member that answers, which may be behind until a linearizable read.
+        let header = tenant.header().await;
         let renewed = tenant.stream(pb::LeaseKeepAliveRequest { id: 7 }).await.expect("a stream").message().await;
         let left = tenant.ok(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await;
         assert_eq!((renewed.ttl, left.granted_ttl, left.keys), (ttl, ttl, vec!["key".into()]));
-        assert_eq!([renewed.header, left.header], [Some(tenant.header().await); 2]);
+        assert_eq!([renewed.header, left.header], [Some(header); 2]);
     }
     let mut watcher = root.tenant("short").watch(3).await;
     cluster.kill(leader);
