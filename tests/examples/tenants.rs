@@ -204,9 +204,6 @@ async fn cpu_of_updates(has_tenants: bool) -> f64 {
         planes.push((Plane::new(caller, prefix), events));
     }
     let (planes, watches): (Vec<_>, Vec<_>) = planes.into_iter().unzip();
-    for _ in 0..100 {
-        join_all(planes.iter().map(Plane::update)).await;
-    }
     let reading = stream::iter(watches).for_each_concurrent(
         None,
         async |mut events| {
@@ -214,6 +211,10 @@ async fn cpu_of_updates(has_tenants: bool) -> f64 {
         },
     );
     let writing = async {
+        // Beside the reading, because unread events would fill the window of each connection.
+        for _ in 0..100 {
+            join_all(planes.iter().map(Plane::update)).await;
+        }
         sleep(Duration::from_secs(5)).await;
         let (begun, cpu, interval) = (Instant::now(), process::cpu_time(server.pid()), Duration::from_secs(1) / 3);
         let end = begun + Duration::from_secs(60);
