@@ -18,7 +18,7 @@
 pub mod limits;
 
 pub use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION, VERSION};
-pub use daymark_core::{budget, command, error, machine, request, rpc, version};
+pub use daymark_core::{budget, command, error, machine, request, rpc, threads, version};
 pub use daymark_member::{
     access, background, bootstrap, config, frontend, logging, member, peers, pool, propose, read, services, tenants,
 };

@@ -2,27 +2,75 @@
 //! the runtime of Raft, see [`Host`]. Its long work must not occupy the blocking threads that Raft needs.
 
 use std::cell::OnceCell;
+use std::{io, thread};
 
+use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_local};
 
 pub use daymark_raft::{Host, yield_turn};
 
+/// Returns a future that stands for the time that a job takes.
+pub type JobTime = fn() -> LocalBoxFuture<'static, ()>;
+
+/// Where the slow work of a thread runs.
+enum Workers {
+    Pool(Handle),
+    Simulated(JobTime),
+}
+
 thread_local! {
-    static POOL: OnceCell<Handle> = const { OnceCell::new() };
+    static WORKERS: OnceCell<Workers> = const { OnceCell::new() };
 }
 
 /// Makes the blocking threads of `runtime` the pool of the calling thread.
 pub fn set_pool(runtime: Handle) {
-    POOL.with(|pool| _ = pool.set(runtime));
+    WORKERS.with(|workers| _ = workers.set(Workers::Pool(runtime)));
+}
+
+/// Makes the calling thread do its slow work itself, each job in a local task after `job_time`. A simulation needs
+/// this, because its clock does not wait for other threads.
+pub fn simulate(job_time: JobTime) {
+    WORKERS.with(|workers| _ = workers.set(Workers::Simulated(job_time)));
 }
 
 /// The runtime whose blocking threads are the pool of the calling thread. By default it is the current one.
 pub fn pool() -> Handle {
-    POOL.with(|pool| pool.get().cloned()).unwrap_or_else(Handle::current)
+    WORKERS.with(|workers| match workers.get() {
+        Some(Workers::Pool(runtime)) => runtime.clone(),
+        Some(Workers::Simulated(_)) | None => Handle::current(),
+    })
 }
 
 /// Runs `work` on the pool of the calling thread.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    pool().spawn_blocking(work)
+    WORKERS.with(|workers| match workers.get() {
+        Some(Workers::Pool(runtime)) => runtime.spawn_blocking(work),
+        Some(Workers::Simulated(job_time)) => spawn_simulated(*job_time, work),
+        None => Handle::current().spawn_blocking(work),
+    })
+}
+
+/// Runs `work` on a new thread with this name. `prepare` sets that thread up first.
+pub fn spawn_thread(name: &str, prepare: fn(), work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    WORKERS.with(|workers| match workers.get() {
+        Some(Workers::Simulated(job_time)) => {
+            spawn_simulated(*job_time, work);
+            Ok(())
+        }
+        Some(Workers::Pool(_)) | None => {
+            let prepared = move || {
+                prepare();
+                work();
+            };
+            thread::Builder::new().name(name.into()).spawn(prepared).map(drop)
+        }
+    })
+}
+
+fn spawn_simulated<T: 'static>(job_time: JobTime, work: impl FnOnce() -> T + 'static) -> JoinHandle<T> {
+    spawn_local(async move {
+        job_time().await;
+        work()
+    })
 }

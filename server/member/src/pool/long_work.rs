@@ -3,9 +3,9 @@
 //! jobs and reads would delay each other there.
 
 use std::sync::Arc;
-use std::thread;
 
 use daymark_core::error::Error;
+use daymark_core::threads;
 use tokio::sync::{Mutex, oneshot};
 
 /// A queue of slow jobs that run one at a time, in order of arrival. Clones are handles of the same queue, so all
@@ -40,10 +40,9 @@ impl LongWork {
 /// Runs `work` at once on a new thread, without a queue, and returns its result. The thread is named "reclaim".
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
     let (answer, result) = oneshot::channel();
-    let spawned = thread::Builder::new().name("reclaim".into()).spawn(move || {
-        // This fails if the caller has stopped waiting.
-        let _ = answer.send(work());
-    });
+    // Sending fails if the caller has stopped waiting.
+    let job = move || _ = answer.send(work());
+    let spawned = threads::spawn_thread("reclaim", || (), job);
     spawned.map_err(|error| Error::File(format!("the thread \"reclaim\" could not be started: {error}")))?;
     match result.await {
         Ok(result) => result,

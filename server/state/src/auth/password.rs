@@ -18,6 +18,7 @@ use std::thread;
 use std::time::Duration;
 
 use daymark_core::error::Error;
+use daymark_core::threads;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
@@ -76,7 +77,8 @@ impl Default for Passwords {
 }
 
 impl Passwords {
-    fn with_threads(count: usize) -> Self {
+    /// Checks at most `count` passwords at a time, whatever the size of the machine.
+    pub fn with_threads(count: usize) -> Self {
         let threads = Arc::new(Semaphore::new(count));
         Self(Arc::new(Shared { threads, users: Mutex::default(), unknown: RandomState::new() }))
     }
@@ -153,8 +155,7 @@ impl Passwords {
     async fn run<T: Send + 'static>(&self, slow: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let permit = in_time(self.0.threads.clone().acquire_owned()).await?;
         let (reply, answer) = oneshot::channel();
-        let thread = thread::Builder::new().name("password".into()).spawn(move || {
-            lower_priority();
+        let thread = threads::spawn_thread("password", lower_priority, move || {
             // The caller may have left.
             let _ = reply.send(slow());
             drop(permit);

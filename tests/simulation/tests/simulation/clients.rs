@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
@@ -16,10 +15,12 @@ use daymark_server::request::{Reply, Request};
 use daymark_storage::mvcc::KeyValue;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, Lie};
+use super::calls::{Caller, revision};
+use super::cluster::Cluster;
 use super::journal::fail;
+use super::lies::Lie;
+use super::tally;
 use super::truth::Write;
 
 /// Few, so that clients meet.
@@ -28,13 +29,10 @@ const KEYS: usize = 8;
 const LARGE: &str = "k0";
 /// All keys, and nothing else.
 const ALL: (&str, &str) = ("k", "l");
-/// After this a client gives up. Longer than the server does.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub struct Client {
     cluster: Rc<Cluster>,
-    number: usize,
-    random: StdRng,
+    caller: Caller,
     sent: u64,
     /// Mod revisions as this client knows them.
     known: BTreeMap<Bytes, i64>,
@@ -52,15 +50,14 @@ struct Answered {
 
 impl Client {
     pub fn new(cluster: Rc<Cluster>, number: usize, random: StdRng) -> Self {
-        Self { cluster, number, random, sent: 0, known: BTreeMap::new() }
+        Self { caller: Caller::root(&cluster, number.to_string(), random), cluster, sent: 0, known: BTreeMap::new() }
     }
 
     /// Asks until it is over.
     pub async fn run(mut self) {
         while !self.cluster.is_over() {
-            let pause = self.random.random_range(1..60);
-            sleep(Duration::from_millis(pause)).await;
-            match self.random.random_range(0..100) {
+            self.caller.pause(1..60).await;
+            match self.caller.random.random_range(0..100) {
                 0..30 => self.put().await,
                 30..40 => self.put_two().await,
                 40..50 => self.delete().await,
@@ -76,71 +73,33 @@ impl Client {
     }
 
     fn key(&mut self) -> Bytes {
-        format!("k{}", self.random.random_range(0..KEYS)).into()
+        format!("k{}", self.caller.random.random_range(0..KEYS)).into()
     }
 
     fn value(&mut self, key: &Bytes) -> Bytes {
         self.sent += 1;
         // Now and then one that fills a good part of a segment. Only of one key: all together stay below what a member
         // reads on its own thread (32 KiB), as the clock does not wait for others.
-        let padding = if key == LARGE && self.random.random_range(0..6) == 0 { 20_000 } else { 0 };
-        format!("{}/{}{}", self.number, self.sent, ".".repeat(padding)).into()
+        let padding = if key == LARGE && self.caller.random.random_range(0..6) == 0 { 20_000 } else { 0 };
+        format!("{}/{}{}", self.caller.name, self.sent, ".".repeat(padding)).into()
     }
 
     /// `writes` is what the request does, if it does anything.
     async fn ask(&mut self, request: Request, writes: &[Write]) -> Answered {
-        let node = self.cluster.any_node(&mut self.random);
-        let what = format!("{} asked {} for {}", self.number, node.id, shown(&request));
-        let asks_for_history = match &request {
-            Request::Compact(_) => true,
-            Request::Range(range) => range.revision > 0,
-            _ => false,
+        let (kind, asks_for_history) = match &request {
+            Request::Compact(_) => ("compactions", true),
+            Request::Range(range) if range.revision > 0 => ("reads of the past", true),
+            Request::Range(range) if range.serializable => ("serializable reads", false),
+            Request::Range(_) => ("linearizable reads", false),
+            Request::Put(_) => ("puts", false),
+            Request::DeleteRange(_) => ("deletes", false),
+            _ => ("transactions", false),
         };
-        let (before, has_to_be_answered) = (self.cluster.truth().answered(), self.cluster.is_calm());
-        if !writes.is_empty() {
-            self.cluster.truth().note_asked(writes);
-        }
-        let way = Duration::from_micros(self.random.random_range(50..3_000));
-        let asked = async {
-            sleep(way).await;
-            let answer = node.serving()?.call(request).await;
-            sleep(way).await;
-            answer
-        };
-        let answer = timeout(WAIT_TIMEOUT, asked).await.ok().flatten();
-        self.cluster.count(matches!(answer, Some(Ok(_))));
-        let is_compacted = matches!(answer, Some(Err(Error::Compacted)));
-        if has_to_be_answered && !is_compacted && !matches!(answer, Some(Ok(_))) {
-            fail(format_args!("{what}, and although all is well got {answer:?}"));
-        }
-        let reply = match answer {
-            Some(Ok(reply)) => Some(reply),
-            // So it is certainly not done.
-            Some(Err(
-                Error::NoLeader
-                | Error::LeaderChanged
-                | Error::TooManyRequests
-                | Error::NoSpace
-                | Error::TenantChanged
-                | Error::NotForLearners,
-            )) => {
-                if !writes.is_empty() {
-                    self.cluster.truth().note_not_done(writes);
-                }
-                None
-            }
-            Some(Err(Error::Compacted)) if asks_for_history => None,
-            Some(Err(
-                Error::TimedOut
-                | Error::DeadlineExceeded
-                | Error::TimedOutByLeaderLoss
-                | Error::TimedOutByConnection
-                | Error::Stopped,
-            ))
-            | None => None,
-            Some(Err(error)) => fail(format_args!("{what} and was told: {error}")),
-        };
-        Answered { what, before, reply, is_compacted }
+        let mut answered = self.caller.ask(&self.cluster, request, writes).await;
+        tally::add("keys", kind, answered.result.is_some().into());
+        let is_compacted = asks_for_history && matches!(answered.result, Some(Err(Error::Compacted)));
+        let reply = if is_compacted { None } else { answered.reply() };
+        Answered { what: answered.what, before: answered.before, reply, is_compacted }
     }
 
     async fn put(&mut self) {
@@ -235,7 +194,7 @@ impl Client {
 
     async fn read(&mut self, serializable: bool) {
         let key = self.key();
-        let is_stale = serializable || self.cluster.lie == Some(Lie::Stale);
+        let is_stale = serializable || self.cluster.setup.lies(Lie::Stale);
         let request = pb::RangeRequest { key: key.clone(), serializable: is_stale, ..Default::default() };
         let Answered { what, before, reply, .. } = self.ask(Request::Range(request), &[]).await;
         let Some(Reply::Range(reply)) = reply else { return none(&what, reply) };
@@ -260,7 +219,7 @@ impl Client {
 impl Client {
     /// A key as it was some time ago.
     async fn read_old(&mut self) {
-        let (key, ago) = (self.key(), self.random.random_range(0..200));
+        let (key, ago) = (self.key(), self.caller.random.random_range(0..200));
         let revision = (self.cluster.truth().answered() - ago).max(1);
         let request = pb::RangeRequest { key: key.clone(), revision, ..Default::default() };
         let Answered { what, before, reply, is_compacted } = self.ask(Request::Range(request), &[]).await;
@@ -274,7 +233,7 @@ impl Client {
     }
 
     async fn compact(&mut self) {
-        let ago = self.random.random_range(20..300);
+        let ago = self.caller.random.random_range(20..300);
         let revision = self.cluster.truth().answered() - ago;
         if revision < 2 {
             return;
@@ -287,7 +246,7 @@ impl Client {
     }
 }
 
-fn put(key: &Bytes, value: &Bytes) -> pb::RequestOp {
+pub fn put(key: &Bytes, value: &Bytes) -> pb::RequestOp {
     let put = pb::PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
     pb::RequestOp { request: Some(Op::RequestPut(put)) }
 }
@@ -299,12 +258,8 @@ fn none(what: &str, reply: Option<Reply>) {
     }
 }
 
-fn revision(header: &Option<pb::ResponseHeader>) -> i64 {
-    header.as_ref().map_or(0, |header| header.revision)
-}
-
 /// All that is in a range, as none has a limit.
-fn expect_range(what: &str, answered: &pb::RangeResponse, expected: &[&KeyValue]) {
+pub fn expect_range(what: &str, answered: &pb::RangeResponse, expected: &[&KeyValue]) {
     expect(what, &answered.kvs, expected);
     if answered.more || answered.count != expected.len() as i64 {
         fail(format_args!("{what} and got all, with a count of {}, more: {}", answered.count, answered.more));
@@ -321,10 +276,4 @@ fn expect(what: &str, answered: &[mvccpb::KeyValue], expected: &[&KeyValue]) {
     if !answered.iter().map(fields).eq(expected.iter().map(known)) {
         fail(format_args!("{what} and got {answered:?}, there was {expected:?}"));
     }
-}
-
-/// A request in a few words.
-fn shown(request: &Request) -> String {
-    let text = format!("{request:?}");
-    text.chars().take(160).collect()
 }

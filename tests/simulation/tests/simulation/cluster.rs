@@ -7,23 +7,28 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_server::auth::password::Passwords;
 use daymark_server::request::{Reply, Request};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tokio::task::spawn_local;
+use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::Client;
 use super::consumers::Consumer;
 use super::journal::fail;
-use super::neighbours;
+use super::lies::{Lie, Workload};
+use super::lockers::{ELECTION, LOCK, Locker};
 use super::net::Net;
-use super::node::{Node, Serving};
+use super::node::Node;
+use super::serving::Serving;
+use super::sessions::Holder;
+use super::setup::Setup;
 use super::trouble::{Trouble, add_replica};
 use super::truth::Truth;
+use super::users::{self, USERS, User};
 use super::watchers::Watcher;
+use super::{machine, neighbours, tally};
 
 /// How long things go wrong, in seconds.
 const TROUBLE_SECS: std::ops::Range<u64> = 10..50;
@@ -31,38 +36,36 @@ const TROUBLE_SECS: std::ops::Range<u64> = 10..50;
 const RECOVERY_MAX: Duration = Duration::from_secs(30);
 /// After this another member is asked who is one.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-const CLIENTS: std::ops::Range<usize> = 1..12;
+const CLIENTS: std::ops::Range<usize> = 1..10;
 const WATCHERS: usize = 2;
 const CONSUMERS: usize = 2;
-/// Seeds that are a multiple of this run in a tenant.
-const SEEDS_A_TENANT: u64 = 3;
+const HOLDERS: usize = 2;
+/// How many clients compete for the lock, and for the election.
+const LOCKERS: std::ops::Range<usize> = 1..4;
 
 pub struct Cluster {
     nodes: RefCell<Vec<Rc<Node>>>,
-    pub lie: Option<Lie>,
+    pub setup: Rc<Setup>,
     pub net: Net,
     truth: Arc<Mutex<Truth>>,
-    passwords: Passwords,
+    /// The faults have ended.
+    is_healed: Cell<bool>,
     /// Nothing has gone wrong for a while: everything has to be answered.
     is_calm: Cell<bool>,
     is_over: Cell<bool>,
-    answered: Cell<u64>,
-    unanswered: Cell<u64>,
 }
 
 impl Cluster {
-    fn new(members: u64, lie: Option<Lie>, random: &mut StdRng) -> Self {
+    fn new(members: u64, setup: Rc<Setup>, random: &mut StdRng) -> Self {
         let (net, truth) = (Net::new(random.random()), Arc::<Mutex<Truth>>::default());
         let founders: Vec<u64> = (1..=members).collect();
-        let passwords = Passwords::default();
         let node = |id: &u64| {
-            let (net, truth, passwords) = (net.clone(), truth.clone(), passwords.clone());
-            Rc::new(Node::new(*id, founders.clone(), net, truth, passwords, random.random()))
+            let (net, truth, setup) = (net.clone(), truth.clone(), setup.clone());
+            Rc::new(Node::new(*id, founders.clone(), net, truth, setup, random.random()))
         };
         let nodes = RefCell::new(founders.iter().map(node).collect());
-        let (is_calm, is_over) = (Cell::new(false), Cell::new(false));
-        let (answered, unanswered) = (Cell::new(0), Cell::new(0));
-        Self { nodes, lie, net, truth, passwords, is_calm, is_over, answered, unanswered }
+        let (is_healed, is_calm, is_over) = Default::default();
+        Self { nodes, setup, net, truth, is_healed, is_calm, is_over }
     }
 
     /// The members, as their operators see it.
@@ -76,8 +79,8 @@ impl Cluster {
 
     /// Starts one that the cluster has added.
     pub fn add_node(&self, id: u64, seed: u64) {
-        let (net, truth, passwords) = (self.net.clone(), self.truth.clone(), self.passwords.clone());
-        let node = Rc::new(Node::new(id, Vec::new(), net, truth, passwords, seed));
+        let (net, truth, setup) = (self.net.clone(), self.truth.clone(), self.setup.clone());
+        let node = Rc::new(Node::new(id, Vec::new(), net, truth, setup, seed));
         node.start();
         self.nodes.borrow_mut().push(node);
     }
@@ -116,6 +119,10 @@ impl Cluster {
         }
     }
 
+    pub fn is_healed(&self) -> bool {
+        self.is_healed.get()
+    }
+
     pub fn is_calm(&self) -> bool {
         self.is_calm.get()
     }
@@ -126,12 +133,6 @@ impl Cluster {
 
     pub fn truth(&self) -> MutexGuard<'_, Truth> {
         self.truth.lock().expect("not held over a panic")
-    }
-
-    /// Counts a request.
-    pub fn count(&self, is_answered: bool) {
-        let counter = if is_answered { &self.answered } else { &self.unanswered };
-        counter.set(counter.get() + 1);
     }
 
     /// Waits until a member serves and has answered a write and a read.
@@ -169,22 +170,66 @@ impl Cluster {
     }
 }
 
-/// What is wrong on purpose, to see that it is noticed.
-#[derive(Copy, Clone, PartialEq, Eq)]
-pub enum Lie {
-    /// Clients take whatever a member has for the newest there is.
-    Stale,
-    /// Members come back without what was on their disks.
-    Amnesia,
+/// The tasks of a cluster's clients.
+#[derive(Default)]
+struct Tasks {
+    /// They end after their present call when it is over.
+    clients: Vec<JoinHandle<()>>,
+    watchers: Vec<JoinHandle<()>>,
+    lockers: Vec<JoinHandle<()>>,
+    administrator: Option<JoinHandle<()>>,
 }
 
-impl Lie {
-    pub fn named(name: &str) -> Self {
-        match name {
-            "stale" => Self::Stale,
-            "amnesia" => Self::Amnesia,
-            _ => panic!("there is no lie called {name}"),
+impl Tasks {
+    /// All members must serve.
+    async fn start(cluster: &Rc<Cluster>, random: &mut StdRng) -> Self {
+        let (mut tasks, setup) = (Self::default(), &cluster.setup);
+        let clients = random.random_range(CLIENTS);
+        let queues = [LOCK, ELECTION].map(|queue| vec![queue; random.random_range(LOCKERS)]).concat();
+        let mut random = || StdRng::from_rng(random);
+        if setup.runs(Workload::Keys) {
+            for number in 0..clients {
+                tasks.clients.push(spawn_local(Client::new(cluster.clone(), number, random()).run()));
+            }
+            for number in 0..WATCHERS {
+                tasks.watchers.push(spawn_local(Watcher::new(cluster.clone(), number, random()).run()));
+            }
+            for number in 0..CONSUMERS {
+                tasks.watchers.push(spawn_local(Consumer::new(cluster.clone(), number, random()).await.run()));
+            }
         }
+        if setup.runs(Workload::Leases) {
+            for number in 0..HOLDERS {
+                tasks.clients.push(spawn_local(Holder::new(cluster.clone(), number, random()).run()));
+            }
+        }
+        if setup.runs(Workload::Locks) {
+            for (number, queue) in queues.into_iter().enumerate() {
+                tasks.lockers.push(spawn_local(Locker::new(cluster.clone(), number, queue, random()).run()));
+            }
+        }
+        if setup.runs(Workload::Users) {
+            tasks.clients.extend(USERS.map(|name| spawn_local(User::new(cluster.clone(), name, random()).run())));
+            tasks.administrator = Some(spawn_local(users::administer(cluster.clone(), random())));
+        }
+        if setup.runs(Workload::Visitors) {
+            tasks.clients.push(spawn_local(users::visit(cluster.clone(), random())));
+        }
+        tasks
+    }
+
+    /// Waits for their ends, once it is over.
+    async fn finish(self) {
+        join(self.clients, "a client does not end").await;
+        join(self.lockers, "a waiter does not get its lock").await;
+        join(self.watchers, "a watcher or a consumer does not get all events").await;
+    }
+}
+
+async fn join(tasks: impl IntoIterator<Item = JoinHandle<()>>, otherwise: &str) {
+    for task in tasks {
+        let ended = timeout(RECOVERY_MAX, task).await.unwrap_or_else(|_| fail(otherwise));
+        ended.unwrap_or_else(|error| fail(error));
     }
 }
 
@@ -192,16 +237,18 @@ impl Lie {
 pub async fn run(seed: u64, lie: Option<Lie>) -> String {
     let mut random = StdRng::seed_from_u64(seed);
     let members = if random.random_range(0..4) == 0 { 5 } else { 3 };
-    let cluster = Rc::new(Cluster::new(members, lie, &mut random));
-    let is_in_tenant = seed.is_multiple_of(SEEDS_A_TENANT);
-    cluster.truth().tenant = is_in_tenant.then_some(neighbours::CHECKED);
+    let setup = Rc::new(Setup::new(seed, lie, &mut random));
+    let cluster = Rc::new(Cluster::new(members, setup.clone(), &mut random));
     cluster.nodes().iter().for_each(|node| node.start());
-    let mut busy = None;
-    if is_in_tenant {
-        neighbours::create_tenants(&cluster).await;
-        busy = Some(spawn_local(neighbours::run(cluster.clone(), StdRng::from_rng(&mut random))));
+    match setup.tenant {
+        Some(_) => neighbours::create_tenants(&cluster).await,
+        None => cluster.truth().tenant_id = Some(0),
     }
     let first = cluster.wait_all_served().await.swap_remove(0);
+    if setup.has_auth {
+        users::enable(&cluster, &first).await;
+    }
+    let busy = setup.tenant.map(|_| spawn_local(neighbours::run(cluster.clone(), StdRng::from_rng(&mut random))));
     let replicas = random.random_range(0..5_u32).saturating_sub(2);
     for _ in 0..replicas {
         if !add_replica(&cluster, &first, random.random()).await {
@@ -209,41 +256,30 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
         }
     }
     cluster.wait_all_served().await;
-    let clients = random.random_range(CLIENTS);
-    let client = |number| {
-        let client = Client::new(cluster.clone(), number, StdRng::from_rng(&mut random));
-        spawn_local(client.run())
-    };
-    let clients: Vec<_> = (0..clients).map(client).collect();
-    let watcher = |number| {
-        let watcher = Watcher::new(cluster.clone(), number, StdRng::from_rng(&mut random));
-        spawn_local(watcher.run())
-    };
-    let mut watchers: Vec<_> = (0..WATCHERS).map(watcher).collect();
-    for number in 0..CONSUMERS {
-        watchers.push(spawn_local(Consumer::new(cluster.clone(), number, StdRng::from_rng(&mut random)).await.run()));
-    }
+    let mut tasks = Tasks::start(&cluster, &mut random).await;
 
     let time = Duration::from_secs(random.random_range(TROUBLE_SECS));
     let mut trouble = Trouble::new(cluster.clone(), random);
-    trouble.make(Instant::now() + time).await;
+    match lie.is_none_or(|lie| lie.control().needs_faults) {
+        true => trouble.make(Instant::now() + time).await,
+        false => sleep(time).await,
+    }
     let healed = Instant::now();
+    cluster.is_healed.set(true);
     trouble.end().await;
     cluster.wait_all_served().await;
     let recovery = healed.elapsed();
+    join(tasks.administrator.take(), "the administrator does not end").await;
     trouble.lose_leader_on_slow_disks().await;
     cluster.wait_all_served().await;
     sleep(Duration::from_secs(1)).await;
     cluster.is_calm.set(true);
+    spawn_local(check_leases_end(cluster.clone()));
     sleep(Duration::from_secs(2)).await;
     cluster.is_over.set(true);
-    for client in clients {
-        client.await.unwrap_or_else(|error| fail(error));
-    }
-    for watcher in watchers {
-        if timeout(RECOVERY_MAX, watcher).await.is_err() {
-            fail("a watcher or a consumer does not get all events");
-        }
+    tasks.finish().await;
+    while cluster.truth().leases.is_any_live() {
+        sleep(Duration::from_millis(100)).await;
     }
     let mut place = String::new();
     if let Some(busy) = busy {
@@ -255,18 +291,41 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
         place = format!(" in a tenant beside {writes} writes");
     }
     let revision = check_equal(&cluster).await;
-    let (answered, unanswered) = (cluster.answered.get(), cluster.unanswered.get());
+    let tokens = match (setup.has_auth, setup.has_simple_tokens()) {
+        (false, _) => "without authentication",
+        (true, true) => "with simple tokens",
+        (true, false) => "with signed tokens",
+    };
+    tally::count("runs", tally::CLUSTERS);
+    tally::count("runs", tokens);
+    tally::add("runs", "in a tenant", setup.tenant.is_some().into());
+    tally::add("runs", "with checkpoints of leases", setup.checkpoints.is_some().into());
+    tally::add("runs", tally::FAULT_MILLIS, time.as_millis() as u64);
     format!(
-        "{members} members and {replicas} replicas{place}, {answered} answers, {unanswered} without, revision {revision}, recovered in {recovery:?}"
+        "{members} members and {replicas} replicas{place}, {tokens}, revision {revision}, recovered in {recovery:?}"
     )
+}
+
+/// From now on all is well, and each lease that is not renewed has to end in time. Never returns.
+async fn check_leases_end(cluster: Rc<Cluster>) {
+    let calm_at = machine::elapsed();
+    loop {
+        sleep(Duration::from_millis(100)).await;
+        cluster.truth().leases.check_none_overdue(calm_at);
+    }
 }
 
 /// All members have to come to the same state, and that of the clients' answers.
 async fn check_equal(cluster: &Cluster) -> i64 {
     let all = cluster.wait_all_served().await;
     let last = cluster.truth().last();
+    // The ticks of bookmarks change the state without a revision.
+    let is_behind = |serving: &Serving| {
+        serving.checked().keyspace.current_revision() < last
+            || all.iter().any(|other| other.published.applied_index() > serving.published.applied_index())
+    };
     let arrived = async {
-        while all.iter().any(|serving| serving.checked().keyspace.current_revision() < last) {
+        while all.iter().any(is_behind) {
             sleep(Duration::from_millis(10)).await;
         }
     };

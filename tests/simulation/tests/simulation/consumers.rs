@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::cluster::Cluster;
 use super::journal::fail;
+use super::tally;
 use super::watchers::is_same;
 
 /// Half of the keys that clients write.
@@ -85,6 +86,7 @@ impl Consumer {
         if revision < self.revision || response.events.len() != expected.len() || !are_same {
             fail(format_args!("consumer {} got {response:?} after {}: {expected:?}", self.name, self.revision));
         }
+        tally::add("watches", "events of bookmarks", expected.len() as u64);
         self.revision = revision;
     }
 }

@@ -1,40 +1,60 @@
 //! Whole clusters in one thread, with everything drawn from a seed: real members on simulated disks, with a simulated
 //! network and a clock that stands still while anybody has something to do. Power cuts, kills, pauses, slow and hanging
 //! disks, cuts and lost connections, several at once; clients whose every answer is checked, on voters and on
-//! replicas. The same seed gives the
-//! same run.
+//! replicas: with keys, watches, leases, locks and rights. The same seed gives the same run.
 //!
 //! Each seed has a process of its own, this binary once more: nothing is left over from others.
 
+mod applying;
+mod calls;
 mod clients;
 mod cluster;
 mod consumers;
 mod journal;
+mod lies;
+mod lockers;
 mod machine;
 mod neighbours;
 mod net;
 mod node;
+mod process;
 mod rows;
+mod serving;
+mod sessions;
+mod setup;
+mod start;
+mod tally;
 mod trouble;
 mod truth;
+mod users;
 mod watchers;
 
 use std::env;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use self::cluster::Lie;
 use daymark_tests::{seed, setting};
 use tokio::task::LocalSet;
+
+use self::lies::{CONTROLS, Control, Lie, Workload};
+use self::tally::Tally;
 
 /// Set in the process that runs one seed.
 const INSIDE: &str = "DAYMARK_SIM_INSIDE";
 
 /// Set to see what happens in a run that does not fail.
 const SHOW: &str = "DAYMARK_SIM_SHOW";
+
+/// The hours of faults to simulate, with as many random seeds as that takes.
+const HOURS: &str = "DAYMARK_SIM_HOURS";
+
+/// Begins the line with the counts of a run.
+const COUNTS: &str = "counts: ";
+
+/// A run of hours ends after so many failed seeds.
+const FAILED_MAX: usize = 20;
 
 /// A run takes about a second. One that has not ended by then goes round in circles.
 const RUN_MAX: Duration = Duration::from_secs(300);
@@ -43,74 +63,144 @@ const RUN_MAX: Duration = Duration::from_secs(300);
 const USUAL_SEEDS: u64 = 24;
 
 /// One of so many runs has to show what is wrong.
-const SEEDS_TO_NOTICE: u64 = 20;
+const SEEDS_TO_NOTICE: usize = 20;
+
+/// The usual seeds have to come to each of these, or a check has nothing to look at.
+const USUAL_KINDS: [(&str, &str); 16] = [
+    ("leases", "renewals"),
+    ("leases", "renewals that came too late"),
+    ("leases", "expired"),
+    ("leases", "revoked"),
+    ("locks", "locks acquired"),
+    ("locks", "elections won"),
+    ("locks", "waiters withdrawn"),
+    ("locks", "writes of former holders refused"),
+    ("rights", "logins refused"),
+    ("rights", "calls allowed"),
+    ("rights", "calls denied"),
+    ("rights", "tokens refused"),
+    ("rights", "tokens accepted in their own tenant"),
+    ("rights", "tokens refused in another tenant"),
+    ("runs", "with signed tokens"),
+    ("runs", "with checkpoints of leases"),
+];
+
+/// The results of the seeds so far.
+#[derive(Default)]
+struct Results {
+    begun: u64,
+    tally: Tally,
+    failed: Vec<u64>,
+}
 
 #[test]
 fn clusters_keep_their_promises_whatever_happens() {
     if let Ok(seed) = env::var(INSIDE) {
         return simulate(&seed);
     }
-    let seeds: Vec<u64> = match (setting("DAYMARK_SIM_SEED", 0), setting("DAYMARK_SIM_SEEDS", 0)) {
+    let hours = env::var(HOURS).ok().map(|text| match text.parse::<f64>() {
+        Ok(hours) if hours > 0.0 => hours,
+        _ => panic!("{HOURS}={text} is not a positive number"),
+    });
+    // Others each time. Small numbers are easier to talk about.
+    let random = u64::from(seed() as u32) + 1;
+    let (first, count) = match (setting("DAYMARK_SIM_SEED", 0), setting("DAYMARK_SIM_SEEDS", 0)) {
+        (0, 0) if hours.is_some() => (random, u64::MAX),
         // The same each time: what a new seed finds is seldom the fault of the change that is tested.
-        (0, 0) => (1..=USUAL_SEEDS).collect(),
-        // Others each time. Small numbers are easier to talk about.
-        (0, count) => (0..count).map(|number| u64::from(seed() as u32) + number + 1).collect(),
-        (seed, _) => vec![seed],
+        (0, 0) => (1, USUAL_SEEDS),
+        (0, count) => (random, count),
+        (seed, count) => (seed, count.max(1)),
     };
-    let (next, wrong) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let work = || {
-        while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-            match run(*seed, "") {
-                Ok(told) => println!("{told}"),
-                Err(told) => {
-                    let repeat = "./test.sh -p daymark-simulation clusters --no-capture";
-                    println!("{told}\nseed {seed} has failed; to repeat it:\nDAYMARK_SIM_SEED={seed} {repeat}");
-                    wrong.lock().expect("no holder panics").push(*seed);
-                }
+    let results = Mutex::new(Results::default());
+    let results = || results.lock().expect("no holder panics");
+    let next = || {
+        let mut results = results();
+        let is_enough = hours.is_some_and(|hours| results.tally.hours() >= hours || results.failed.len() >= FAILED_MAX);
+        (results.begun < count && !is_enough).then(|| {
+            results.begun += 1;
+            first + results.begun - 1
+        })
+    };
+    on_all_cores(next, |seed| match run(seed, None) {
+        Ok((told, counts)) => {
+            let tally = &mut results().tally;
+            let before = tally.hours();
+            tally.add_line(&counts);
+            if hours.is_none() {
+                println!("{told}");
+            } else if tally.hours().floor() > before.floor() {
+                println!("{:.0} h after {} clusters", tally.hours().floor(), tally.of("runs", tally::CLUSTERS));
             }
         }
-    };
-    thread::scope(|scope| {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        (0..cores).for_each(|_| drop(scope.spawn(work)));
+        Err(told) => {
+            let repeat = "./test.sh -p daymark-simulation clusters --no-capture";
+            println!("{told}\nseed {seed} has failed; to repeat it:\nDAYMARK_SIM_SEED={seed} {repeat}");
+            results().failed.push(seed);
+        }
     });
-    let wrong = wrong.into_inner().expect("no holder panics");
-    assert!(wrong.is_empty(), "of {} seeds these have failed: {wrong:?}", seeds.len());
+    let Results { begun, tally, failed } = &*results();
+    let (hours, last) = (tally.hours(), first + begun - 1);
+    println!(
+        "\n{}\nseeds {first} to {last}: {hours:.2} hours under faults, {} violations",
+        tally.table(),
+        failed.len()
+    );
+    assert!(failed.is_empty(), "of {begun} seeds these have failed: {failed:?}");
+    if (first, count) == (1, USUAL_SEEDS) {
+        let missing: Vec<_> = USUAL_KINDS.iter().filter(|(group, kind)| tally.of(group, kind) == 0).collect();
+        assert!(missing.is_empty(), "no run has come to {missing:?}");
+    }
 }
 
 #[test]
 fn a_seed_gives_the_same_run_each_time() {
-    // The second one runs in a tenant.
+    // Both have authentication, and the second one runs in a tenant.
     for seed in [1, 3] {
-        let [first, second] = [(); 2].map(|()| run(seed, "").unwrap_or_else(|told| panic!("{told}")));
+        let [first, second] = [(); 2].map(|()| run(seed, None).unwrap_or_else(|told| panic!("{told}")));
         assert_eq!(first, second);
     }
 }
 
 /// Control of what checks the answers: here they are wrong.
 #[test]
-fn it_is_noticed_if_reads_are_stale_or_members_forget_what_they_have_promised() {
-    for lie in ["stale", "amnesia"] {
-        let noticed = (1..=SEEDS_TO_NOTICE).find_map(|seed| run(seed, lie).err());
-        let told = noticed.unwrap_or_else(|| panic!("{lie}: nobody has noticed"));
-        println!("{lie}: {}", told.lines().find(|line| line.contains("WRONG")).unwrap_or(&told));
-    }
+fn each_check_notices_what_is_wrong_on_purpose() {
+    let controls = Mutex::new(CONTROLS.iter());
+    let next = || controls.lock().expect("no holder panics").next();
+    on_all_cores(next, |Control { lie, workload, message, .. }| {
+        // Odd seeds have authentication. Only visitors need a tenant; the lies about the lessor work outside one.
+        let seeds = (1..).step_by(2).filter(|seed: &u64| seed.is_multiple_of(3) == (*workload == Workload::Visitors));
+        let noticed = seeds.take(SEEDS_TO_NOTICE).find_map(|seed| Some((seed, run(seed, Some(*lie)).err()?)));
+        let (seed, told) = noticed.unwrap_or_else(|| panic!("{lie:?}: nobody has noticed"));
+        let wrong = told.lines().find(|line| line.contains("WRONG")).unwrap_or(&told);
+        assert!(wrong.contains(message), "{lie:?}: another check has failed with seed {seed}:\n{told}");
+        println!("{lie:?}, seed {seed}: {wrong:.300}");
+    });
 }
 
-/// Runs a seed in a process of its own, perhaps with something that is wrong on purpose. What it says in the end, or
-/// all it has said if it fails.
-fn run(seed: u64, lie: &str) -> Result<String, String> {
+/// Does `work` for each item that `next` returns.
+fn on_all_cores<T>(next: impl Fn() -> Option<T> + Sync, work: impl Fn(T) + Sync) {
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| std::iter::from_fn(&next).for_each(&work));
+        }
+    });
+}
+
+/// Runs a seed in a process of its own, perhaps with something that is wrong on purpose. What it says in the end and
+/// its counts, or all it has said if it fails.
+fn run(seed: u64, lie: Option<Lie>) -> Result<(String, String), String> {
     let mut command = Command::new(env::current_exe().expect("it runs"));
     let test = "clusters_keep_their_promises_whatever_happens";
+    let lie = lie.map_or(String::new(), |lie| format!("{lie:?}"));
     command.args(["--exact", test, "--nocapture", "--test-threads=1"]).env(INSIDE, format!("{seed} {lie}"));
     let output = command.stdin(Stdio::null()).output().expect("this binary can be run");
     let (said, shown) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if env::var_os(SHOW).is_some() {
         eprint!("{shown}");
     }
-    let last = said.lines().find_map(|line| line.split_once("seed ").map(|(_, told)| format!("seed {told}")));
-    match last {
-        Some(last) if output.status.success() => Ok(last),
+    let after = |begin| said.lines().find_map(|line| Some(line.split_once(begin)?.1));
+    match after("seed ").zip(after(COUNTS)) {
+        Some((told, counts)) if output.status.success() => Ok((format!("seed {told}"), counts.into())),
         _ => Err(format!("{shown}{said}")),
     }
 }
@@ -124,6 +214,10 @@ fn simulate(what: &str) {
     let simulating = thread::Builder::new().name("simulation".into()).stack_size(16 << 20).spawn(move || {
         machine::begin(seed);
         journal::begin(env::var(SHOW).ok().as_deref());
+        // Passwords and long reads take a while, during which rights and leases may change.
+        daymark_server::threads::simulate(|| {
+            Box::pin(tokio::time::sleep(Duration::from_millis(rand::random_range(0..60))))
+        });
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .enable_io()
@@ -131,6 +225,7 @@ fn simulate(what: &str) {
             .build();
         let told = LocalSet::new().block_on(&runtime.expect("a runtime"), cluster::run(seed, lie));
         println!("seed {seed}: {told}, {:?} long, digest {:016x}", machine::elapsed(), journal::digest());
+        println!("{COUNTS}{}", tally::line());
         // Nothing that is left has to end in order.
         std::process::exit(0);
     });

@@ -14,9 +14,11 @@ use rand::seq::IndexedRandom;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Cluster, Lie};
-use super::journal;
-use super::node::{Node, Serving};
+use super::cluster::Cluster;
+use super::lies::Lie;
+use super::node::Node;
+use super::serving::Serving;
+use super::{journal, tally};
 
 /// Fewest and most voters that operators want.
 const MEMBERS: Range<usize> = 3..6;
@@ -75,6 +77,10 @@ impl Trouble {
         let now = Instant::now();
         for node in self.cluster.nodes() {
             if node.has_lost_power() || node.has_failed() {
+                tally::count(
+                    "faults",
+                    if node.has_lost_power() { "power cuts within a write" } else { "failed disks" },
+                );
                 if node.has_lost_power() {
                     node.cut_power()
                 } else {
@@ -89,7 +95,7 @@ impl Trouble {
             }
             if self.down.get(&node.id).is_some_and(|until| *until <= now) {
                 self.down.remove(&node.id);
-                if self.cluster.lie == Some(Lie::Amnesia) {
+                if self.cluster.setup.lies(Lie::Amnesia) {
                     node.forget_all();
                 }
                 node.start();
@@ -113,28 +119,34 @@ impl Trouble {
                 nodes.iter().for_each(|node| self.end_process(node, Node::cut_power));
             }
             5 | 6 => {
+                tally::count("faults", "cuts of links");
                 journal::tell(format_args!("{} hears nobody", node.id));
                 nodes.iter().for_each(|other| cluster.net.cut(other.id, node.id));
             }
             7 => {
+                tally::count("faults", "cuts of links");
                 journal::tell(format_args!("nobody hears {}", node.id));
                 nodes.iter().for_each(|other| cluster.net.cut(node.id, other.id));
             }
             8 => {
+                tally::count("faults", "cuts of links");
                 journal::tell(format_args!("{} does not hear {}", other.id, node.id));
                 cluster.net.cut(node.id, other.id);
             }
             9 => {
+                tally::count("faults", "lost connections");
                 journal::tell(format_args!("{} and {} lose their connections", node.id, other.id));
                 cluster.net.break_between(node.id, other.id);
             }
             10 => {
                 let detour = self.millis(10..400);
+                tally::count("faults", "slow links");
                 journal::tell(format_args!("{} takes {detour:?} to {}", node.id, other.id));
                 cluster.net.delay(node.id, other.id, detour);
             }
             11 => {
                 let (slowness, is_shared) = (self.millis(5..SLOWNESS_MAX_MILLIS), self.random.random_range(0..4) == 0);
+                tally::count("faults", "slow disks");
                 match is_shared {
                     true => nodes.iter().for_each(|node| node.slow_disk(slowness)),
                     false => node.slow_disk(slowness),
@@ -142,9 +154,11 @@ impl Trouble {
             }
             12 => {
                 let time = self.millis(100..6_000);
+                tally::count("faults", "hanging disks");
                 node.hang_disk(time);
             }
             13 if node.is_running() => {
+                tally::count("faults", "frozen members");
                 node.pause(true);
                 let until = Instant::now() + self.millis(50..5_000);
                 self.stopped.insert(node.id, until);
@@ -166,8 +180,10 @@ impl Trouble {
             }
             17 => {
                 let free_mib = self.random.random_range(0..800);
+                tally::count("faults", "filled disks");
                 // More than is ever written in a run.
                 node.fill_disk((free_mib + 60) << 20);
+                cluster.truth().leases.may_lack_space = true;
             }
             _ => node.flush(),
         }
@@ -180,6 +196,7 @@ impl Trouble {
     fn end_process(&mut self, node: &Node, how: impl Fn(&Node)) {
         if node.is_running() {
             how(node);
+            tally::count("faults", "kills and power cuts");
             self.stopped.remove(&node.id);
             // Now and then for so long that the others do not keep their logs for it.
             let pause = if self.random.random_range(0..8) == 0 { 12_000..20_000 } else { 10..5_000 };
@@ -193,6 +210,7 @@ impl Trouble {
         let nodes = self.cluster.nodes();
         let serving = nodes.iter().filter_map(|node| node.serving());
         for Serving { raft, .. } in serving.filter(|serving| serving.raft.status().is_leader) {
+            tally::count("faults", "transfers of leadership");
             journal::tell(format_args!("{} is to hand over to {to}", raft.status().member_id));
             spawn_local(async move { raft.transfer_leader(Some(to)).await.map(|_| ()) });
         }
@@ -246,6 +264,7 @@ impl Trouble {
 
 /// Removes a member, or adds one. If nobody answers it may have happened all the same.
 async fn change_members(cluster: Rc<Cluster>, asked: Serving, removed: Option<u64>, number: u32) {
+    tally::count("faults", "requests to change members");
     let replicas = asked.published.members.load().replicas.clone();
     let members = cluster.nodes().iter().filter(|node| !replicas.contains(&node.id)).count();
     match removed {
@@ -273,6 +292,7 @@ async fn change_members(cluster: Rc<Cluster>, asked: Serving, removed: Option<u6
 
 /// Makes a replica a voter or a voter a replica, or adds a replica.
 async fn change_replicas(cluster: Rc<Cluster>, asked: Serving, changed: Option<u64>, number: u32) {
+    tally::count("faults", "requests to change members");
     let replicas = asked.published.members.load().replicas.clone();
     let request = match changed {
         Some(id) if replicas.contains(&id) => Request::MemberPromote(pb::MemberPromoteRequest { id }),

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::Cluster;
 use super::journal::fail;
+use super::tally;
 
 /// For how long one member is watched at most.
 const STAY_MILLIS: std::ops::Range<u64> = 500..8_000;
@@ -99,6 +100,7 @@ impl Watcher {
                 (self.next, self.seen) = (self.next + 1, 0);
             }
         }
+        tally::add("watches", "events of watchers", response.events.len() as u64);
         // Whoever asks from now on has to be told of that as well.
         truth.note_answer("a watch", 0, self.next - 1);
         true

@@ -6,6 +6,12 @@
 //!
 //! - a write gets a revision above all that had been answered before it began;
 //! - a read is as of one that is not below them.
+//!
+//! The submodules have the same for [`leases`], [`locks`] and [`rights`].
+
+pub mod leases;
+pub mod locks;
+pub mod rights;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -13,8 +19,13 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use daymark_raft::{Committed, EntryBody};
+use daymark_server::command::{self, Command};
+use daymark_server::published::Published;
 use daymark_storage::mvcc::{Event, EventKind, KeyValue, Keyspace};
 
+use self::leases::Leases;
+use self::locks::Candidates;
+use self::rights::Rights;
 use super::journal::{self, fail};
 
 /// A key and what it gets; no value: it is deleted.
@@ -22,8 +33,11 @@ pub type Write = (Bytes, Option<Bytes>);
 
 #[derive(Default)]
 pub struct Truth {
-    /// The tenant that all this is about. `None` is the store outside the tenants.
-    pub tenant: Option<&'static str>,
+    /// The id of the tenant that all this is about; 0 for the store outside the tenants. `None` until it exists.
+    pub tenant_id: Option<u64>,
+    pub leases: Leases,
+    pub candidates: Candidates,
+    pub rights: Rights,
     /// Term and contents of each committed entry, by index.
     entries: BTreeMap<u64, (u64, u64)>,
     /// What happened at each revision; the first one is the empty store.
@@ -51,11 +65,37 @@ impl Truth {
                 EntryBody::Membership(bytes) => (2, bytes).hash(&mut hasher),
             }
             let entry = (id.term, hasher.finish());
+            if let EntryBody::Commands { bytes, .. } = body
+                && !self.entries.contains_key(&id.index)
+            {
+                self.note_commands(id.index, bytes.clone());
+            }
             let known = *self.entries.entry(id.index).or_insert(entry);
             if known != entry {
                 fail(format_args!("member {member} applies {entry:x?} as entry {}, others {known:x?}", id.index));
             }
         }
+    }
+
+    fn note_commands(&mut self, index: u64, batch: Bytes) {
+        for decoded in command::commands(batch) {
+            let (who, command) = decoded.unwrap_or_else(|error| fail(error));
+            let (tenant_id, command) = match command {
+                Command::InTenant(id, command) => (id, *command),
+                command => (0, command),
+            };
+            if self.tenant_id == Some(tenant_id) {
+                self.leases.note_command(index, &command);
+                self.rights.note_command(who.as_ref(), &command);
+            }
+        }
+    }
+
+    /// A member has made a step, which began at revision `from`.
+    pub fn note_state(&mut self, checked: &Published, from: i64) {
+        self.leases.begin_step(checked.applied_index(), &checked.keyspace);
+        self.note_history(checked.member_id, &checked.keyspace, from);
+        self.leases.end_step();
     }
 
     /// A member's state has come from revision `from` to where it is now.
@@ -88,13 +128,21 @@ impl Truth {
             fail(format_args!("nobody has told what happened before revision {revision}"));
         }
         let writes = writes_of(&events);
-        if !self.take(&writes) {
+        if !self.leases.ends_with(&events) && !self.is_of_candidate(revision, &events) && !self.take(&writes) {
+            if writes.iter().any(|(key, value)| value.is_none() && self.leases.is_attached(key)) {
+                fail(format_args!("{writes:?} do not go with their lease in one revision, but at {revision}"));
+            }
             fail(format_args!(
                 "{writes:?} happens at revision {revision}, but nobody has asked for it, or it was done before, or its \
                  client was told that it is not done"
             ));
         }
         for event in &events {
+            self.leases.note_event(event);
+            if event.kind == EventKind::Put {
+                self.check_fence(revision, &event.kv);
+                self.rights.check_write(&event.kv);
+            }
             let now = (event.kind == EventKind::Put).then(|| event.kv.clone());
             self.keys.entry(event.kv.key.clone()).or_default().push((revision, now));
         }
