@@ -271,25 +271,25 @@ impl<K: SortKey> Run<K> {
     }
 
     fn advance(&mut self) -> Result<()> {
-        let mut head = [0; HEAD_BYTES];
-        if !self.read(&mut head)? {
+        let mut record = std::mem::take(&mut self.record);
+        if !self.read(HEAD_BYTES, &mut record)? {
             self.key = None;
             return Ok(());
         }
-        self.length = u32_at(&head, 4) as usize;
-        let mut record = std::mem::take(&mut self.record);
-        record.resize(u32_at(&head, 0) as usize, 0);
-        let mut whole = self.read(&mut record)?;
-        self.key = Some(K::decode(&record));
-        record.resize(u32_at(&head, 8) as usize, 0);
-        whole &= self.read(&mut record)?;
+        let [key_bytes, length, stored] = [0, 4, 8].map(|at| u32_at(&record, at) as usize);
+        self.length = length;
+        let mut whole = self.read(key_bytes, &mut record)?;
+        self.key = whole.then(|| K::decode(&record));
+        whole &= self.read(stored, &mut record)?;
         self.record = record;
         if whole { Ok(()) } else { Err(StorageError::Invariant { what: "a sorted run ends inside a record".into() }) }
     }
 
-    /// Fills `out`; returns false at the end of the run.
-    fn read(&mut self, mut out: &mut [u8]) -> Result<bool> {
-        while !out.is_empty() {
+    /// Replaces `out` with the next `bytes` bytes; returns false at the end of the run.
+    fn read(&mut self, bytes: usize, out: &mut Vec<u8>) -> Result<bool> {
+        // Not `resize`: in a crate that is optimised for size, that clears byte by byte.
+        out.clear();
+        while out.len() < bytes {
             if self.used == self.ahead.len() {
                 self.ahead.resize(READ_AHEAD_BYTES, 0);
                 let read = self.file.read_at(&mut self.ahead, self.offset)?;
@@ -300,11 +300,9 @@ impl<K: SortKey> Run<K> {
                     return Ok(false);
                 }
             }
-            let length = out.len().min(self.ahead.len() - self.used);
-            let (filled, rest) = out.split_at_mut(length);
-            filled.copy_from_slice(&self.ahead[self.used..][..length]);
+            let length = (bytes - out.len()).min(self.ahead.len() - self.used);
+            out.extend_from_slice(&self.ahead[self.used..][..length]);
             self.used += length;
-            out = rest;
         }
         Ok(true)
     }

@@ -5,9 +5,9 @@
 //! The caller, `restore.rs`, handles the flags and creates the rest of the data directory, including the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use anyhow::ensure;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use daymark_state::published::leases::LeaseRecord;
 use daymark_storage::LogId;
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{self, Backend, Family, Span};
-use daymark_storage::bbolt::Sorter;
+use daymark_storage::bbolt::{Sorted, Sorter};
 use daymark_storage::codec::u64_at;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::mvcc::import::{Import, Imported};
@@ -40,6 +40,10 @@ pub const ROOM_BESIDE_STATE_BYTES: u64 = WAL_SEGMENT_BYTES + (128 << 20);
 const SORT_MEMORY_BYTES: usize = 64 << 20;
 /// More than the sorter needs for a record, besides its key and its bytes.
 const SORT_OVERHEAD_BYTES: usize = 128;
+/// Sorted records pass from the thread that merges them to the import in parts of this size. Tests have few records.
+const PART_BYTES: usize = if cfg!(test) { 100 } else { 512 << 10 };
+/// So many parts may wait, which keeps the merge going while the import waits for a flush.
+const PARTS_AHEAD: usize = 32;
 
 /// The revision at which a restored cluster continues.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -207,23 +211,48 @@ impl Changes<'_> {
     fn write_sorted(&mut self) -> anyhow::Result<()> {
         let Some(sorter) = self.sorter.take() else { return Ok(()) };
         let (sorted, progress) = (sorter.finish()?, Progress::begin("writing", 0));
-        let (mut merge, mut newest) = (sorted.read()?, None::<Bytes>);
-        loop {
-            let next = merge.next_record()?;
-            if let Some(key) = newest.take().filter(|key| next.as_ref().is_none_or(|next| next.key != key)) {
-                let (fields, value) = self.record.split_at(48);
-                let [main, sub, is_delete, create_revision, version, lease] =
-                    std::array::from_fn(|field| u64_at(fields, 8 * field).cast_signed());
-                let put = Imported::Put { value, create_revision, version, lease };
-                let change = if is_delete == 1 { Imported::Delete } else { put };
-                self.import.compacted_change(Revision { main, sub }, &key, change)?;
-                progress.add((key.len() + value.len()) as u64);
+        std::thread::scope(|scope| {
+            let (sender, parts) = mpsc::sync_channel(PARTS_AHEAD);
+            let merging = scope.spawn(move || merge_newest(&sorted, &sender));
+            for Part { records, bytes } in parts {
+                for (key, place) in records {
+                    let (fields, value) = bytes[place].split_at(48);
+                    let [main, sub, is_delete, create_revision, version, lease] =
+                        std::array::from_fn(|field| u64_at(fields, 8 * field).cast_signed());
+                    let put = Imported::Put { value, create_revision, version, lease };
+                    let change = if is_delete == 1 { Imported::Delete } else { put };
+                    self.import.compacted_change(Revision { main, sub }, &key, change)?;
+                }
+                progress.add(bytes.len() as u64);
             }
-            let Some(next) = next else { return Ok(()) };
-            next.bytes.clone_into(&mut self.record);
-            newest = Some(next.key);
-        }
+            merging.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
+}
+
+/// Records in the order of their keys.
+#[derive(Default)]
+struct Part {
+    /// Each key, and the place of its record in `bytes`.
+    records: Vec<(Bytes, Range<usize>)>,
+    bytes: Vec<u8>,
+}
+
+/// Sends the last record of each key. It has a thread of its own, because it waits for the disk as often as the import.
+fn merge_newest(sorted: &Sorted<Bytes>, parts: &mpsc::SyncSender<Part>) -> anyhow::Result<()> {
+    let send = |part| parts.send(part).map_err(|_| anyhow::anyhow!("the import has ended"));
+    let (mut merge, mut part) = (sorted.read()?, Part::default());
+    while let Some(next) = merge.next_record()? {
+        if let Some((_, older)) = part.records.pop_if(|(key, _)| *key == next.key) {
+            part.bytes.truncate(older.start);
+        } else if part.bytes.len() >= PART_BYTES {
+            let bytes = Vec::with_capacity(2 * PART_BYTES);
+            send(std::mem::replace(&mut part, Part { records: Vec::new(), bytes }))?;
+        }
+        part.records.push((next.key, part.bytes.len()..part.bytes.len() + next.bytes.len()));
+        part.bytes.extend_from_slice(next.bytes);
+    }
+    send(part)
 }
 
 /// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
