@@ -39,6 +39,8 @@ pub enum Lane {
 struct Bucket {
     debt: f64,
     at: Instant,
+    /// The sum of all charges for bytes. They come after a request was let in, and push back those that still wait.
+    charged: f64,
 }
 
 impl Bucket {
@@ -97,7 +99,7 @@ impl Gate {
         let (connections, requests, refused, waited_micros, warned) = Default::default();
         Self {
             tenancy,
-            buckets: Mutex::new([(); 2].map(|()| Bucket { debt: 0.0, at: now })),
+            buckets: Mutex::new([(); 2].map(|()| Bucket { debt: 0.0, at: now, charged: 0.0 })),
             logins: Semaphore::new(1),
             snapshots: Semaphore::new(1),
             connections,
@@ -143,23 +145,41 @@ impl Gate {
         }
         self.count();
         let Some(rate) = self.rate() else { return Ok(()) };
-        let (bucket, wait_max) =
-            (usize::from(lane == Lane::Renewals), if lane == Lane::Calls { WAIT_SECS_MAX } else { f64::MAX });
-        let wait = self.buckets.lock()[bucket].take(Instant::now(), rate, 1.0, wait_max);
-        let wait = wait.ok_or_else(|| self.refuse(Error::TooManyRequests, "requests_per_second"))?;
-        if wait > 0.0 {
-            let mut waiting = Waiting(Some(self), bucket);
+        let bucket = usize::from(lane == Lane::Renewals);
+        let wait_max = if lane == Lane::Calls { WAIT_SECS_MAX } else { f64::MAX };
+        let too_many = || self.refuse(Error::TooManyRequests, "requests_per_second");
+        let (wait, mut charged) = {
+            let bucket = &mut self.buckets.lock()[bucket];
+            (bucket.take(Instant::now(), rate, 1.0, wait_max), bucket.charged)
+        };
+        let (mut wait, mut waited) = (wait.ok_or_else(too_many)?, 0.0);
+        let mut waiting = Waiting(Some(self), bucket);
+        // Without the second look, all lists that wait would be let in at the pace of small requests, and then all
+        // wait together again. The tenant would keep its rate, but the others would feel each such convoy.
+        while wait > 0.0 {
+            if waited + wait > wait_max {
+                return Err(too_many());
+            }
             tokio::time::sleep(Duration::from_secs_f64(wait)).await;
-            waiting.0 = None;
             self.waited_micros.fetch_add((wait * 1e6) as u64, Ordering::Relaxed);
+            waited += wait;
+            let before = std::mem::replace(&mut charged, self.buckets.lock()[bucket].charged);
+            // A sleep takes a millisecond at least, so a smaller charge is left to the requests that come later.
+            wait = Some((charged - before) / rate)
+                .filter(|more| *more >= 0.001)
+                .unwrap_or(0.0)
+                .min(DEBT_SECS_MAX - waited);
         }
+        waiting.0 = None;
         Ok(())
     }
 
     /// Counts bytes that were read or sent against the rate. Later requests wait for them.
     pub(super) fn charge(&self, bytes: usize) {
         if let Some(rate) = self.rate() {
-            self.buckets.lock()[0].take(Instant::now(), rate, bytes as f64 / REQUEST_BYTES, f64::MAX);
+            let (cost, bucket) = (bytes as f64 / REQUEST_BYTES, &mut self.buckets.lock()[0]);
+            bucket.take(Instant::now(), rate, cost, f64::MAX);
+            bucket.charged += cost;
         }
     }
 
@@ -207,11 +227,32 @@ mod tests {
     #[test]
     fn a_burst_passes_then_requests_wait_then_fail() {
         let now = Instant::now();
-        let mut bucket = Bucket { debt: 0.0, at: now };
+        let mut bucket = Bucket { debt: 0.0, at: now, charged: 0.0 };
         let waits: Vec<_> = (0..62).map(|_| bucket.take(now, 10.0, 1.0, WAIT_SECS_MAX)).collect();
         assert_eq!((waits[9], waits[14], waits[59], waits[60]), (Some(0.0), Some(0.5), Some(5.0), None));
         assert_eq!(bucket.take(now + Duration::from_secs(2), 10.0, 1.0, 5.0).map(f64::round), Some(3.0));
         // A raised rate helps at once.
         assert_eq!(bucket.take(now + Duration::from_secs(2), 1000.0, 1.0, 5.0), Some(0.0));
+    }
+
+    /// Each list costs twenty requests, which is known only once it is answered.
+    #[test]
+    fn large_answers_are_spread_over_time() {
+        let settings = Some(v1::TenantSettings { requests_per_second: 200, ..Default::default() });
+        let gate = Gate::new(Arc::new(Tenancy::new(Arc::new(v1::Tenant { settings, ..Default::default() }), 1)));
+        let list = async || {
+            gate.pass(Lane::Calls).await.expect("its turn comes");
+            gate.charge(20 * REQUEST_BYTES as usize);
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+        let begun = Instant::now();
+        // Uses up the burst.
+        gate.charge(210 * REQUEST_BYTES as usize);
+        runtime.block_on(futures_util::future::join_all((0..5).map(|_| list())));
+        assert!(
+            begun.elapsed() >= Duration::from_millis(400),
+            "the last one has waited for four: {:?}",
+            begun.elapsed()
+        );
     }
 }
