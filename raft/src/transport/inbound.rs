@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest, VoteRequest,
@@ -144,10 +144,8 @@ impl Inbound {
     /// Works on a request in a new task. False if too many are in progress; the request then gets no answer.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> bool {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else { return false };
-        runtime::spawn(async move {
-            work.await;
-            drop(permit);
-        });
+        // An async block would hold `work` twice.
+        runtime::spawn(work.map(move |()| drop(permit)));
         true
     }
 
