@@ -27,7 +27,7 @@ once() {
 check_shell() {
     install_packages shellcheck
     # "A && B || fail" is meant as it is written: either may fail.
-    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/release scripts/rustc-{release,tests} \
+    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/release scripts/rustc-{fuzz,release,tests} \
         packaging/debian/{postinst,prerm,postrm} packaging/archive/daymark-portable
 }
 

@@ -93,13 +93,15 @@ pub mod limits {
     pub use crate::transport::peers::REPLICAS_MAX;
 }
 
-/// For openraft's test suite and this crate's own tests. Not for the server, which must not name openraft's types.
+/// For openraft's test suite, this crate's own tests and the fuzzers. Not for the server, which must not name
+/// openraft's types.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::log_store::{LogReader, LogStore};
     pub use crate::runtime::Offload;
     pub use crate::shared::Shared;
     pub use crate::state_machine::{SnapshotBuilder, StateMachine};
+    pub use crate::transport::recode::{MESSAGE_TYPES, encode_frame, read_frames, recode};
     pub use crate::transport::snapshot::{RaftSnapshot, Receiver, Snapshots, StateAsSnapshot, receive, send};
     pub use crate::types::{MemberNode, RaftVote, TypeConfig};
 }

@@ -1,20 +1,23 @@
 //! Three members get four times the load that they can serve, from clients that do not slow down. They have to keep
 //! serving within the clients' deadline, keep their leader, their leases and their memory, and recover at once.
 //!
-//! The members share one core, and `daymark bench` has another: otherwise it could not offer so much.
+//! The members share one core, and the load has another: otherwise it could not offer so much.
 //! `DAYMARK_OVERLOAD_SECONDS` is the length of each overload. Without it the tests are skipped, see
 //! `docs/reliability.md`.
 
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daymark_api::etcdserverpb as pb;
-use daymark_tests::caller::Caller;
+use daymark_tests::caller::{self, Caller};
 use daymark_tests::cluster::{Members, WAIT_MAX, free_url};
 use daymark_tests::process::{self, Program};
-use daymark_tests::{retry, setting, skip, wire::runtime};
-use rustix::thread::{CpuSet, sched_getaffinity};
-use serde_json::Value;
+use daymark_tests::torrent::{Pace, Tally, Torrent};
+use daymark_tests::wire::{frame, runtime};
+use daymark_tests::{retry, setting, skip};
+use prost::Message;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::task::spawn_blocking;
 
 const OVERLOAD: f64 = 4.0;
@@ -28,23 +31,43 @@ const MEMORY_MAX: u64 = (400 + 145) << 20;
 /// The longest write after the last call of the overload has ended.
 const RECOVERY_MAX: Duration = Duration::from_millis(500);
 
+const KEYS: usize = 10_000;
+
+fn torrent<M: Message>(path: &'static str, requests: impl IntoIterator<Item = M>) -> Arc<Torrent> {
+    let messages = requests.into_iter().map(|request| frame(0, &request.encode_to_vec())).collect();
+    Arc::new(Torrent { path, messages, deadline: Duration::from_secs(DEADLINE_SECS) })
+}
+
+/// A put of 256 bytes. Successive numbers have keys that lie far apart.
+fn put(number: usize) -> pb::PutRequest {
+    let value = (0..256).map(|_| rand::random::<u8>()).collect();
+    pb::PutRequest { value, ..caller::put(&format!("{:08}", number * 7919 % KEYS), "") }
+}
+
+fn puts() -> Arc<Torrent> {
+    torrent("/etcdserverpb.KV/Put", (0..KEYS).map(put))
+}
+
 #[test]
 fn four_times_too_many_puts() {
-    check("four_times_too_many_puts", &["put", "--key-space-size=10000"], 1000);
+    check("four_times_too_many_puts", puts, 1000);
 }
 
 #[test]
 fn four_times_too_many_transactions() {
-    check("four_times_too_many_transactions", &["txn-put", "--txn-ops=32", "--key-space-size=10000"], 200);
+    let op = |number| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(number))) };
+    let txn = |first| pb::TxnRequest { success: (first..first + 32).map(op).collect(), ..Default::default() };
+    check("four_times_too_many_transactions", || torrent("/etcdserverpb.KV/Txn", (0..KEYS).step_by(32).map(txn)), 200);
 }
 
 #[test]
 fn four_times_too_many_lists() {
-    check("four_times_too_many_lists", &["range", "", "--prefix", "--limit=2000"], 8);
+    let list = || pb::RangeRequest { range_end: "\0".into(), limit: 2000, ..caller::get("\0") };
+    check("four_times_too_many_lists", || torrent("/etcdserverpb.KV/Range", [list()]), 12);
 }
 
 /// `clients` in a closed loop find the best rate of the load.
-fn check(test: &str, load: &[&str], clients: u32) {
+fn check(test: &str, load: impl Fn() -> Arc<Torrent>, clients: usize) {
     if std::env::var_os("DAYMARK_OVERLOAD_SECONDS").is_none() {
         return skip::unable(test, "the target is not reached reliably: set DAYMARK_OVERLOAD_SECONDS=8");
     }
@@ -64,7 +87,7 @@ fn check(test: &str, load: &[&str], clients: u32) {
                 let pid = cluster.pid(member).expect("it runs").to_string();
                 run(Command::new("taskset").args(["-a", "-c", "-p", &of_members.to_string(), &pid]));
             }
-            overload(&cluster, of_load, test, load, clients).await
+            overload(&cluster, of_load, test, &load(), clients).await
         })
     });
 }
@@ -74,20 +97,21 @@ fn run(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Returns the report of `daymark bench`.
-async fn bench(cluster: &Members, core: usize, load: &[&str], flags: &str) -> Value {
-    let (mut command, file) = (Command::new("taskset"), cluster.home().join("report.json"));
-    command.args(["-c", &core.to_string()]).arg(&Program::daymark().binary).arg("bench").args(load);
-    command.args(["--conns=12", "--endpoints", &cluster.endpoints().join(",")]).args(flags.split(' '));
-    command.arg("--json").arg(&file);
-    spawn_blocking(move || run(&mut command)).await.expect("the load ends");
-    serde_json::from_slice(&std::fs::read(file).expect("a report")).expect("JSON")
+/// Runs a load on `core`, with four connections to each member.
+async fn pour(cluster: &Members, core: usize, load: &Arc<Torrent>, pace: Pace, seconds: u64) -> Tally {
+    let (load, endpoints) = (load.clone(), [(); 4].map(|()| cluster.endpoints()).concat());
+    let run = move || {
+        let mut cores = CpuSet::new();
+        cores.set(core);
+        sched_setaffinity(None, &cores).expect("the core is allowed");
+        load.run(&endpoints, pace, seconds)
+    };
+    spawn_blocking(run).await.expect("the load ends")
 }
 
 /// The mean of the successful calls in the seconds from `first` to before `end`.
-fn rate(report: &Value, first: u64, end: u64) -> f64 {
-    let served = (first..end).map(|second| report["succeeded_by_second"][second as usize].as_f64().unwrap_or(0.0));
-    served.sum::<f64>() / (end - first) as f64
+fn rate(tally: &Tally, first: u64, end: u64) -> f64 {
+    tally.served[first as usize..end as usize].iter().sum::<u64>() as f64 / (end - first) as f64
 }
 
 /// Renews the leases each second through one member, on one stream. Ends only if one of them is lost.
@@ -108,9 +132,15 @@ async fn renew(caller: &Caller) -> String {
 }
 
 /// Returns what was too slow, and panics at anything else.
-async fn overload(cluster: &Members, core: usize, what: &str, load: &[&str], clients: u32) -> Result<(), String> {
-    bench(cluster, core, &["put"], "--total=10000 --clients=100").await;
-    let best = bench(cluster, core, load, &format!("--total=0 --duration=4 --clients={}", clients.max(12))).await;
+async fn overload(
+    cluster: &Members,
+    core: usize,
+    what: &str,
+    load: &Arc<Torrent>,
+    clients: usize,
+) -> Result<(), String> {
+    pour(cluster, core, &puts(), Pace::Clients(1000), 2).await;
+    let best = pour(cluster, core, load, Pace::Clients(clients), 4).await;
     let (best, seconds) = (rate(&best, 1, 4), setting("DAYMARK_OVERLOAD_SECONDS", 8));
 
     let leader = cluster.wait_leader().await;
@@ -119,13 +149,7 @@ async fn overload(cluster: &Members, core: usize, what: &str, load: &[&str], cli
     for id in 1..=LEASES {
         caller.ok(pb::LeaseGrantRequest { id, ttl: LEASE_TTL_SECS }).await;
     }
-    // So many clients that the schedule never waits for one.
-    let (offered, mut memory) = (OVERLOAD * best, 0);
-    let clients = (offered * 1.2) as u64 * DEADLINE_SECS;
-    let flags = format!(
-        "--total=0 --duration={seconds} --rate={offered} --clients={clients} --call-timeout={DEADLINE_SECS} \
-         --allow-errors"
-    );
+    let mut memory = 0;
     let watch_memory = async {
         loop {
             let resident = (0..3).map(|member| process::resident_bytes(cluster.pid(member).expect("it runs")));
@@ -133,8 +157,8 @@ async fn overload(cluster: &Members, core: usize, what: &str, load: &[&str], cli
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let report = tokio::select! {
-        report = bench(cluster, core, load, &flags) => report,
+    let tally = tokio::select! {
+        tally = pour(cluster, core, load, Pace::Rate(OVERLOAD * best), seconds) => tally,
         lost = renew(&caller) => panic!("{lost}"),
         () = watch_memory => unreachable!(),
     };
@@ -143,15 +167,12 @@ async fn overload(cluster: &Members, core: usize, what: &str, load: &[&str], cli
     let recovery = begun.elapsed();
 
     // Until the first deadline has passed, even a queue without a bound serves in time.
-    let served = rate(&report, DEADLINE_SECS + 1, seconds) / best;
-    let calls = ["succeeded", "failed"].map(|field| report[field].as_f64().expect("a count"));
-    let sent = (calls[0] + calls[1]) / seconds as f64 / best;
+    let served = rate(&tally, DEADLINE_SECS + 1, seconds) / best;
+    let sent = tally.sent as f64 / seconds as f64 / best;
     let seen = format!(
-        "{what}: at best {best:.0} a second; {sent:.1} times that was sent and {served:.2} served, p99 {:.2} s; {} MiB; \
-         the next write took {recovery:.0?}; errors: {}",
-        report["latency_micros"]["p99"].as_f64().expect("a time") / 1e6,
-        memory >> 20,
-        report["errors"]
+        "{what}: at best {best:.0} a second; {sent:.1} times that was sent and {served:.2} served; {} MiB; \
+         the next write took {recovery:.0?}; {tally:?}",
+        memory >> 20
     );
     println!("{seen}");
     assert_eq!(caller.ok(pb::LeaseLeasesRequest {}).await.leases.len() as i64, LEASES, "{seen}");

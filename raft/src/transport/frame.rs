@@ -20,7 +20,7 @@ use crate::runtime;
 pub(crate) const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + READ_CHUNK_BYTES as usize + (1 << 20);
 
 /// Size of the length, the checksum and the tag in front of a payload. It is part of the wire format.
-const HEADER_BYTES: usize = 9;
+pub(super) const HEADER_BYTES: usize = 9;
 
 /// How long closing a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -23,8 +23,8 @@ pub(crate) const PROTOCOL: u16 = 1;
 /// Maximum size of a hello or an answer. It is small, because before the handshake the other end may be anybody.
 pub(crate) const HELLO_BYTES_MAX: usize = 1024;
 
-const TAG_HELLO: u8 = 1;
-const TAG_ANSWER: u8 = 2;
+pub(super) const TAG_HELLO: u8 = 1;
+pub(super) const TAG_ANSWER: u8 = 2;
 const VERSION_BYTES_MAX: usize = 255;
 
 /// The purpose of a connection. The numbers are part of the wire format.

@@ -19,6 +19,7 @@ pub(crate) mod frame;
 pub(crate) mod hello;
 pub(crate) mod message;
 mod pacing;
+pub(crate) mod recode;
 mod snapshot_turns;
 pub(crate) mod stats;
 

@@ -1,6 +1,6 @@
 //! Decides whether a call may join a queue. Under overload a queue grows until each call reaches its head only after
 //! the client has given up, and then the member works for nobody. So a call is refused at once if the queue ahead of it
-//! would use up its time. The calls that are admitted are served in time, and the queue stays as short as the deadlines.
+//! would use up its time. The queue then stays shorter than the deadlines.
 //!
 //! The network layer makes a [`Caller`] the current one of the thread while it polls a unary call. The owner of a queue
 //! keeps a [`Backlog`]. A queue that is empty, or merely stands still, refuses nobody.
@@ -12,8 +12,6 @@ use crate::error::Error;
 
 /// The pace of a queue is taken from this many steps.
 const STEPS: usize = 32;
-/// With fewer steps, the pace is unknown.
-const STEPS_MIN: usize = 6;
 
 thread_local! {
     static CURRENT: Cell<Option<Caller>> = const { Cell::new(None) };
@@ -50,41 +48,48 @@ impl Drop for Entered {
     }
 }
 
-/// The pace at which a queue has moved since it was last empty.
+/// The pace at which a queue has moved since it was last empty. It is unknown with fewer than `STEPS_MIN` steps, which
+/// has to be at least 2. Entries that differ much need more.
 #[derive(Default)]
-pub struct Backlog {
+pub struct Backlog<const STEPS_MIN: usize> {
     /// When the latest entry has left the queue, if others stayed.
     moved: Option<Instant>,
     /// A ring of the times between two such moments, of which `count.min(STEPS)` are set.
     steps: [Duration; STEPS],
     count: usize,
+    /// The usual step in seconds, or 0 while it is unknown.
+    pace: f64,
 }
 
-impl Backlog {
+impl<const STEPS_MIN: usize> Backlog<STEPS_MIN> {
     /// Notes that the head of the queue has got its turn, and that others still wait.
     pub fn advance(&mut self, now: Instant) {
         if let Some(moved) = self.moved.replace(now) {
             self.steps[self.count % STEPS] = now.saturating_duration_since(moved);
             self.count += 1;
         }
+        let steps = &self.steps[..self.count.min(STEPS)];
+        if steps.len() >= STEPS_MIN {
+            // Without the longest step: one pause of the disk, or one election, says nothing about the pace.
+            let sum = steps.iter().sum::<Duration>() - steps.iter().max().copied().unwrap_or_default();
+            self.pace = sum.as_secs_f64() / (steps.len() - 1) as f64;
+        }
+    }
+
+    /// Notes that the queue is empty, but the work behind it goes on. The time until the next step does not count.
+    pub fn pause(&mut self) {
+        self.moved = None;
     }
 
     /// Notes that nothing waits. The next backlog may have other work, so it learns its own pace.
     pub fn clear(&mut self) {
-        (self.moved, self.count) = (None, 0);
+        (self.moved, self.count, self.pace) = (None, 0, 0.0);
     }
 
     /// Fails if a call with so much time left would spend more than three quarters of it behind `queued` entries. The
     /// rest is for the work itself, and for the error of the estimate.
     pub fn admit(&self, queued: usize, time_left: Duration) -> Result<(), Error> {
-        let steps = &self.steps[..self.count.min(STEPS)];
-        if steps.len() < STEPS_MIN {
-            return Ok(());
-        }
-        // Without the longest step: one pause of the disk, or one election, says nothing about the pace.
-        let sum = steps.iter().sum::<Duration>() - steps.iter().max().copied().unwrap_or_default();
-        let wait = sum.mul_f64(queued as f64 / (steps.len() - 1) as f64);
-        if wait > time_left / 4 * 3 { Err(Error::TooManyRequests) } else { Ok(()) }
+        if self.pace * queued as f64 > 0.75 * time_left.as_secs_f64() { Err(Error::TooManyRequests) } else { Ok(()) }
     }
 }
 
@@ -94,7 +99,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn after(steps_ms: impl IntoIterator<Item = u64>) -> Backlog {
+    fn after(steps_ms: impl IntoIterator<Item = u64>) -> Backlog<6> {
         let (mut backlog, mut now) = (Backlog::default(), Instant::now());
         backlog.advance(now);
         for step in steps_ms {

@@ -23,6 +23,12 @@ pub trait Handler: 'static {
         request: Request,
     ) -> impl Future<Output = Result<Reply, Error>> + use<'a, Self>;
 
+    /// Fails if a call of `rpc` with this timeout would be refused for an overload, whatever its request. gRPC asks
+    /// before it decodes anything: at several times the load that a member can serve, most of its work is refusals.
+    fn admit(&self, _rpc: Rpc, _timeout: Option<Duration>) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Serves a stream of etcd's `Watch` method until the future completes or is dropped. `requests` yields the
     /// client's messages. The handler sends its responses and the final status of the call through `sink`.
     fn watch(

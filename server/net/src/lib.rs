@@ -19,6 +19,8 @@ mod grpc;
 pub mod handler;
 mod http;
 mod http2;
+#[doc(hidden)]
+pub mod internals;
 pub mod listen;
 pub mod options;
 mod partial_requests;

@@ -19,6 +19,9 @@ const PAGE_BYTES_MAX: u64 = 256 << 20;
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=65_536;
 /// Maximum depth of a tree. Even with only two elements per branch no file has such a depth.
 const LEVELS_MAX: usize = 64;
+/// Maximum number of buckets; etcd has about a dozen. Buckets of a forged file can share their pages, so each may cost
+/// a scan of the whole file.
+const BUCKETS_MAX: usize = 256;
 const META_BYTES: usize = 64;
 
 /// The callback of a scan. The callback receives the key and the value of each pair, and can end the scan with an
@@ -93,6 +96,9 @@ impl BboltReader {
             if flags & IS_BUCKET == 0 {
                 return Err(self.broken(self.root, "its root holds something that is no bucket"));
             }
+            if buckets.len() == BUCKETS_MAX {
+                return Err(self.broken(self.root, "it lists far more buckets than etcd has"));
+            }
             let (head, inline) =
                 value.split_at_checked(16).ok_or_else(|| self.broken(self.root, "a bucket has no header"))?;
             let place = match u64_at(head, 0) {
@@ -125,10 +131,15 @@ impl BboltReader {
             place = BucketRoot::Page(below);
         }
         let mut last = None;
-        self.walk(&place, &mut |_, key, _| {
-            last = Some(key.to_vec());
-            Ok(())
-        })?;
+        // If the last leaf is empty, the key is in an earlier one.
+        for place in [&place, &bucket.place] {
+            if last.is_none() {
+                self.walk(place, &mut |_, key, _| {
+                    last = Some(key.to_vec());
+                    Ok(())
+                })?;
+            }
+        }
         Ok(last)
     }
 
@@ -178,7 +189,7 @@ impl BboltReader {
     }
 
     fn broken(&self, page: u64, what: &str) -> StorageError {
-        StorageError::corrupt(&self.path, page * self.page_bytes, format!("page {page}: {what}"))
+        StorageError::corrupt(&self.path, page.saturating_mul(self.page_bytes), format!("page {page}: {what}"))
     }
 }
 
@@ -313,8 +324,12 @@ impl Walk<'_> {
     fn leaf(&mut self, page: &Page, visit: &mut VisitElement<'_>) -> Result<()> {
         let broken = |what| self.reader.broken(page.id, what);
         let (_, count) = page.head().ok_or_else(|| broken("it holds less than it counts"))?;
+        // Without this count, each of thousands of elements could yield the whole page.
+        let mut bytes_left = page.bytes.len();
         for place in 0..count {
             let (flags, key, value) = page.leaf(place).ok_or_else(|| broken("an element leads out of it"))?;
+            bytes_left =
+                bytes_left.checked_sub(key.len() + value.len()).ok_or_else(|| broken("its elements overlap"))?;
             if self.last_key.as_ref().is_some_and(|last| &last[..] >= key) {
                 return Err(broken("its keys are not in order"));
             }

@@ -111,6 +111,8 @@ impl Manifest {
             }
             files.push(SnapshotFile { name: name.into(), bytes, crc });
         }
+        // `total_bytes` adds them up.
+        files.iter().try_fold(0_u64, |sum, file| sum.checked_add(file.bytes))?;
         Some(Self { id, cluster_id, applied, revision, membership, files })
     }
 

@@ -17,6 +17,10 @@ pub const FRAME_HEADER_BYTES: usize = 48;
 /// Frames start at multiples of this many bytes. Frozen.
 pub const FRAME_ALIGNMENT: usize = 8;
 
+/// The bound of positions, indexes and counters on disk, which no log reaches. Recovery refuses greater ones even under
+/// a right checksum, so that sums of them cannot overflow.
+pub const NUMBER_MAX: u64 = 1 << 62;
+
 /// The type of a frame. The first three types are entry frames, and the others are control frames. The numbers are
 /// frozen.
 #[repr(u8)]

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use crate::disk::{Disk, LOCK_FILE, OpenMode};
 use crate::{Result, StorageError};
 
-use super::frame::{FRAME_ALIGNMENT, FRAME_HEADER_BYTES, FrameType, frame_bytes};
+use super::frame::{FRAME_ALIGNMENT, FRAME_HEADER_BYTES, FrameType, NUMBER_MAX, frame_bytes};
 use super::mark::DurableMark;
 use super::segment::{self, FrameReader, Segment};
 use super::spare;
@@ -359,6 +359,9 @@ impl LogOnDisk {
 
     fn apply(&mut self, path: &Path, offset: u64, at: usize, header: super::frame::FrameHeader) -> Result<()> {
         let id = header.id;
+        if id.index > NUMBER_MAX {
+            return Err(corrupt(path, offset, "the frame has an impossible number"));
+        }
         match header.frame_type {
             FrameType::Blank | FrameType::Commands | FrameType::Membership => {
                 if Tail::check_next(self.tail.last(), id).is_err() {

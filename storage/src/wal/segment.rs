@@ -14,7 +14,7 @@ use crate::disk::DiskFile;
 use crate::{LogId, Result};
 
 use super::Identity;
-use super::frame::{self, FRAME_HEADER_BYTES, FrameHeader};
+use super::frame::{self, FRAME_HEADER_BYTES, FrameHeader, NUMBER_MAX};
 
 /// Bytes before the first frame: one sector, so that a write of frames never rewrites the header. Frozen.
 pub const SEGMENT_HEADER_BYTES: u64 = 512;
@@ -105,6 +105,10 @@ impl SegmentHeader {
             last,
             salt: u64_at(bytes, 96),
         };
+        let numbers = [header.base, header.segment_bytes, last.map_or(0, |last| last.index)];
+        if numbers.iter().any(|number| *number > NUMBER_MAX) {
+            return Err("the segment header has an impossible number".into());
+        }
         Ok((header, crc))
     }
 }

@@ -14,6 +14,7 @@ use crate::codec::{crc32c, put_u32_at, put_u64_at, u32_at, u64_at};
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::{LogId, Result, StorageError};
 
+use super::frame::NUMBER_MAX;
 use super::{Identity, Vote, corrupt};
 
 /// Name of the superblock file.
@@ -36,7 +37,7 @@ const STOPPED: u8 = 16;
 
 /// The content of the superblock.
 ///
-/// Invariants: `first_segment <= last_segment + 1`; `epoch_start <= durable_floor`; `write_number`,
+/// Invariants: `first_segment <= max(last_segment, 1)`; `epoch_start <= durable_floor`; `write_number`,
 /// `epoch`, `durable_floor`, `last_segment` and the vote's term never go down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
@@ -143,7 +144,7 @@ impl Superblock {
         });
         let released =
             (flags & RELEASED_PRESENT != 0).then(|| LogId { term: u64_at(bytes, 96), index: u64_at(bytes, 104) });
-        Ok(Self {
+        let superblock = Self {
             write_number: u64_at(bytes, 16),
             identity: Identity { cluster_id: u64_at(bytes, 24), member_id: u64_at(bytes, 32) },
             epoch: u32_at(bytes, 72),
@@ -154,7 +155,17 @@ impl Superblock {
             vote,
             released,
             is_stopped: flags & STOPPED != 0,
-        })
+        };
+        if superblock.is_possible() { Ok(superblock) } else { Err(CopyFault::Number) }
+    }
+
+    /// Whether a log can have written these numbers. A new log has no segment yet; later it never gives up its last.
+    fn is_possible(&self) -> bool {
+        let released = self.released.map_or(0, |released| released.index);
+        let numbers = [self.write_number, self.epoch_start, self.durable_floor, self.last_segment, released];
+        let has_segments = (1..=self.last_segment).contains(&self.first_segment);
+        let is_new = (self.first_segment, self.last_segment, self.released) == (1, 0, None);
+        numbers.iter().all(|number| *number <= NUMBER_MAX) && self.epoch < u32::MAX && (has_segments || is_new)
     }
 }
 
@@ -165,6 +176,7 @@ enum CopyFault {
     Magic,
     Checksum,
     Version(u32),
+    Number,
 }
 
 impl std::fmt::Display for CopyFault {
@@ -173,6 +185,7 @@ impl std::fmt::Display for CopyFault {
             Self::Short => f.write_str("cut short"),
             Self::Magic => f.write_str("not a superblock"),
             Self::Checksum => f.write_str("wrong checksum"),
+            Self::Number => f.write_str("an impossible number"),
             Self::Version(version) => write!(f, "format version {version}"),
         }
     }

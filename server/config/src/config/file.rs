@@ -3,6 +3,7 @@
 //! produce the same type, so `Config` checks a file and flags with the same code. With a file, the member ignores its
 //! other flags and its environment.
 
+use std::io::Read;
 use std::path::Path;
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
@@ -15,17 +16,19 @@ use super::values::{lookalike, parse_signed};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The deepest nesting that is read. It bounds the recursion of the parser, and is far more than etcd's keys need.
 const DEPTH_MAX: usize = 16;
+/// The most keys of one mapping, ten times as many as etcd has. Each is compared with all before it.
+const KEYS_MAX: usize = 1000;
 
 /// Reads the configuration file at `path`. Returns the settings, and warnings about unknown or duplicate keys.
 pub fn read(path: &Path) -> Result<(RawSettings, Vec<String>), String> {
     let of_file = |why: &dyn std::fmt::Display| format!("--config-file {}: {why}", path.display());
-    let size = std::fs::metadata(path).map_err(|error| of_file(&error))?.len();
-    if size > FILE_BYTES_MAX {
-        return Err(of_file(&format!("{size} bytes are more than a configuration has, {FILE_BYTES_MAX}")));
+    // The read itself is bounded, because a pipe or a device has no size.
+    let (file, mut bytes) = (std::fs::File::open(path), Vec::new());
+    file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|error| of_file(&error))?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(of_file(&format!("its bytes are more than a configuration has, {FILE_BYTES_MAX}")));
     }
-    let text = std::fs::read(path)
-        .map_err(|error| of_file(&error))
-        .and_then(|bytes| decode(bytes).map_err(|why| of_file(&why)))?;
+    let text = decode(bytes).map_err(|why| of_file(&why))?;
     parse(&text).map_err(|why| of_file(&why))
 }
 
@@ -236,6 +239,9 @@ fn node(event: Event<'_>, events: &mut Events<'_>, depth: usize) -> Result<Node,
                     Event::Scalar(key, ..) => key.into_owned(),
                     _ => return Err("a key must be a word".into()),
                 };
+                if entries.len() == KEYS_MAX {
+                    return Err(format!("more than {KEYS_MAX} keys side by side"));
+                }
                 if entries.iter().any(|(known, _)| known.eq_ignore_ascii_case(&key)) {
                     let line = events.line;
                     events.warnings.push(format!(

@@ -15,7 +15,8 @@ pub mod connect;
 pub mod dial;
 pub mod offers;
 pub mod serve;
-mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 use std::time::Duration;
 

@@ -69,7 +69,7 @@ const LISTED_REPLICA: u64 = 2;
 /// The reason why bytes cannot be decoded.
 type Unreadable = &'static str;
 
-pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
+pub fn encode_request(request: &PeerRequest) -> Bytes {
     let mut out = begin();
     match request {
         PeerRequest::LeaseRenew { id } => put_numbers(&mut out, LEASE_RENEW, &[*id as u64]),
@@ -103,7 +103,7 @@ pub(super) fn encode_request(request: &PeerRequest) -> Bytes {
 }
 
 /// Decodes a request. Fails, with a reason for the log, if it is malformed or its tag is unknown.
-pub(super) fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
+pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
     let from = &mut bytes;
     let request = match take_tag(from)? {
         LEASE_RENEW => PeerRequest::LeaseRenew { id: take(from)? as i64 },
@@ -171,7 +171,7 @@ fn take_change(tag: u8, from: &mut Bytes) -> Result<Change, Unreadable> {
     })
 }
 
-pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
+pub fn encode_reply(reply: &PeerReply) -> Bytes {
     let mut out = begin();
     match reply {
         PeerReply::Refused(error) => {
@@ -204,7 +204,7 @@ pub(super) fn encode_reply(reply: &PeerReply) -> Bytes {
 }
 
 /// Decodes a reply. Fails, with a reason for the log, if it is malformed or its tag is unknown.
-pub(super) fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
+pub fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
     let from = &mut bytes;
     let reply = match take_tag(from)? {
         REFUSED => {
@@ -248,7 +248,7 @@ pub(super) fn is_cluster_question(mut bytes: Bytes) -> bool {
 }
 
 /// Encodes the answer to the request for the member list.
-pub(super) fn encode_cluster(cluster: &ClusterInfo) -> Bytes {
+pub fn encode_cluster(cluster: &ClusterInfo) -> Bytes {
     let mut out = begin();
     let ClusterInfo { cluster_id, members, replicas, removed } = cluster;
     put_numbers(&mut out, CLUSTER, &[*cluster_id, members.len() as u64]);
@@ -266,7 +266,7 @@ pub(super) fn encode_cluster(cluster: &ClusterInfo) -> Bytes {
 }
 
 /// Decodes the answer to the request for the member list.
-pub(crate) fn decode_cluster(mut bytes: Bytes) -> Result<ClusterInfo, Unreadable> {
+pub fn decode_cluster(mut bytes: Bytes) -> Result<ClusterInfo, Unreadable> {
     let from = &mut bytes;
     if take_tag(from)? != CLUSTER {
         return Err("an unknown answer: a newer version answers");

@@ -27,7 +27,7 @@ pub struct Pool {
 struct Turns {
     permits: Arc<Semaphore>,
     /// How many wait for one, and their pace.
-    queue: Mutex<(usize, Backlog)>,
+    queue: Mutex<(usize, Backlog<6>)>,
 }
 
 impl Turns {

@@ -70,8 +70,9 @@ struct Batches {
     open: Batch,
     /// Closed batches that wait until fewer are in flight.
     full: VecDeque<Batch>,
-    /// The pace of `full`.
-    backlog: Backlog,
+    /// The pace of `full`. Full batches are alike, and each may take long: until the pace is known, four times the load
+    /// adds three batches for each one that leaves.
+    backlog: Backlog<2>,
     /// The bytes of `open` and `full`.
     waiting_bytes: usize,
     in_flight: VecDeque<InFlight>,
@@ -199,14 +200,24 @@ impl Batcher {
     /// Fails with `TooManyRequests` if the write of the current caller would wait until it times out.
     #[inline]
     pub fn admit(&self) -> Result<(), Error> {
+        if self.state.borrow().full.is_empty() {
+            return Ok(());
+        }
+        let Some(caller) = backlog::Caller::current() else { return Ok(()) };
+        let now = self.state.borrow().turn.unwrap_or_else(Instant::now).into_std();
+        self.admit_within(caller.deadline.map(|deadline| deadline.saturating_duration_since(now)))
+    }
+
+    /// As [`Self::admit`], for a client that has `time_left`, or no deadline.
+    #[inline]
+    pub fn admit_within(&self, time_left: Option<Duration>) -> Result<(), Error> {
         let state = self.state.borrow();
         if state.full.is_empty() || state.is_leaderless {
             return Ok(());
         }
-        let Some(caller) = backlog::Caller::current() else { return Ok(()) };
-        let now = state.turn.unwrap_or_else(Instant::now).into_std();
-        let time_left = caller.deadline.map_or(self.timeout, |deadline| deadline.saturating_duration_since(now));
-        state.backlog.admit(state.full.len(), time_left.min(self.timeout))
+        // The write is answered after those in flight, those that wait, and its own batch.
+        let batches = state.in_flight.len() + state.full.len() + 1;
+        state.backlog.admit(batches, time_left.map_or(self.timeout, |left| left.min(self.timeout)))
     }
 
     /// Adds a command to the open batch, and returns a future for the result of applying it. Fails with
@@ -261,6 +272,10 @@ impl Batcher {
         let open = &mut state.open;
         let before = open.bytes.len();
         if before == 0 {
+            // Refusals keep `full` nearly empty under overload, so the pace is forgotten only when all work is done.
+            if state.full.is_empty() && state.in_flight.is_empty() {
+                state.backlog.clear();
+            }
             open.since = Some(since);
             open.bytes.resize(BATCH_HEADER_BYTES, 0);
             command::begin(&mut open.bytes);
@@ -364,9 +379,6 @@ impl Batcher {
 
 impl Batches {
     fn close_open(&mut self) {
-        if self.full.is_empty() {
-            self.backlog.clear();
-        }
         let batch = self.open.take();
         self.full.push_back(batch);
     }
@@ -377,13 +389,16 @@ impl Batches {
             return None;
         }
         let Batch { bytes, callers, since, clock, .. } = match self.full.pop_front() {
-            Some(batch) => batch,
-            None if ends_turn && !self.open.callers.is_empty() => self.open.take(),
+            Some(batch) => {
+                self.backlog.advance(Instant::now().into_std());
+                batch
+            }
+            None if ends_turn && !self.open.callers.is_empty() => {
+                self.backlog.pause();
+                self.open.take()
+            }
             None => return None,
         };
-        if !self.full.is_empty() {
-            self.backlog.advance(Instant::now().into_std());
-        }
         self.waiting_bytes -= bytes.len();
         let number = self.next_number;
         self.next_number += 1;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest;
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
@@ -20,7 +21,6 @@ use daymark_state::published::{DiskSpace, Published};
 use daymark_state::snapshot_writer::{Export, Exported};
 use daymark_storage::disk::Disk;
 use prost::Message;
-use sha2::{Digest, Sha256};
 use smallvec::smallvec;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
@@ -182,7 +182,7 @@ impl SnapshotMaker {
 
     /// Writes the file and its checksum.
     fn make(&self, exported: &Exported) -> Result<(), Error> {
-        let (mut hasher, mut waiting) = (Sha256::new(), Vec::<u8>::new());
+        let (mut hasher, mut waiting) = (digest::Context::new(&digest::SHA256), Vec::<u8>::new());
         exported.write(&|| self.check_wanted(), &mut |pages| {
             hasher.update(&pages);
             waiting.extend_from_slice(&pages);
@@ -190,7 +190,7 @@ impl SnapshotMaker {
             self.pass_on(std::mem::replace(&mut waiting, rest).into())
         })?;
         self.pass_on(waiting.into())?;
-        self.pass_on(Bytes::copy_from_slice(&hasher.finalize()))
+        self.pass_on(Bytes::copy_from_slice(hasher.finish().as_ref()))
     }
 
     fn pass_on(&self, bytes: Bytes) -> Result<(), Error> {

@@ -5,12 +5,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::limits::NET_TICK;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
+use daymark_core::rpc::Rpc;
 use daymark_core::subject::Client;
 use daymark_net::handler::{Condition, Handler, Served};
 use daymark_state::apply::registry::Slot;
@@ -207,6 +209,15 @@ impl Handler for Router {
         match self.is_plain(context) && !admin::is_for_tenants(&request) {
             true => Either::Left(Frontend::call(&self.zero, context, request)),
             false => Either::Right(Box::pin(self.route(context, request))),
+        }
+    }
+
+    #[inline]
+    fn admit(&self, rpc: Rpc, timeout: Option<Duration>) -> Result<(), Error> {
+        // All tenants share the batches. A transaction may only read, which is known once it is decoded.
+        match rpc {
+            Rpc::Put | Rpc::DeleteRange => self.zero.proposer.batcher.admit_within(timeout),
+            _ => Ok(()),
         }
     }
 

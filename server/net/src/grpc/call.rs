@@ -174,7 +174,7 @@ impl<D: Handler> Call<D> {
     }
 
     /// Ends a call that is refused before it is served.
-    fn refuse(mut self, error: Error) -> Status {
+    pub fn refuse(mut self, error: Error) -> Status {
         let status = Status::from(error);
         self.count_end(status.code);
         status

@@ -36,11 +36,17 @@ pub(crate) struct CallHead {
 pub(crate) struct LastHead(RefCell<Option<(Rc<Head>, CallHead)>>);
 
 impl LastHead {
-    /// As [`CallHead::read`], but parses nothing if `head` is that of the last call. `caller` must always be the same.
+    /// As [`CallHead::read`], but parses nothing that `head` has in common with the last call, if only their timeouts
+    /// differ. `caller` must always be the same.
     pub fn read(&self, head: &Rc<Head>, caller: &Caller) -> Result<CallHead, Refusal> {
         let mut last = self.0.borrow_mut();
-        if let Some((_, read)) = last.as_ref().filter(|(known, _)| Rc::ptr_eq(known, head)) {
-            return Ok(read.clone());
+        if let Some((known, read)) = &*last {
+            if Rc::ptr_eq(known, head) {
+                return Ok(read.clone());
+            }
+            if let timeout @ Some(_) = head.value_if_otherwise_equal(known, b"grpc-timeout").and_then(parse_timeout) {
+                return Ok(CallHead { timeout, ..read.clone() });
+            }
         }
         let read = CallHead::read(head, caller)?;
         *last = head.is_small().then(|| (head.clone(), read.clone()));
@@ -181,15 +187,32 @@ mod tests {
     use super::*;
     use crate::listen::listener::Role;
 
+    fn caller() -> Caller {
+        Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None, routes: Default::default() }
+    }
+
+    #[test]
+    fn a_call_takes_nothing_over_from_the_last_one_that_differs() {
+        let (caller, last) = (caller(), LastHead::default());
+        let read = |method: &str, before: &str, timeout: &str, after: &str| {
+            let (mut head, path) = (Head::default(), format!("/etcdserverpb.KV/{method}"));
+            let fields = [(":method", "POST"), (":path", &path), ("content-type", "application/grpc")];
+            let others = [("token", before), ("grpc-timeout", timeout), ("hasleader", after)];
+            fields.iter().chain(&others).for_each(|(name, value)| head.add(name.as_bytes(), value.as_bytes()));
+            last.read(&Rc::new(head), &caller).ok()
+        };
+        let [first, second] = ["11m", "22m"].map(|timeout| read("Put", "a", timeout, "true").expect("a call"));
+        assert!(Rc::ptr_eq(&first.context, &second.context));
+        assert_eq!(second.timeout, Some(Duration::from_millis(22)));
+        assert!(read("Put", "a", "22x", "true").is_none());
+        assert_eq!(read("Put", "b", "33m", "true").expect("a call").context.token, Some("b".into()));
+        assert!(!read("Put", "b", "44m", "none").expect("a call").context.requires_leader);
+        assert_eq!(read("Txn", "b", "55m", "none").expect("a call").rpc, Rpc::Txn);
+    }
+
     #[test]
     fn a_refusal_repeats_only_the_beginning_of_its_cause() {
-        let caller = Caller {
-            peer: None,
-            role: Role::Client,
-            is_secure: false,
-            certificate_name: None,
-            routes: Default::default(),
-        };
+        let caller = caller();
         let long = &[0xff; 3700][..];
         let text = String::from_utf8_lossy(long);
         let (content_type, encoding) = (&b"content-type"[..], &b"grpc-encoding"[..]);

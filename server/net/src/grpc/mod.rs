@@ -68,6 +68,10 @@ pub(crate) fn begin<D: Handler>(
     let header = |name: &str| fields.fields().find(|field| field.0 == name.as_bytes()).map(|field| field.1);
     let trace = thread.options.tracer.as_ref().and_then(|tracer| tracer.sample(header));
     let call = Call::open(thread, rpc, context, timeout, received_at, trace);
+    if let Err(error) = thread.handler.admit(rpc, timeout) {
+        body.refuse(&call.refuse(error).head());
+        return None;
+    }
     let message_bytes_max = thread.options.transport.message_bytes_max;
     let inflater = is_gzip.then(|| thread.inflater.clone());
     let reader = |body| MessageReader::new(body, message_bytes_max, inflater, thread.partial_requests.clone());

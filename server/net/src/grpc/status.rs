@@ -40,7 +40,12 @@ impl Status {
 
     /// Returns the headers of a response that consists only of this status (gRPC's Trailers-Only).
     pub fn head(&self) -> Vec<u8> {
-        self.head_with(StatusCode::OK)
+        // An overloaded member sends this one more often than all other answers together.
+        static OVERLOADED: LazyLock<(Status, Vec<u8>)> = LazyLock::new(|| {
+            let status = Status::from(Error::TooManyRequests);
+            (status.clone(), status.head_with(StatusCode::OK))
+        });
+        if *self == OVERLOADED.0 { OVERLOADED.1.clone() } else { self.head_with(StatusCode::OK) }
     }
 
     /// Like [`Self::head`], but with the HTTP status `http` instead of 200.

@@ -7,7 +7,7 @@
 pub(crate) mod body;
 pub(crate) mod console;
 mod debug_vars;
-mod gateway;
+pub(crate) mod gateway;
 pub(crate) mod http1;
 pub(crate) mod http2;
 mod routes;

@@ -42,7 +42,7 @@ impl Head {
 
     /// Adds the next field. If the field is invalid, [`Self::check_request`] and [`Self::check_trailers`] report that
     /// later. Once the total size exceeds [`HEADER_LIST_BYTES_MAX`], fields add to that size but are not stored.
-    pub(super) fn add(&mut self, name: &[u8], value: &[u8]) {
+    pub fn add(&mut self, name: &[u8], value: &[u8]) {
         self.size = self.size.saturating_add(name.len() + value.len() + FIELD_OVERHEAD);
         if self.is_too_large() {
             return;
@@ -81,7 +81,8 @@ impl Head {
         }
         if name == b"content-length" {
             let digits = !value.is_empty() && value.len() < 20 && value.iter().all(u8::is_ascii_digit);
-            let length = value.iter().fold(0_u64, |sum, digit| sum.wrapping_mul(10) + u64::from(digit & 15));
+            let length =
+                value.iter().fold(0_u64, |sum, digit| sum.wrapping_mul(10).wrapping_add(u64::from(digit & 15)));
             if !digits || self.content_length.is_some_and(|before| before != length) {
                 return Err("an invalid content-length");
             }
@@ -164,6 +165,15 @@ impl Head {
         self.pseudo(AUTHORITY)
     }
 
+    /// The value of the last field `name`, if nothing else differs from `other`, and both values are equally long.
+    pub fn value_if_otherwise_equal(&self, other: &Self, name: &[u8]) -> Option<&[u8]> {
+        let (_, value) = self.fields.iter().rfind(|(known, _)| self.at(known) == name)?;
+        let (start, end) = (value.start as usize, value.end as usize);
+        let is_equal = (&self.fields, &self.pseudo) == (&other.fields, &other.pseudo)
+            && (&self.text[..start], &self.text[end..]) == (&other.text[..start], &other.text[end..]);
+        is_equal.then(|| self.at(value))
+    }
+
     /// The names and values of all fields except the pseudo-header fields.
     pub fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.fields.iter().map(|(name, value)| (self.at(name), self.at(value)))
@@ -228,6 +238,7 @@ mod tests {
             ("content-length", "-1"),
             ("content-length", ""),
             ("content-length", "100000000000000000000"),
+            ("content-length", "18446744073709551616"),
             (":status", "200"),
             (":protocol", "websocket"),
             (":path", "/again"),

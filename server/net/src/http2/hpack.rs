@@ -20,11 +20,11 @@ pub(super) const TABLE_SIZE_ZERO: u8 = 0x20;
 /// The error for a malformed header block, with a description of the fault. The connection must be closed, because the
 /// content of the dynamic table is now unknown.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) struct BadBlock(pub &'static str);
+pub struct BadBlock(pub &'static str);
 
 /// Decodes the header blocks of one connection. The blocks must be decoded in the order of their arrival, because each
 /// block may change the dynamic table, a list of recent fields to which later blocks refer.
-pub(super) struct Decoder {
+pub struct Decoder {
     table: Table,
     /// The largest table that the client may choose.
     bytes_max: usize,
@@ -211,7 +211,7 @@ fn put_integer(out: &mut Vec<u8>, first: u8, prefix_bits: u32, value: usize) {
 }
 
 /// Appends one encoded header field to the header block `out`. The encoding does not use or change the dynamic table.
-pub(crate) fn put_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
+pub fn put_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     if let Some(place) = STATIC.iter().position(|entry| entry.0 == name && entry.1.as_bytes() == value) {
         return put_integer(out, 0x80, 7, place + 1);
     }

@@ -26,7 +26,7 @@ mod streams;
 pub(crate) use connection::{ThreadContext, serve};
 pub(crate) use frame::Reason;
 pub(crate) use head::Head;
-pub(crate) use hpack::put_field;
+pub use hpack::{Decoder, put_field};
 pub(crate) use pings::PingPolicy;
 pub(crate) use receive::PREFACE;
 pub(crate) use service::{Answer, Body, Service};

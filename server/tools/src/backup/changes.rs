@@ -5,10 +5,12 @@
 //! `docs/formats/backup.md`.
 
 use std::io::{Read, Write};
+use std::sync::LazyLock;
 
 use anyhow::{Context, ensure};
 use daymark_api::mvccpb::Event;
 use daymark_client::history::Fingerprint;
+use daymark_core::machine;
 use daymark_state::snapshot_writer::Lease;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use prost::Message;
@@ -155,8 +157,9 @@ impl Changes {
         let read = || {
             let mut packed = Vec::new();
             place.read(&entry.name(), &mut |piece| packed.write_all(piece))?;
-            let mut bytes = Vec::new();
-            GzDecoder::new(&packed[..]).read_to_end(&mut bytes).context("it is damaged")?;
+            // A file has whole revisions, so it has no fixed bound. Its events need its size once more when decoded.
+            static BYTES_MAX: LazyLock<u64> = LazyLock::new(|| machine::memory_bytes() / 2);
+            let bytes = unpack(&packed, *BYTES_MAX)?;
             let changes = Self::decode(bytes::Bytes::from(bytes)).context("it is damaged")?;
             let is_known = matches!(changes.format, FORMAT | FORMAT_TENANTS);
             ensure!(is_known, "it has format {}: use a later version of Daymark", changes.format);
@@ -165,4 +168,15 @@ impl Changes {
         };
         read().with_context(|| format!("could not read {} in {place}", entry.name()))
     }
+}
+
+/// Decompresses a file. Fails if the result is larger than `bytes_max`, because gzip expands up to a thousand times.
+pub fn unpack(packed: &[u8], bytes_max: u64) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    GzDecoder::new(packed).take(bytes_max + 1).read_to_end(&mut bytes).context("it is damaged")?;
+    ensure!(
+        bytes.len() as u64 <= bytes_max,
+        "it unpacks to more than {bytes_max} bytes: use a machine with more memory"
+    );
+    Ok(bytes)
 }

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use aws_lc_rs::digest;
 use clap::Args;
 use daymark_client::Client;
 use daymark_storage::disk::{Disk, RealDisk};
-use sha2::{Digest, Sha256};
 
 use super::cli::Form;
 use super::output::Output;
@@ -142,11 +142,16 @@ fn check_disk_space(output: &Output, bytes: u64) -> std::io::Result<()> {
 }
 
 /// Hashes everything except the last bytes, which are the checksum.
-#[derive(Default)]
 struct Tail {
-    hasher: Sha256,
+    hasher: digest::Context,
     bytes: u64,
     held: Vec<u8>,
+}
+
+impl Default for Tail {
+    fn default() -> Self {
+        Self { hasher: digest::Context::new(&digest::SHA256), bytes: 0, held: Vec::new() }
+    }
 }
 
 impl Tail {
@@ -160,7 +165,7 @@ impl Tail {
 
     fn check(self) -> anyhow::Result<()> {
         ensure!(self.bytes % 512 == CHECKSUM_BYTES as u64, "sha256 checksum not found [bytes: {}]", self.bytes);
-        ensure!(self.hasher.finalize()[..] == self.held[..], "what was received is not what was sent: save it again");
+        ensure!(self.hasher.finish().as_ref() == self.held, "what was received is not what was sent: save it again");
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use aws_lc_rs::digest;
 use daymark_api::daymark::v1::Tenant;
 use daymark_core::error::Error;
 use daymark_core::limits::EXPORT_SORT_BYTES;
@@ -17,7 +18,6 @@ use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
 use daymark_storage::backend::{Backend, Direction, Family, MemBackend, Span, WriteBatch};
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::mvcc::{self, Keyspace, layout};
-use sha2::{Digest, Sha256};
 
 use super::import::{self, LaterChanges, Numbering};
 use super::progress::Progress;
@@ -164,15 +164,16 @@ impl TenantImport {
             check_cancelled: &|| Ok(()),
         };
         let exported = export.prepare()?;
-        let (mut hasher, progress) = (Sha256::new(), Progress::begin("saving", exported.byte_len()));
-        let mut remaining = exported.byte_len() + Sha256::output_size() as u64;
+        let (mut hasher, progress) =
+            (digest::Context::new(&digest::SHA256), Progress::begin("saving", exported.byte_len()));
+        let mut remaining = exported.byte_len() + digest::SHA256_OUTPUT_LEN as u64;
         exported.write(&|| Ok(()), &mut |pages| {
             hasher.update(&pages);
             progress.add(pages.len() as u64);
             remaining -= pages.len() as u64;
             write(&pages, remaining).map_err(|error| Error::File(error.to_string()))
         })?;
-        Ok(write(&hasher.finalize(), 0)?)
+        Ok(write(hasher.finish().as_ref(), 0)?)
     }
 
     fn backend(&mut self) -> anyhow::Result<Arc<dyn Backend>> {

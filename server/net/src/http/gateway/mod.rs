@@ -9,6 +9,7 @@
 //! (messages), `websocket` and `pieces`.
 
 mod document;
+pub(crate) mod internals;
 mod metadata;
 mod parse;
 mod pieces;

@@ -1,0 +1,6 @@
+//! Runs `daymark_fuzz::http2` under libFuzzer.
+#![no_main]
+
+use daymark_fuzz::http2::TARGET;
+
+libfuzzer_sys::fuzz_target!(init: daymark_fuzz::write_seeds(&TARGET), |input: &[u8]| _ = TARGET.run(input));
