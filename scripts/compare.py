@@ -118,13 +118,14 @@ class Side:
     def __init__(self, name: str, binary: str, options: argparse.Namespace, size: Size, results: Results, root: str) -> None:
         self.name, self.binary, self.options, self.results, self.root = name, binary, options, results, root
         self.size = size
+        self.flags: Sequence[str] = ()
         # Ends the members after a load. The last members of a cluster would try for seconds to hand leadership over.
         self.ending = signal.SIGKILL
 
     @contextlib.contextmanager
     def cluster(self, members: int = 1, quota_bytes: int = 8 << 30) -> Iterator[list[Server]]:
         """A new cluster, removed at the end."""
-        cluster = [Server(self.name, self.binary, self.root, f"m{number}", quota_bytes) for number in range(members)]
+        cluster = [Server(self.name, self.binary, self.root, f"m{number}", quota_bytes, self.flags) for number in range(members)]
         try:
             for member in cluster:
                 member.spawn(cluster)

@@ -255,14 +255,12 @@ async fn flood_until(endpoint: String, stop: Arc<AtomicBool>) {
     let write = |number| -> LocalBoxFuture<'static, ()> {
         let (caller, value) = (writer.clone(), noise(1024));
         Box::pin(
-            async move { drop(caller.call(pb::PutRequest { value, ..caller::put(&format!("k{number}"), "") }).await) },
+            async move { drop(caller.ok(pb::PutRequest { value, ..caller::put(&format!("k{number}"), "") }).await) },
         )
     };
     let list = |_| -> LocalBoxFuture<'static, ()> {
         let caller = lister.clone();
-        Box::pin(
-            async move { drop(caller.call(pb::RangeRequest { range_end: "\0".into(), ..caller::get("\0") }).await) },
-        )
+        Box::pin(async move { drop(caller.ok(pb::RangeRequest { range_end: "\0".into(), ..caller::get("\0") }).await) })
     };
     let watch = |_| -> LocalBoxFuture<'static, ()> {
         let caller = watcher.clone();
@@ -297,10 +295,13 @@ async fn flood() {
     let (mut quiet, mut flooded) = (Vec::new(), Vec::new());
     for _ in 0..5 {
         quiet.push(p99().await);
-        // On a thread of its own, so that the others do not wait for it in this process.
+        // On a thread of its own with the lowest priority, so that the others do not wait for the clients of the floods.
         let (stop, endpoint) = (Arc::new(AtomicBool::new(false)), server.endpoint());
         let stopping = stop.clone();
-        let flooding = std::thread::spawn(move || runtime().block_on(flood_until(endpoint, stopping)));
+        let flooding = std::thread::spawn(move || {
+            rustix::process::setpriority_process(Some(rustix::thread::gettid()), 19).expect("a lower priority");
+            runtime().block_on(flood_until(endpoint, stopping));
+        });
         sleep(Duration::from_secs(2)).await;
         flooded.push(p99().await);
         stop.store(true, Ordering::Relaxed);
@@ -309,6 +310,7 @@ async fn flood() {
     let listed = root.ok(v1::ListTenantsRequest::default()).await.tenants;
     let waited = listed.iter().filter_map(|listed| listed.usage.as_ref()).filter(|usage| usage.waited_seconds > 0.0);
     assert_eq!(waited.count(), 3, "the three were held back, and nobody else");
+    println!("the rounds: {quiet:.2?} alone, {flooded:.2?} beside three floods");
     quiet.sort_unstable();
     flooded.sort_unstable();
     println!("p99 of 500 updates a second: {:.2?} alone, {:.2?} beside three floods", quiet[2], flooded[2]);

@@ -62,7 +62,8 @@ impl Connection {
     pub(crate) async fn try_over(
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> Result<Self, h2::Error> {
-        let (sender, connection) = h2::client::handshake(stream).await?;
+        // With its small window, h2 would end the connection once some 140 small responses are unread.
+        let (sender, connection) = h2::client::Builder::new().data_frame_budget(1 << 30).handshake(stream).await?;
         Ok(Self { patience: ANSWER_MAX, sender, driver: tokio::spawn(async move { drop(connection.await) }) })
     }
 

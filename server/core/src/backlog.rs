@@ -86,10 +86,10 @@ impl<const STEPS_MIN: usize> Backlog<STEPS_MIN> {
         (self.moved, self.count, self.pace) = (None, 0, 0.0);
     }
 
-    /// Fails if a call with so much time left would spend more than three quarters of it behind `queued` entries. The
-    /// rest is for the work itself, and for the error of the estimate.
+    /// Fails if a call with so much time left would spend more than half of it behind `queued` entries. The rest is for
+    /// its time in the sockets, for the work itself, and for the error of the estimate.
     pub fn admit(&self, queued: usize, time_left: Duration) -> Result<(), Error> {
-        if self.pace * queued as f64 > 0.75 * time_left.as_secs_f64() { Err(Error::TooManyRequests) } else { Ok(()) }
+        if self.pace * queued as f64 > 0.5 * time_left.as_secs_f64() { Err(Error::TooManyRequests) } else { Ok(()) }
     }
 }
 
@@ -112,16 +112,16 @@ mod tests {
     #[test]
     fn only_a_call_that_would_be_late_is_refused() {
         let backlog = after([10; 8]);
-        assert_eq!(backlog.admit(74, SECOND), Ok(()));
-        assert_eq!(backlog.admit(76, SECOND), Err(Error::TooManyRequests));
-        assert_eq!(backlog.admit(76, 2 * SECOND), Ok(()));
+        assert_eq!(backlog.admit(49, SECOND), Ok(()));
+        assert_eq!(backlog.admit(51, SECOND), Err(Error::TooManyRequests));
+        assert_eq!(backlog.admit(51, 2 * SECOND), Ok(()));
     }
 
     #[test]
     fn a_pause_or_an_earlier_backlog_refuses_nobody() {
-        assert_eq!(after([10, 10, 5000, 10, 10, 10, 10]).admit(70, SECOND), Ok(()));
+        assert_eq!(after([10, 10, 5000, 10, 10, 10, 10]).admit(45, SECOND), Ok(()));
         assert_eq!(after([500; 3]).admit(1000, SECOND), Ok(()), "the pace is unknown");
-        assert_eq!(after([500; 9].into_iter().chain([1; STEPS])).admit(700, SECOND), Ok(()));
+        assert_eq!(after([500; 9].into_iter().chain([1; STEPS])).admit(450, SECOND), Ok(()));
         let mut earlier = after([500; 9]);
         earlier.clear();
         assert_eq!(earlier.admit(1000, SECOND), Ok(()));
@@ -130,6 +130,6 @@ mod tests {
     #[test]
     fn entries_that_leave_in_pairs_count_with_their_mean() {
         let backlog = after([0, 20].repeat(STEPS));
-        assert_eq!((backlog.admit(70, SECOND), backlog.admit(85, SECOND)), (Ok(()), Err(Error::TooManyRequests)));
+        assert_eq!((backlog.admit(45, SECOND), backlog.admit(55, SECOND)), (Ok(()), Err(Error::TooManyRequests)));
     }
 }
