@@ -3,4 +3,6 @@
 
 use daymark_fuzz::hpack::TARGET;
 
-libfuzzer_sys::fuzz_target!(init: daymark_fuzz::write_seeds(&TARGET), |input: &[u8]| _ = TARGET.run(input));
+libfuzzer_sys::fuzz_target!(init: daymark_fuzz::write_seeds(&TARGET), |input: &[u8]| {
+    TARGET.run(input);
+});
