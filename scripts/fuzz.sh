@@ -64,4 +64,4 @@ status=0
 for target in "${targets[@]}"; do
     fuzz "$target"
 done
-exit "$status"
+[ "$status" -eq 0 ]
