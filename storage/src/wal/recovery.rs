@@ -243,6 +243,11 @@ impl LogOnDisk {
     /// Refuses a log that has less than `mark` says was durable. A mark in an earlier segment adds nothing to the
     /// superblock, which was written when the newest segment began.
     fn check_mark(&self, dir: &Path, mark: DurableMark) -> Result<()> {
+        // Such a superblock says that the log is being created, so its first segment would be written anew.
+        if self.segments.is_empty() {
+            let what = "the superblock is older than the log: it names no segment, but the durable mark does";
+            return Err(corrupt(&dir.join(SUPERBLOCK_FILE), 0, what));
+        }
         let Some((segment, _)) = self.segments.back().filter(|(newest, _)| newest.header_crc == mark.segment_crc)
         else {
             return Ok(());
