@@ -1,12 +1,14 @@
 //! What the tasks of a net thread use in place of tokio's `yield_now` and `spawn_blocking`. The first net thread shares
 //! the runtime of Raft, see [`Host`]. Its long work must not occupy the blocking threads that Raft needs.
 
+use std::any::Any;
 use std::cell::OnceCell;
 use std::{io, thread};
 
+use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Handle;
-use tokio::task::{JoinHandle, spawn_local};
+use tokio::task::{JoinError, JoinHandle, spawn_local};
 
 pub use daymark_raft::{Host, yield_turn};
 
@@ -42,8 +44,19 @@ pub fn pool() -> Handle {
     })
 }
 
-/// Runs `work` on the pool of the calling thread.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+/// Runs `work` on the pool of the calling thread. It begins at once, and goes on if the future is dropped.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> {
+    let job = spawn_erased(Box::new(move || Box::new(work())));
+    job.map(|ended| ended.map(|result| *result.downcast().expect("the job returns what `work` returns")))
+}
+
+/// The result of any job.
+type Erased = Box<dyn Any + Send>;
+
+/// Not generic, because tokio's code for a task would be in the program twice for each kind of job.
+fn spawn_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
     WORKERS.with(|workers| match workers.get() {
         Some(Workers::Pool(runtime)) => runtime.spawn_blocking(work),
         Some(Workers::Simulated(job_time)) => spawn_simulated(*job_time, work),
