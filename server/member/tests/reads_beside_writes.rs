@@ -46,35 +46,37 @@ fn a_writing_transaction_with_long_reads_is_refused() {
             let context = Context::default();
             let puts = (0..keys).map(|n| frontend.call(&context, Request::Put(put(format!("k{n:04}"), bytes))));
             assert!(join_all(puts).await.iter().all(Result::is_ok));
-            let call = async |txn| frontend.call(&context, Request::Txn(txn)).await.map(|_| ());
-            let before = frontend.shared.published.keyspace.current_revision();
-            let small = || put("other".into(), 1);
-            // Compares their versions with 0.
-            let compare = |result: CompareResult| {
-                let pb::RangeRequest { key, range_end, .. } = all();
-                pb::Compare { key, range_end, result: result as i32, ..Default::default() }
-            };
-            let nested = Op::RequestTxn(txn(1200, newest(), small()));
-            let refused = [
-                txn(1200, newest(), small()),
-                txn(1200, pb::RangeRequest { keys_only: true, ..newest() }, small()),
-                txn(1200, pb::RangeRequest { max_create_revision: 1, ..all() }, small()),
-                // Another write may create that revision in time.
-                txn(1200, pb::RangeRequest { revision: before + 1, ..newest() }, small()),
-                pb::TxnRequest { compare: vec![compare(CompareResult::Greater); 1200], ..txn(0, all(), small()) },
-                pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(nested) }], ..Default::default() },
-            ];
-            for txn in refused {
-                assert_eq!(call(txn).await, Err(Error::ReadTooLong), "{keys} keys");
-            }
-            assert_eq!(frontend.shared.published.keyspace.current_revision(), before, "nothing is written");
-            for times in [1, 10] {
-                assert_eq!(call(txn(times, newest(), small())).await, Ok(()), "{times} of {keys} keys");
-            }
-            // The first key shows that the range is not empty.
-            let if_none = vec![compare(CompareResult::Equal); 100];
-            assert_eq!(call(pb::TxnRequest { compare: if_none, ..txn(0, all(), small()) }).await, Ok(()));
         });
+        // Each has the whole time of a call, because a refusal takes seconds in memory.
+        let call = |txn| member.call(Request::Txn(txn)).map(|_| ());
+        let revision = || member.wait(async |frontend| frontend.shared.published.keyspace.current_revision());
+        let before = revision();
+        let small = || put("other".into(), 1);
+        // Compares their versions with 0.
+        let compare = |result: CompareResult| {
+            let pb::RangeRequest { key, range_end, .. } = all();
+            pb::Compare { key, range_end, result: result as i32, ..Default::default() }
+        };
+        let nested = Op::RequestTxn(txn(1200, newest(), small()));
+        let refused = [
+            txn(1200, newest(), small()),
+            txn(1200, pb::RangeRequest { keys_only: true, ..newest() }, small()),
+            txn(1200, pb::RangeRequest { max_create_revision: 1, ..all() }, small()),
+            // Another write may create that revision in time.
+            txn(1200, pb::RangeRequest { revision: before + 1, ..newest() }, small()),
+            pb::TxnRequest { compare: vec![compare(CompareResult::Greater); 1200], ..txn(0, all(), small()) },
+            pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(nested) }], ..Default::default() },
+        ];
+        for txn in refused {
+            assert_eq!(call(txn), Err(Error::ReadTooLong), "{keys} keys");
+        }
+        assert_eq!(revision(), before, "nothing is written");
+        for times in [1, 10] {
+            assert_eq!(call(txn(times, newest(), small())), Ok(()), "{times} of {keys} keys");
+        }
+        // The first key shows that the range is not empty.
+        let if_none = vec![compare(CompareResult::Equal); 100];
+        assert_eq!(call(pb::TxnRequest { compare: if_none, ..txn(0, all(), small()) }), Ok(()));
         member.stop();
     }
 }
