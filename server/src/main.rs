@@ -55,12 +55,15 @@ fn member(given: flags::RawSettings) -> ExitCode {
         Err(error) => return refuse(&error, "correct the setting; daymark --help explains them all"),
     };
     warnings.extend(more);
+    let raised = raise_file_limit();
     if let Err(error) = logging::init(&config.log) {
         return refuse(&format!("cannot open the log output: {error}"), "correct --log-outputs");
     }
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
     stop_on_panic();
-    raise_file_limit();
     let signals = match Signals::watch() {
         Ok(signals) => signals,
         Err(error) => return refuse(&format!("{error:#}"), "see the limits of this process"),
@@ -138,12 +141,19 @@ fn exit_at_once(code: i32) -> ! {
 }
 
 /// Raises the limit of open files to the maximum. Each connection is an open file.
-fn raise_file_limit() {
+///
+/// Also makes room in the kernel's table of them. Whenever a process with threads doubles that table, the thread that
+/// opens the file sleeps for a grace period of RCU, and that may be the thread that runs Raft.
+fn raise_file_limit() -> rustix::io::Result<()> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
-    }
+    /// The table takes 8 bytes for each.
+    const FILES_PREPARED: u64 = 16_384;
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    let last = maximum.unwrap_or(u64::MAX).min(FILES_PREPARED).saturating_sub(1);
+    // The table does not shrink when the copy is closed. After a failure it grows later.
+    let _ = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), last as i32);
+    Ok(())
 }
 
 /// Notifies systemd, if it waits for the start.

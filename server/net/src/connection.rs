@@ -68,7 +68,7 @@ async fn identify<D: Handler>(thread: &Rc<NetThread<D>>, accepted: Accepted) -> 
         };
     let is_secure = security == Security::Tls || is_either && first == TLS_HANDSHAKE;
     let (mut socket, certificate_name) =
-        if is_secure { handshake::accept(thread, socket, peer).await? } else { (socket, None) };
+        if is_secure { handshake::accept(thread, socket, peer).await? } else { (socket as Socket, None) };
     let received = thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, first_bytes(&mut socket))).await?.ok()??;
     let routes = Routes::new(thread.options.tenant_domains.clone());
     Some(Identified { socket, received, caller: Caller { peer, role, is_secure, certificate_name, routes } })

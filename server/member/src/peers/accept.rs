@@ -15,7 +15,7 @@ use std::time::Duration;
 use daymark_core::limits;
 use daymark_net::listen::accept::Accepted;
 use daymark_net::listen::eviction::EvictionQueue;
-use daymark_net::listen::handshake::{HANDSHAKE_TIMEOUT, took_too_long};
+use daymark_net::listen::handshake::{HANDSHAKE_TIMEOUT, HandshakeThread, took_too_long};
 use daymark_net::listen::listener::{
     AcceptedSocket, BoundListener, Listener, Role, Security, TLS_HANDSHAKE, first_byte,
 };
@@ -26,7 +26,6 @@ use daymark_raft::{Handle, PeerStream};
 use daymark_tls::Secure;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -50,30 +49,6 @@ pub struct PeerAcceptor {
     /// Connections that were accepted and that raft has not received yet.
     pending: Arc<EvictionQueue>,
     rejections: RejectionLog,
-}
-
-/// The thread "peer-tls" for the handshakes of encrypted listeners. Anybody may start a handshake, and the CPU time
-/// for it must not delay raft. The thread ends with the last handle.
-#[derive(Clone)]
-struct HandshakeThread {
-    runtime: tokio::runtime::Handle,
-    _running: mpsc::Sender<()>,
-}
-
-impl HandshakeThread {
-    fn start() -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
-        let (running, mut ended) = mpsc::channel(1);
-        std::thread::Builder::new().name("peer-tls".into()).spawn(move || runtime.block_on(ended.recv()))?;
-        Ok(Self { runtime: handle, _running: running })
-    }
-
-    /// Waits until the thread has polled everything that it was given before.
-    async fn turn(&self) {
-        // It fails only when the thread has ended.
-        let _ = self.runtime.spawn(async {}).await;
-    }
 }
 
 /// A socket that is registered with the runtime of raft's thread.
@@ -111,7 +86,8 @@ impl PeerAcceptor {
         let is_secure = bound.iter().any(BoundListener::is_secure);
         let offering = offers::run(self.own_id, is_secure, self.addresses.clone(), self.raft.clone());
         self.raft.spawn_io(Box::pin(offering));
-        let handshakes = is_secure.then(HandshakeThread::start).transpose();
+        // Anybody may start a handshake, and the CPU time for it must not delay raft.
+        let handshakes = is_secure.then(|| HandshakeThread::start("peer-tls", 0)).transpose();
         let handshakes = handshakes.unwrap_or_else(|error| {
             tracing::warn!(%error, "TLS handshakes delay raft: raise the limit of threads of this user");
             None
@@ -153,7 +129,7 @@ impl PeerAcceptor {
             // evicted before their turn.
             match &handshakes {
                 Some(handshakes) => {
-                    handshakes.runtime.spawn(connection);
+                    handshakes.spawn(Box::pin(connection));
                     handshakes.turn().await;
                 }
                 None => {

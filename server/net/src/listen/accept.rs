@@ -14,6 +14,7 @@ use std::time::Duration;
 use daymark_core::limits;
 use daymark_core::machine;
 use daymark_core::metrics::Metrics;
+use daymark_core::threads::yield_turn;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -28,6 +29,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The most connections of the thread that also runs Raft, if there are other threads. Each step of every write waits
 /// for a turn of its busy connections.
 const SHARED_CONNECTIONS_MAX: u64 = 32;
+/// How many connections are accepted before the other tasks of the thread run. Each costs the thread a dozen system
+/// calls until its first request, and thousands may wait.
+const ACCEPTS_PER_TURN: u64 = 4;
 /// How long an evicted connection may take to be closed before the next one is evicted.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
 
@@ -64,7 +68,10 @@ pub(crate) async fn run(
     // Connections that wait for the start may take at most a quarter of the limit of open connections.
     let held = Arc::new(Semaphore::new(early::HELD_MAX.min(distributor.limit() as usize / 4).max(1)));
     let accept = async {
-        loop {
+        for count in 1.. {
+            if count % ACCEPTS_PER_TURN == 0 {
+                yield_turn().await;
+            }
             let (socket, peer) = listener.next(KEEPALIVE_TIME, KEEPALIVE_INTERVAL).await;
             let accepted = Accepted { socket, peer, role, security };
             if *serving.borrow() {

@@ -1,28 +1,26 @@
 //! Performs the TLS handshakes of clients. The task of each encrypted connection calls `accept` before it reads any
 //! HTTP.
 //!
-//! Handshakes run on the net threads, the threads that serve all client connections. A handshake takes much CPU time,
-//! and thousands of clients may connect at once. So each net thread has a `HandshakeQueue`. The queue limits how many
-//! handshakes are in progress, and makes them yield to the thread's other connections.
+//! A handshake takes much CPU time, and thousands of clients may connect at once. A write passes its net thread several
+//! times, and would wait behind handshakes each time. So each net thread has a `HandshakeQueue`, which limits how many
+//! handshakes are in progress and computes them on a [`HandshakeThread`] of lower priority.
 
-use std::future::poll_fn;
+use std::cell::OnceCell;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-use daymark_core::threads::yield_turn;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
-use tokio::sync::Semaphore;
-use tokio::task::spawn_local;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::FIRST_REQUEST_TIMEOUT;
-use super::socket::{Socket, close_refused};
+use super::socket::{PlainSocket, Socket, close_refused};
 use super::tls::client_certs::common_name;
 use super::tls::errors::explain_client;
 use crate::thread::NetThread;
@@ -32,9 +30,8 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most handshakes of one net thread that are in progress, some 50 kB each. The others wait. If a handshake takes
 /// 250 ms because the clients are far away, this allows a thousand a second, which is as many as a core can compute.
 const IN_PROGRESS_MAX: usize = 256;
-/// How many steps of handshakes may run before the other tasks of the thread get to run. A step is one poll of a
-/// handshake, and may take a millisecond.
-const STEPS_PER_TURN: usize = 2;
+/// Niceness of the threads for the handshakes of clients: a busy core gives them a quarter of its time.
+const CLIENTS_NICE: i32 = 5;
 
 /// Performs the server's side of the handshake with the client at the address `peer`. Returns the encrypted socket and,
 /// with `--client-cert-auth`, the common name in the client's certificate.
@@ -43,7 +40,7 @@ const STEPS_PER_TURN: usize = 2;
 /// the connection to make room for new connections. The server may do that while it waits for the ClientHello.
 pub(crate) async fn accept<D>(
     thread: &NetThread<D>,
-    socket: Socket,
+    socket: PlainSocket,
     peer: Option<SocketAddr>,
 ) -> Option<(Socket, Option<Arc<str>>)> {
     let Some(tls) = thread.options.tls.clone() else {
@@ -55,7 +52,8 @@ pub(crate) async fn accept<D>(
     let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
     let outcome = match thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, &mut acceptor)).await? {
         Ok(Ok(hello)) => {
-            let handshake = async {
+            let tls = tls.clone();
+            let handshake = async move {
                 let accepted = hello.into_stream(tls.fresh().await).into_fallible().await;
                 Ok(accepted.map_err(|(error, refused)| (error, Some(refused))))
             };
@@ -82,50 +80,89 @@ pub(crate) async fn accept<D>(
     }
 }
 
-/// Limits the concurrency and the CPU time of the handshakes on one net thread.
+/// A thread that computes handshakes. Their sockets stay registered with the runtime that will serve them. The thread
+/// ends with the last handle.
+#[derive(Clone)]
+pub struct HandshakeThread {
+    runtime: tokio::runtime::Handle,
+    _running: mpsc::Sender<()>,
+}
+
+impl HandshakeThread {
+    /// Starts a thread whose niceness is `nice` above that of the calling one.
+    pub fn start(name: &str, nice: i32) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let (running, mut ended) = mpsc::channel(1);
+        std::thread::Builder::new().name(name.into()).spawn(move || {
+            // On Linux each thread has its own niceness. Without it, the others are only slower.
+            let _ = rustix::process::nice(nice);
+            runtime.block_on(ended.recv())
+        })?;
+        Ok(Self { runtime: handle, _running: running })
+    }
+
+    /// Runs `work` on the thread.
+    pub fn spawn(&self, work: BoxFuture<'static, ()>) {
+        self.runtime.spawn(work);
+    }
+
+    /// Waits until the thread has polled everything that it was given before.
+    pub async fn turn(&self) {
+        // It fails only when the thread has ended.
+        let _ = self.runtime.spawn(async {}.boxed()).await;
+    }
+}
+
+/// The handshakes of one net thread.
 pub(crate) struct HandshakeQueue {
     /// Handshakes that may be in progress. The others wait in order and take no more than a socket.
     in_progress: Semaphore,
-    /// One permit for each step. A permit is returned only after the other tasks of the thread have run.
-    steps: Arc<Semaphore>,
+    /// Started for the first handshake.
+    thread: OnceCell<HandshakeThread>,
     /// How long a handshake may be in progress.
     timeout: Duration,
 }
 
 impl Default for HandshakeQueue {
     fn default() -> Self {
-        Self {
-            in_progress: Semaphore::new(IN_PROGRESS_MAX),
-            steps: Arc::new(Semaphore::new(STEPS_PER_TURN)),
-            timeout: HANDSHAKE_TIMEOUT,
-        }
+        Self { in_progress: Semaphore::new(IN_PROGRESS_MAX), thread: OnceCell::new(), timeout: HANDSHAKE_TIMEOUT }
     }
 }
 
 impl HandshakeQueue {
-    /// Waits until fewer than `IN_PROGRESS_MAX` handshakes are in progress, and then drives `handshake` to its end. One
-    /// poll of `handshake` takes up to a millisecond of CPU time, so other tasks run between the polls. Fails with
-    /// [`took_too_long`] if the handshake is still in progress after [`HANDSHAKE_TIMEOUT`].
-    pub async fn run<T>(&self, handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        // The semaphores are never closed.
+    /// Waits until fewer than `IN_PROGRESS_MAX` handshakes are in progress, and then has the other thread drive
+    /// `handshake` to its end. Fails with [`took_too_long`] if it is still in progress after [`HANDSHAKE_TIMEOUT`].
+    pub async fn run<T: Send + 'static>(
+        &self,
+        handshake: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
+        // The semaphore is never closed.
         let _in_progress = self.in_progress.acquire().await;
-        let mut handshake = pin!(handshake);
-        let steps = async {
-            loop {
-                let step = self.steps.clone().acquire_owned().await;
-                let polled = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
-                spawn_local(async {
-                    yield_turn().await;
-                    drop(step);
-                });
-                if let Poll::Ready(ended) = polled {
-                    return ended;
-                }
-                let mut is_woken = false;
-                poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+        let (mut done, outcome) = oneshot::channel();
+        let work = async move {
+            tokio::select! {
+                biased;
+                () = done.closed() => {}
+                ended = handshake => drop(done.send(ended)),
             }
         };
-        timeout(self.timeout, steps).await.map_err(|_| took_too_long())?
+        match self.thread() {
+            Ok(thread) => thread.spawn(work.boxed()),
+            Err(error) => {
+                tracing::warn!(%error, "a TLS handshake delays requests: raise the limit of threads of this user");
+                tokio::spawn(work.boxed());
+            }
+        }
+        timeout(self.timeout, outcome).await.map_err(|_| took_too_long())?.map_err(io::Error::other)?
+    }
+
+    fn thread(&self) -> io::Result<&HandshakeThread> {
+        if let Some(thread) = self.thread.get() {
+            return Ok(thread);
+        }
+        let started = HandshakeThread::start("client-tls", CLIENTS_NICE)?;
+        Ok(self.thread.get_or_init(|| started))
     }
 }
 
@@ -136,10 +173,12 @@ pub fn took_too_long() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::rc::Rc;
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::SeqCst;
 
-    use tokio::task::LocalSet;
+    use daymark_core::threads::yield_turn;
+    use tokio::task::{LocalSet, spawn_local};
     use tokio::time::{Instant, sleep};
 
     use super::*;
@@ -154,17 +193,16 @@ mod tests {
         const COUNT: usize = 25 * IN_PROGRESS_MAX;
         run(async {
             let queue = Rc::new(HandshakeQueue { timeout: Duration::from_secs(1), ..HandshakeQueue::default() });
-            let begun = Rc::new(Cell::new(0));
+            let begun = Arc::new(AtomicUsize::new(0));
             let handshakes: Vec<_> = (0..COUNT)
                 .map(|_| {
                     let (queue, begun) = (queue.clone(), begun.clone());
                     spawn_local(async move {
-                        let handshake = async {
-                            begun.set(begun.get() + 1);
-                            assert!(begun.get() <= IN_PROGRESS_MAX);
+                        let handshake = async move {
+                            assert!(begun.fetch_add(1, SeqCst) < IN_PROGRESS_MAX);
                             // All handshakes together take longer than the timeout of one.
                             sleep(Duration::from_millis(50)).await;
-                            begun.set(begun.get() - 1);
+                            begun.fetch_sub(1, SeqCst);
                             Ok(())
                         };
                         queue.run(handshake).await
@@ -202,39 +240,27 @@ mod tests {
     }
 
     #[test]
-    fn others_are_served_between_handshakes() {
-        let (steps, most) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+    fn others_are_served_while_a_handshake_computes() {
         run(async {
-            let queue = Rc::new(HandshakeQueue::default());
-            let handshakes: Vec<_> = (0..50)
-                .map(|_| {
-                    let (queue, steps) = (queue.clone(), steps.clone());
-                    spawn_local(async move {
-                        let mut left = 3;
-                        let handshake = poll_fn(|cx| {
-                            steps.set(steps.get() + 1);
-                            left -= 1;
-                            cx.waker().wake_by_ref();
-                            if left == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
-                        });
-                        queue.run(handshake).await
-                    })
-                })
-                .collect();
-            let (other_steps, other_most) = (steps.clone(), most.clone());
-            let other = spawn_local(async move {
-                loop {
-                    let before = other_steps.get();
-                    yield_turn().await;
-                    other_most.set(other_most.get().max(other_steps.get() - before));
-                }
-            });
-            for handshake in handshakes {
-                handshake.await.expect("no panic").expect("through");
-            }
-            other.abort();
+            let (begins, has_begun) = oneshot::channel();
+            let (serves, is_served) = std::sync::mpsc::channel();
+            spawn_local(has_begun.map(move |_| serves.send(())));
+            let handshake = async move {
+                begins.send(()).expect("the other task waits");
+                Ok(is_served.recv_timeout(HANDSHAKE_TIMEOUT / 2))
+            };
+            assert_eq!(HandshakeQueue::default().run(handshake).await.expect("through"), Ok(()));
         });
-        assert_eq!(steps.get(), 150, "every handshake came to its end");
-        assert!(most.get() <= 2 * STEPS_PER_TURN, "{} steps in one turn", most.get());
+    }
+
+    #[test]
+    fn a_handshake_that_is_given_up_closes_its_socket() {
+        run(async {
+            let queue = HandshakeQueue { timeout: Duration::from_millis(20), ..HandshakeQueue::default() };
+            let (socket, is_closed) = oneshot::channel::<()>();
+            let silent = std::future::pending::<()>().map(move |()| Ok(socket));
+            queue.run(silent).await.expect_err("given up");
+            timeout(HANDSHAKE_TIMEOUT, is_closed).await.expect("in time").expect_err("closed");
+        });
     }
 }

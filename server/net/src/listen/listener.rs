@@ -254,7 +254,7 @@ impl AcceptedSocket {
     /// Registers the socket with the Tokio runtime of the calling thread, and returns the socket and a byte. If `peeks`
     /// is set, that is the first byte from the other end: the call waits for the byte and leaves it in the socket.
     /// Otherwise the returned byte is 0.
-    pub async fn adopt(self, peeks: bool) -> io::Result<(super::socket::Socket, u8)> {
+    pub async fn adopt(self, peeks: bool) -> io::Result<(super::socket::PlainSocket, u8)> {
         let mut first = [0];
         match self {
             Self::Tcp(stream) => {

@@ -18,6 +18,8 @@ pub(crate) const REFUSED_BODY_BYTES_MAX: usize = 64 << 20;
 
 /// A connection over TCP or a unix socket, encrypted or not.
 pub(crate) type Socket = Box<dyn Stream>;
+/// A connection before its handshake, which another thread computes.
+pub(crate) type PlainSocket = Box<dyn Stream + Send>;
 
 /// A byte stream that can be read and written. It combines `AsyncRead` and `AsyncWrite`, so that `Socket` can be one
 /// trait object.
