@@ -16,6 +16,13 @@ fn harness(input: &[u8]) -> bool {
     let Some((pace, sent)) = input.split_first() else { return false };
     let outcome = server::serve(Protocol::Http1, Socket::new(sent.to_vec(), *pace));
     assert!(outcome.written.is_empty() || outcome.written.starts_with(b"HTTP/1."));
+    // hyper's own refusal of a malformed request has no body, and nothing may follow it.
+    let text = String::from_utf8_lossy(&outcome.written);
+    let refusal = text.split_once("HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n");
+    assert!(
+        refusal.and_then(|(_, rest)| rest.split_once("\r\n\r\n")).is_none_or(|(_, rest)| rest.is_empty()),
+        "{text}"
+    );
     !outcome.requests.is_empty() || outcome.written.starts_with(b"HTTP/1.1 200")
 }
 

@@ -2,8 +2,10 @@
 //! the web console. The code that answers these requests reads a [`RequestBody`] and returns a [`ResponseBody`], so the
 //! same code serves both HTTP/1 and HTTP/2.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -11,20 +13,31 @@ use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use futures_util::StreamExt;
-use futures_util::stream::LocalBoxStream;
+use futures_util::stream::{self, LocalBoxStream};
 use http_body_util::BodyStream;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 /// A request body, as a stream of the pieces in which it arrives. An error means that the client has disconnected.
 pub(crate) type RequestBody = LocalBoxStream<'static, Result<Bytes, Error>>;
 
-/// Converts the body of an HTTP/1 request from hyper's type to a [`RequestBody`]. Trailers are discarded.
-pub(crate) fn pieces(body: Incoming) -> RequestBody {
-    let pieces = BodyStream::new(body).filter_map(async |frame| match frame {
-        Ok(frame) => frame.into_data().ok().map(Ok),
-        Err(_) => Some(Err(Error::Canceled)),
+/// Converts the body of an HTTP/1 request from hyper's type to a [`RequestBody`]. Trailers are discarded. The flag
+/// tells whether hyper has read the body to its end.
+pub(crate) fn pieces(body: Incoming) -> (RequestBody, Rc<Cell<bool>>) {
+    let has_ended = Rc::new(Cell::new(body.is_end_stream()));
+    let (flag, mut frames) = (has_ended.clone(), BodyStream::new(body));
+    let pieces = stream::poll_fn(move |cx| {
+        loop {
+            let frame = ready!(frames.poll_next_unpin(cx));
+            has_ended.set(frame.is_none() || frames.is_end_stream());
+            return Poll::Ready(match frame.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => Some(Ok(data)),
+                Some(Ok(Err(_trailers))) => continue,
+                Some(Err(_)) => Some(Err(Error::Canceled)),
+                None => None,
+            });
+        }
     });
-    pieces.boxed_local()
+    (pieces.boxed_local(), flag)
 }
 
 /// The largest piece of a response body. Over HTTP/1, the lines of a stream are not cut into pieces.

@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ::http::Request;
+use ::http::header::CONNECTION;
+use ::http::{HeaderValue, Request};
 use bytes::Bytes;
 use daymark_core::limits;
 use futures_util::FutureExt;
@@ -59,11 +60,18 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
         let (thread, socket, exchange, has_request) =
             (thread.clone(), socket.clone(), exchange.clone(), has_request.clone());
         hyper::service::service_fn(move |request: Request<Incoming>| {
-            let request = request.map(body::pieces);
+            let (head, body) = request.into_parts();
+            let (pieces, has_body_ended) = body::pieces(body);
+            let request = Request::from_parts(head, pieces);
             has_request.set(true);
             let (thread, caller, socket, exchange) = (thread.clone(), caller.clone(), socket.clone(), exchange.clone());
             let response = async move {
-                let response = routes::respond(&thread, &caller, Some(&exchange), request).await;
+                let mut response = routes::respond(&thread, &caller, Some(&exchange), request).await;
+                // If the body ends after its response, the library goes on to the next request while that response may
+                // be unsent, and would write its refusal of a malformed one into the middle of it.
+                if !has_body_ended.get() {
+                    response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+                }
                 // By now, the previous response has been sent.
                 socket.set_must_be_read(matches!(response.body(), ResponseBody::Answer { .. }));
                 Ok::<_, Infallible>(response)
