@@ -61,7 +61,11 @@ impl BboltReader {
     /// end of an etcd snapshot, are ignored. A database begins with two meta pages, each of which locates the list of
     /// buckets. The call fails if neither meta page is valid.
     pub fn open(disk: &dyn Disk, path: &Path, length: u64) -> Result<Self> {
-        let file = disk.open(path, OpenMode::Read)?;
+        Self::of(disk.open(path, OpenMode::Read)?, path, length)
+    }
+
+    /// Like [`Self::open`], for a file that is open already. `path` names it in errors.
+    pub fn of(file: Arc<dyn DiskFile>, path: &Path, length: u64) -> Result<Self> {
         let what = match read_meta(&file, path, 0, length)? {
             // The second meta page directly follows the first. Searching elsewhere could find a
             // value of a client that looks like one.

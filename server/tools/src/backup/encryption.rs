@@ -8,10 +8,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, BufRead, Read, Seek, SeekFrom, Write};
-use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::io::{self, BufRead, Write};
+use std::path::PathBuf;
 
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, IdentityFile, Recipient};
@@ -36,11 +34,6 @@ const RECIPIENTS_MAX: usize = 64;
 pub const HEADER_BYTES_MAX: u64 = 128 << 10;
 /// age adds a tag of 16 bytes to each 64 KiB.
 const BYTES_PER_TAG_BYTE: u64 = 4096;
-
-/// The threads that decrypt a full backup. With two cores, some of them wait for the disk.
-const THREADS: usize = 4;
-/// Each of them takes this much at once.
-const BLOCK_BYTES: usize = 4 << 20;
 
 /// The flags that make `daymark backup run` encrypt.
 #[derive(Args, Clone, Debug)]
@@ -317,37 +310,6 @@ impl Identities {
                 })
             }
             _ => Unreadable::damaged("its header is invalid"),
-        })
-    }
-
-    /// Decrypts the file at `path` on several threads, because a restore waits for all of it. `take` gets each block
-    /// with its offset, in any order.
-    pub fn decrypt_in_parallel(
-        &self,
-        path: &Path,
-        take: &(dyn Fn(&[u8], u64) -> io::Result<()> + Sync),
-    ) -> Result<(), Unreadable> {
-        let failed = |error: io::Error| Unreadable::Failed(error.into());
-        let (next_offset, has_failed) = (AtomicU64::new(0), AtomicBool::new(false));
-        let work = || {
-            let mut file = self.decrypt(io::BufReader::new(fs::File::open(path).map_err(failed)?))?;
-            // This checks the last chunk, so a file that is cut short does not pass for a shorter one.
-            let length = file.seek(SeekFrom::End(0)).map_err(Unreadable::from_io)?;
-            let mut buffer = vec![0; BLOCK_BYTES];
-            loop {
-                let offset = next_offset.fetch_add(BLOCK_BYTES as u64, Ordering::Relaxed);
-                if offset >= length || has_failed.load(Ordering::Relaxed) {
-                    return Ok(());
-                }
-                let block = &mut buffer[..(length - offset).min(BLOCK_BYTES as u64) as usize];
-                file.seek(SeekFrom::Start(offset)).and_then(|_| file.read_exact(block)).map_err(Unreadable::from_io)?;
-                take(block, offset).map_err(failed)?;
-            }
-        };
-        std::thread::scope(|scope| {
-            let start = |_| scope.spawn(|| work().inspect_err(|_| has_failed.store(true, Ordering::Relaxed)));
-            let threads: Vec<_> = (0..THREADS).map(start).collect();
-            threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })
     }
 }

@@ -20,6 +20,7 @@ mod changes;
 mod choice;
 mod clouds;
 mod compare;
+mod decrypted;
 mod encryption;
 mod expiry;
 mod list;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 
 use super::bucket::Bucket;
+use super::decrypted::Decrypted;
 use super::encryption::{
     DecryptFlags, EncryptFlags, HEADER_BYTES_MAX, Identities, Label, Recipients, Unreadable, is_encrypted,
 };
@@ -209,34 +210,32 @@ impl Place {
         self.read_content(name, take).map_err(Unreadable::into_error)
     }
 
-    /// Opens the file `name`, which is a full backup (an etcd snapshot) of size `bytes`. A file that is encrypted or in
+    /// Opens the file `name`, which is a full backup (an etcd snapshot) of size `bytes`. A file that is in
     /// a bucket is first copied to a temporary file in `temporary_dir`. The outer error means that the download has
     /// failed or the key is wrong, the inner one that the file is unusable.
     ///
     /// The snapshot's checksum is verified in the background. The caller must wait for the result with
     /// [`EtcdFile::check`].
     pub fn snapshot(&self, name: &str, bytes: u64, temporary_dir: &Path) -> anyhow::Result<anyhow::Result<EtcdFile>> {
-        let step = match &self.storage {
-            Storage::Bucket(_) => "downloading",
-            Storage::Directory(_) if self.beginning(name).is_ok_and(|bytes| is_encrypted(&bytes)) => "decrypting",
-            Storage::Directory(dir) => {
-                return Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground).map(|(file, _)| file));
+        let opened = match &self.storage {
+            Storage::Bucket(_) => {
+                let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin("downloading", bytes));
+                let copied = self.read_content(name, &mut |piece| {
+                    progress.add(piece.len() as u64);
+                    copy.write(piece)
+                });
+                drop(progress);
+                copied.map(|()| copy.open(Checksum::InBackground))
             }
+            Storage::Directory(dir) if self.beginning(name).is_ok_and(|bytes| is_encrypted(&bytes)) => {
+                let path = dir.join(name);
+                let open = || Decrypted::open(&path, &self.identities);
+                open().and_then(|file| Ok(EtcdFile::of([file, open()?], &path, Checksum::InBackground)))
+            }
+            Storage::Directory(dir) => Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground)),
         };
-        let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin(step, bytes));
-        let copied = match &self.storage {
-            Storage::Bucket(_) => self.read_content(name, &mut |piece| {
-                progress.add(piece.len() as u64);
-                copy.write(piece)
-            }),
-            Storage::Directory(dir) => self.identities.decrypt_in_parallel(&dir.join(name), &|block, offset| {
-                progress.add(block.len() as u64);
-                copy.write_at(block, offset)
-            }),
-        };
-        drop(progress);
-        match copied {
-            Ok(()) => Ok(copy.open(Checksum::InBackground).map(|(file, _)| file)),
+        match opened {
+            Ok(opened) => Ok(opened.map(|(file, _)| file)),
             Err(Unreadable::Damaged(error)) => Ok(Err(error)),
             Err(Unreadable::Failed(error)) => Err(error.context(format!("could not read {name} in {self}"))),
         }

@@ -6,7 +6,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
@@ -63,13 +63,6 @@ impl TemporaryFile {
     /// Appends bytes.
     pub fn write(&self, bytes: &[u8]) -> io::Result<()> {
         (&self.0).write_all(bytes).map_err(|error| io::Error::new(error.kind(), format!("temporary file: {error}")))
-    }
-
-    /// Writes bytes at `offset`. Several threads may do so at once.
-    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0
-            .write_all_at(bytes, offset)
-            .map_err(|error| io::Error::new(error.kind(), format!("temporary file: {error}")))
     }
 
     /// Opens the written bytes as a snapshot, like [`EtcdFile::open`].

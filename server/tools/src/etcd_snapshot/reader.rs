@@ -91,7 +91,16 @@ impl EtcdFile {
         if let Ok(found) = std::fs::metadata(path) {
             ensure!(found.is_file(), "{} is no regular file: it cannot be read from any place on", path.display());
         }
-        let file = disk.open(path, OpenMode::Read)?;
+        Self::of([disk.open(path, OpenMode::Read)?, disk.open(path, OpenMode::Read)?], path, checksum)
+    }
+
+    /// Like [`Self::open`], for a file that is open twice: for its checksum and for its pages, so that each has its own
+    /// read-ahead. `path` names it in errors.
+    pub fn of(
+        [file, pages]: [Arc<dyn DiskFile>; 2],
+        path: &Path,
+        checksum: Checksum,
+    ) -> anyhow::Result<(Self, Integrity)> {
         let length = file.len()?;
         refuse_packed(&*file, path)?;
         let has_checksum = length % SECTOR_BYTES == CHECKSUM_BYTES;
@@ -113,7 +122,7 @@ impl EtcdFile {
         } else if integrity == Integrity::Checked {
             compare(&*file, database, Some(&Progress::begin("checking", database)))?;
         }
-        let reader = BboltReader::open(&disk, path, database)?;
+        let reader = BboltReader::of(pages, path, database)?;
         let buckets = reader.buckets()?;
         Ok((Self { reader, buckets, path: path.into(), damage }, integrity))
     }
