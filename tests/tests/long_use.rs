@@ -16,7 +16,8 @@ use crate::{faults::fill, waiting::daymark_with};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// Makes writes to RocksDB's tables fail with EDQUOT as long as the file `MARKER` exists.
+/// Makes writes to RocksDB's tables fail with EDQUOT as long as the file `MARKER` exists. Before that, they hang
+/// as long as `MARKER.hang` exists, too.
 const EXCEEDED_QUOTA: &str = r#"
 #include <errno.h>
 #include <stdio.h>
@@ -28,6 +29,7 @@ ssize_t write(int file, const void *bytes, size_t count) {
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
     ssize_t length = access("MARKER", F_OK) == 0 ? readlink(link, path, sizeof path) : 0;
     if (length > 4 && memcmp(path + length - 4, ".sst", 4) == 0) {
+        while (access("MARKER.hang", F_OK) == 0) usleep(10000);
         errno = EDQUOT;
         return -1;
     }
@@ -201,5 +203,33 @@ fn a_quota_of_the_file_system_does_not_end_a_member() {
         eventually("the member goes on", || server.is_healthy());
         kv.put("after", "3").await.expect("put");
         assert_eq!(kv.get(KeyRange::prefix("")).await.expect("read").kvs.len(), 3);
+    });
+}
+
+/// All memtables are full, so a write waits for the flush when that fails.
+#[test]
+fn a_member_goes_on_after_a_slow_flush_has_found_no_space() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (marker, hang) = (directory.path().join("exceeded"), directory.path().join("exceeded.hang"));
+    let program = daymark_with(&EXCEEDED_QUOTA.replace("MARKER", &marker.to_string_lossy()), directory.path());
+    let server = Server::start(&program, &["--daymark-memory-budget-bytes=67108864", "--unsafe-no-fsync"]);
+    runtime().block_on(async {
+        let kv = client(&server.endpoint()).kv();
+        [&hang, &marker].iter().for_each(|path| fs::write(path, "").expect("written"));
+        let mut written = 0;
+        while let Ok(put) =
+            tokio::time::timeout(Duration::from_secs(3), kv.put(format!("k{written}"), noise(written, 500_000))).await
+        {
+            put.expect("a memtable has room");
+            written += 1;
+            assert!(written < 1000, "no write waits for the flush");
+        }
+        fs::remove_file(&hang).expect("removed");
+        eventually("the member says why it waits", || server.log().contains("the state waits for space"));
+        eventually("it reports that", || !server.is_healthy());
+        fs::remove_file(&marker).expect("removed");
+        eventually("the member goes on", || server.is_healthy());
+        let waited = kv.get(format!("k{written}")).await.expect("read");
+        assert!(waited.kvs[0].value == noise(written, 500_000));
     });
 }

@@ -37,7 +37,7 @@ use crate::mvcc::{Revision, layout};
 
 pub use options::RocksOptions;
 
-use errors::explain;
+use errors::{explain, is_stall};
 use families::{Database, Db, Handle};
 use filters::Garbage;
 use options::{Sizes, database_options, family_options};
@@ -46,6 +46,9 @@ use options::{Sizes, database_options, family_options};
 /// disk fails and frees its files within a second or two.
 const SPACE_CHECKS_MAX: u32 = 100;
 const SPACE_CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+/// The pause between two looks at a RocksDB that delays or stops writes. RocksDB grants a delayed rate in such steps.
+const STALL_PAUSE: Duration = Duration::from_millis(1);
 
 /// A write batch up to this size is kept while RocksDB writes its copy, so that the write can be repeated after the disk
 /// was full. A larger one would double the memory of a large delete, for which the member has reserved disk space.
@@ -289,7 +292,30 @@ impl RocksBackend {
 
     /// Writes the changes of `batch`. With `drains`, the batch is freed while it is copied.
     fn write_copy(&self, batch: &mut WriteBatch, drains: bool) -> Result<()> {
-        self.db.write_opt(self.copy_of(batch, drains), &self.write).map_err(|error| explain(&self.dir, error))
+        loop {
+            let copy = self.copy_of(batch, drains);
+            self.wait_for_admission()?;
+            // A drained batch cannot be repeated, so it waits inside RocksDB if a stall begins in this very moment.
+            match self.db.write_opt(copy, if drains { &self.write } else { &self.write_at_once }) {
+                Err(error) if is_stall(&error) => {}
+                written => return written.map_err(|error| explain(&self.dir, error)),
+            }
+        }
+    }
+
+    /// Waits while RocksDB delays or stops writes, because flushes or merges are behind. Fails while it has stopped after
+    /// an error.
+    ///
+    /// A write must not wait for that inside RocksDB, where it holds the queue of writers. If the awaited flush finds the
+    /// disk full, the recovery needs that queue, and both wait forever. Empty writes keep RocksDB's rate, because it
+    /// charges each write with the size of the one before.
+    fn wait_for_admission(&self) -> Result<()> {
+        loop {
+            match self.db.write_opt(rocksdb::WriteBatch::default(), &self.write_at_once) {
+                Err(error) if is_stall(&error) => thread::park_timeout(STALL_PAUSE),
+                admitted => return admitted.map_err(|error| explain(&self.dir, error)),
+            }
+        }
     }
 
     fn copy_of(&self, batch: &mut WriteBatch, drains: bool) -> rocksdb::WriteBatch {
@@ -337,7 +363,7 @@ impl RocksBackend {
     /// Fails while RocksDB has stopped after an error. No flush may be requested then: RocksDB goes on only once its queue
     /// of flushes is empty, and takes a second to refuse each one.
     fn check_running(&self) -> Result<()> {
-        self.write_copy(&mut WriteBatch::default(), false)
+        self.wait_for_admission()
     }
 
     /// Number of flushes and compactions that have failed since the start.

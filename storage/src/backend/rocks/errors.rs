@@ -26,6 +26,11 @@ pub(super) fn explain(dir: &Path, error: rocksdb::Error) -> StorageError {
     }
 }
 
+/// Whether RocksDB has refused a write, before it began it, only because the write would have had to wait.
+pub(super) fn is_stall(error: &rocksdb::Error) -> bool {
+    error.kind() == ErrorKind::Incomplete && error.as_ref().ends_with("Write stall")
+}
+
 /// Whether a message reports a full disk or quota.
 pub(super) fn is_full(message: &str) -> bool {
     ["No space left", "Disk quota exceeded"].iter().any(|text| message.contains(text))
