@@ -48,7 +48,7 @@ impl Drop for Entered {
     }
 }
 
-/// The pace at which a queue has moved since it was last empty. It is unknown with fewer than `STEPS_MIN` steps, which
+/// The pace at which a queue has moved since [`Backlog::clear`]. It is unknown with fewer than `STEPS_MIN` steps, which
 /// has to be at least 2. Entries that differ much need more.
 #[derive(Default)]
 pub struct Backlog<const STEPS_MIN: usize> {
