@@ -93,9 +93,24 @@ fn beside_the_tests() -> PathBuf {
 pub struct Process(pub Child);
 
 impl Process {
-    /// Sends it a signal.
+    /// Sends it a signal. After `SIGSTOP`, waits until it has stopped.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).expect("the process exists");
+        send(&self.0, signal);
+    }
+}
+
+/// The kernel hands `SIGSTOP` to one thread, and the others go on serving until that one gets a core. A thread that hangs
+/// on a disk cannot stop, so the wait has a limit.
+fn send(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).expect("the process exists");
+    let limit = Instant::now() + Duration::from_secs(2);
+    let is_awake = |thread: fs::DirEntry| {
+        let status = fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        status.contains("State:\tR") || status.contains("State:\tS")
+    };
+    let runs = || fs::read_dir(format!("/proc/{}/task", child.id())).into_iter().flatten().flatten().any(is_awake);
+    while signal == Signal::STOP && runs() && Instant::now() < limit {
+        thread::sleep(POLL);
     }
 }
 
@@ -311,6 +326,11 @@ impl Server {
             return self.log().contains("ready to serve client requests") && TcpStream::connect(address).is_ok();
         }
         is_healthy(self.client_port)
+    }
+
+    /// As [`Process::signal`].
+    pub fn signal(&self, signal: Signal) {
+        send(self.child.as_ref().expect("a running server"), signal);
     }
 
     /// The process, which must be running.

@@ -134,11 +134,14 @@ fn a_data_directory_in_use_is_refused() {
     let program = Program::daymark();
     let server = Server::start(&program, &[]);
     runtime().block_on(put(&server, "of the first"));
+    // Or it would change the directory itself: the log notes a little later how far it is durable.
+    server.signal(Signal::STOP);
     let before = Tree::read(server.data_dir());
     let ended = refuse(&mut Server::prepare(&program, server.data_dir(), &[]));
     let dir = server.data_dir().to_string_lossy().into_owned();
     assert_refused("directory in use", &ended, &[&dir, "in use", "stop|another"]);
     assert_unchanged("directory in use", &before, server.data_dir());
+    server.signal(Signal::CONT);
     assert_eq!(runtime().block_on(value(&server)), "of the first", "the first one goes on");
 }
 
