@@ -108,7 +108,6 @@ impl NetThreads {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .max_blocking_threads(limits::POOL_THREADS)
-                    .on_thread_start(if options.adapts_policy { preemption::give_way } else { || () })
                     .build_local(LocalOptions::default());
                 let runtime = match runtime {
                     Ok(runtime) => runtime,

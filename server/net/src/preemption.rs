@@ -1,7 +1,7 @@
 //! Decides whether a net thread that is woken preempts the thread on its core. For a lone caller it should. But under a
 //! flood of calls it would wake for each few of them, and interrupt apply and local clients each time. So a busy net
 //! thread gets the policy `SCHED_BATCH`: it takes an idle core or waits until a time slice ends, and then finds the
-//! requests of many connections. The threads of its pool have that policy always, see [`give_way`].
+//! requests of many connections.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -11,8 +11,6 @@ const WINDOW: Duration = Duration::from_millis(50);
 /// From this rate on, a thread is busy. Below half of it, it is not any more. A few clients that wait for each answer do
 /// not reach it, and they would wait longer for a thread that does not preempt.
 const BUSY_CALLS_PER_SECOND: f64 = 12_000.0;
-/// The time slice of the threads of a pool. The kernel's default is 3 ms at most.
-const POOL_SLICE: Duration = Duration::from_millis(4);
 
 /// The rate of calls of one net thread, and the policy that follows from it.
 pub(crate) struct Preemption {
@@ -54,27 +52,6 @@ fn set_batch(is_batch: bool) {
     }
 }
 
-/// Makes the calling thread of a pool give way to threads that are woken, without losing its share of the cores. It
-/// never preempts, and since Linux 6.12 any thread with a shorter time slice preempts it at once. Otherwise a write
-/// would wait for the rest of a list's slice. Keeps a policy that the operator has chosen.
-pub(crate) fn give_way() {
-    if policy_of(std::process::id() as libc::pid_t) != libc::SCHED_OTHER {
-        return;
-    }
-    let attributes = libc::sched_attr {
-        size: size_of::<libc::sched_attr>() as u32,
-        sched_policy: libc::SCHED_BATCH as u32,
-        sched_flags: 0,
-        sched_nice: rustix::process::getpriority_process(None).unwrap_or(0),
-        sched_priority: 0,
-        sched_runtime: POOL_SLICE.as_nanos() as u64,
-        sched_deadline: 0,
-        sched_period: 0,
-    };
-    // SAFETY: the call only reads `attributes`, whose size it is told.
-    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
-}
-
 /// The policy of a thread; 0 names the calling one.
 fn policy_of(thread: libc::pid_t) -> i32 {
     // SAFETY: the call takes no pointer.
@@ -84,19 +61,6 @@ fn policy_of(thread: libc::pid_t) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_thread_of_the_pool_gives_way_and_keeps_its_niceness() {
-        let given = policy_of(0);
-        let of_pool = std::thread::spawn(|| {
-            let nice = rustix::process::nice(1).expect("any thread may be nicer");
-            give_way();
-            assert_eq!(rustix::process::getpriority_process(None), Ok(nice));
-            policy_of(0)
-        });
-        let expected = if given == libc::SCHED_OTHER { libc::SCHED_BATCH } else { given };
-        assert_eq!((of_pool.join().expect("it ends"), policy_of(0)), (expected, given));
-    }
 
     #[test]
     fn only_a_busy_thread_lets_others_finish() {

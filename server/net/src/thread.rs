@@ -35,7 +35,7 @@ pub struct NetOptions {
     pub threads: usize,
     /// The runtime of Raft, if the first thread shares it.
     pub host: Option<Arc<daymark_core::threads::Host>>,
-    /// Whether a busy thread, and the threads of its pool, may change their scheduling policy.
+    /// Whether a busy thread may change its scheduling policy.
     pub adapts_policy: bool,
     /// The options of client connections, such as the maximum message size and keepalive times.
     pub transport: TransportOptions,
