@@ -276,7 +276,7 @@ impl RocksBackend {
         // Automatic compactions continue meanwhile.
         options.set_exclusive_manual_compaction(false);
         let start = (!span.start.is_empty()).then_some(span.start);
-        self.check_running()?;
+        self.wait_for_admission()?;
         // RocksDB does not report whether a manual compaction has succeeded.
         let before = self.failures()?;
         self.db.compact_range_cf_opt(self.family(family), start, span.end, &options);
@@ -304,7 +304,8 @@ impl RocksBackend {
     }
 
     /// Waits while RocksDB delays or stops writes, because flushes or merges are behind. Fails while it has stopped after
-    /// an error.
+    /// an error. No flush may be requested then: RocksDB goes on only once its queue of flushes is empty, and takes a
+    /// second to refuse each one.
     ///
     /// A write must not wait for that inside RocksDB, where it holds the queue of writers. If the awaited flush finds the
     /// disk full, the recovery needs that queue, and both wait forever. Empty writes keep RocksDB's rate, because it
@@ -358,12 +359,6 @@ impl RocksBackend {
                 }
             }
         }
-    }
-
-    /// Fails while RocksDB has stopped after an error. No flush may be requested then: RocksDB goes on only once its queue
-    /// of flushes is empty, and takes a second to refuse each one.
-    fn check_running(&self) -> Result<()> {
-        self.wait_for_admission()
     }
 
     /// Number of flushes and compactions that have failed since the start.
@@ -438,7 +433,7 @@ impl Backend for RocksBackend {
         self.until_written(|| self.add_family_for(batch)).inspect_err(|_| batch.clear())?;
         let written = match batch.byte_len() <= REPEATABLE_BYTES_MAX {
             true => self.until_written(|| self.write_copy(batch, false)),
-            false => self.until_written(|| self.check_running()).and_then(|()| self.write_copy(batch, true)),
+            false => self.until_written(|| self.wait_for_admission()).and_then(|()| self.write_copy(batch, true)),
         };
         batch.clear();
         written
@@ -467,7 +462,7 @@ impl Backend for RocksBackend {
         if !disk.has_space(&self.dir, self.size()?.flush_bytes_min()) {
             return Err(StorageError::Full { path: self.dir.clone() });
         }
-        self.check_running()?;
+        self.wait_for_admission()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let _stay = self.families_stay.read();
@@ -549,7 +544,7 @@ impl Backend for RocksBackend {
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<()> {
-        self.check_running()?;
+        self.wait_for_admission()?;
         match Checkpoint::new(&*self.db).and_then(|checkpoint| checkpoint.create_checkpoint(dir)) {
             Err(error) if copy::is_link_refused(error.as_ref()) => self.checkpoint_by_copying(dir),
             made => made.map_err(|error| explain(&self.dir, error)),
