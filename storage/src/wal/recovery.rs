@@ -377,8 +377,13 @@ impl LogOnDisk {
                 let greatest = &mut self.segments[at].1;
                 *greatest = (*greatest).max(Some(id.index));
             }
-            FrameType::TruncateAfter => self.tail.truncate_after(Some(id)),
-            FrameType::TruncateAll => self.tail.truncate_after(None),
+            FrameType::TruncateAfter | FrameType::TruncateAll => {
+                let last_kept = (header.frame_type == FrameType::TruncateAfter).then_some(id);
+                if !self.tail.allows_recovered_truncate(last_kept) {
+                    return Err(corrupt(path, offset, "the truncation does not fit the entries before it"));
+                }
+                self.tail.truncate_after(last_kept);
+            }
             FrameType::Released => self.tail.release(id),
         }
         Ok(())

@@ -195,6 +195,17 @@ impl Tail {
         Err(invariant(format!("cannot truncate the log after {kept}: not in the log, or released")))
     }
 
+    /// As [`Tail::check_truncate`], for a truncation that recovery has read. That may also keep an entry from before
+    /// the oldest remaining file. Such an entry was released later, which [`Tail::check_start`] confirms.
+    pub fn allows_recovered_truncate(&self, last_kept: Option<LogId>) -> bool {
+        let is_in_removed_file = |kept: LogId| {
+            self.log_id(kept.index).is_none()
+                && self.last.is_some_and(|last| kept.index <= last.index)
+                && self.released.is_none_or(|released| released.index < kept.index)
+        };
+        self.check_truncate(last_kept).is_ok() || last_kept.is_some_and(is_in_removed_file)
+    }
+
     /// Removes the entries after `last_kept`, or all entries for `None`.
     pub fn truncate_after(&mut self, last_kept: Option<LogId>) {
         let keep = last_kept.map_or(0, |kept| (kept.index + 1).saturating_sub(self.first)) as usize;
@@ -258,11 +269,14 @@ impl Tail {
         self.entries.get(at as usize)
     }
 
-    /// Checks after recovery that there is no gap between the released entries and the live ones.
+    /// Checks after recovery that no entry is missing between the released entries and the live ones, or the end.
     pub fn check_start(&self) -> std::result::Result<(), String> {
-        match (self.released, self.first_index()) {
-            (Some(released), Some(first)) if first != released.index + 1 => {
+        match (self.released, self.first_index(), self.last) {
+            (Some(released), Some(first), _) if first != released.index + 1 => {
                 Err(format!("the log begins with index {first}, but was released only up to {released}"))
+            }
+            (released, None, Some(last)) if released.is_none_or(|released| released.index != last.index) => {
+                Err(format!("the log ends with the entry {last}, which it neither holds nor has released"))
             }
             _ => Ok(()),
         }

@@ -119,16 +119,13 @@ fn harness(input: &[u8]) -> bool {
         assert!(entries.iter().zip(index..).all(|(entry, index)| entry.id.index == index));
         last_read = entries.last().map(|entry| entry.id);
     }
+    let is_all_released = recovered.released.map(|id| id.index) == recovered.last.map(|id| id.index);
+    assert_eq!(last_read, recovered.last.filter(|_| !is_all_released), "the last entry is neither there nor released");
 
     let id = LogId { term: recovered.last.map_or(1, |last| last.term), index: end };
     let entry = LogEntry { id, kind: EntryKind::Commands, payload: "new".into() };
     wal.append(vec![entry.clone()], Box::new(|_| {})).and_then(|()| work(&mut worker)).expect("a further entry");
-    let reopened = open(&disk.after_process_exit());
-    // Recovery believes a truncation or a release with a right checksum, even if it names an entry that never existed.
-    if last_read != recovered.last || recovered.last.is_none() && recovered.released.is_some() {
-        return false;
-    }
-    let (wal, _worker, again) = match reopened {
+    let (wal, _worker, again) = match open(&disk.after_process_exit()) {
         Ok(opened) => opened,
         // The numbers of this log were just below their limit.
         Err(error) if error.to_string().contains("impossible number") => return false,

@@ -98,3 +98,17 @@ fn no_number_in_a_log_overflows() {
     }
     assert!(failed.is_empty(), "seed, record, offset and value: {failed:?}");
 }
+
+/// The member would otherwise vote and append as if it had entries that it lacks.
+#[test]
+fn a_log_cannot_be_truncated_to_an_entry_it_never_had() {
+    const TRUNCATE_AFTER: u8 = 16;
+    let records = seed(&log::TARGET, 2);
+    let place = records.iter().position(|record| record.get(1 + 8) == Some(&TRUNCATE_AFTER)).expect("a truncation");
+    let is_accepted = |term: u64, index: u64| {
+        let mut records = records.clone();
+        records[place][1 + 16..][..16].copy_from_slice(&[term.to_le_bytes(), index.to_le_bytes()].concat());
+        log::TARGET.run(&join(records))
+    };
+    assert_eq!([is_accepted(1, 1), is_accepted(1, 2), is_accepted(2, 1)], [true, false, false]);
+}
