@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Fuzzes Daymark's parsers, one after the other, and prints a line for each. See docs/fuzzing.md.
-#   scripts/fuzz.sh                      every target for 600 s
+#   scripts/fuzz.sh                      every target for 600 s of CPU
 #   scripts/fuzz.sh SECONDS [TARGET...]  these targets, or all; 0 only builds them and runs their corpus
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -36,21 +36,32 @@ build() {
         --codegen-units 4
 }
 
-# fuzz TARGET: not through `cargo fuzz run`, which creates folders in the checkout.
+# sum_up TARGET: the seconds of CPU, the runs and the edges in its log.
+sum_up() {
+    awk '$3 == "cov:" { edges = $4 }
+        $1 == "stat::number_of_executed_units:" { runs += $2 }
+        $1 == "cpu" { cpu += $2 + $3 }
+        END { printf "%d %d %d\n", cpu, runs, edges }' "$work/$1.log"
+}
+
+# fuzz TARGET: not through `cargo fuzz run`, which creates folders in the checkout. libFuzzer goes by the clock, so on a
+# busy machine it is started again until it has had its CPU time.
 fuzz() {
-    local corpus=$work/corpus/$1 faults=$work/faults/$1 log=$work/$1.log limit=-max_total_time=$seconds result=ok
-    local TIMEFORMAT='cpu %0U %0S'
-    [ "$seconds" -gt 0 ] || limit=-runs=0
+    local corpus=$work/corpus/$1 faults=$work/faults/$1 log=$work/$1.log result=ok cpu=0 runs edges limit
+    local TIMEFORMAT='cpu %3U %3S'
     mkdir -p "$corpus" "$faults"
-    # The program writes its seeds into the corpus. The longest input is INPUT_BYTES_MAX of tests/fuzz/src/lib.rs.
-    { time DAYMARK_FUZZ_SEEDS=$corpus TMPDIR=$scratch "$work/target/$triple/release/$1" "$corpus" "$limit" \
-        -max_len=16384 -timeout=10 -rss_limit_mb=1024 -print_final_stats=1 -artifact_prefix="$faults/"; } &>"$log" ||
-        result="FAULT, see $log" status=1
-    awk -v name="$1" -v result="$result" '
-        $3 == "cov:" { edges = $4 }
-        $1 == "stat::number_of_executed_units:" { runs = $2 }
-        $1 == "cpu" { cpu = $2 + $3 }
-        END { printf "%-10s %5d s of CPU %11d runs %6d edges  %s\n", name, cpu, runs, edges, result }' "$log"
+    : >"$log"
+    while true; do
+        limit=-max_total_time=$((seconds - cpu))
+        [ "$seconds" -gt 0 ] || limit=-runs=0
+        # The program writes its seeds into the corpus. The longest input is INPUT_BYTES_MAX of tests/fuzz/src/lib.rs.
+        { time DAYMARK_FUZZ_SEEDS=$corpus TMPDIR=$scratch "$work/target/$triple/release/$1" "$corpus" "$limit" \
+            -max_len=16384 -timeout=10 -rss_limit_mb=1024 -print_final_stats=1 -artifact_prefix="$faults/"; } &>>"$log" ||
+            result="FAULT, see $log" status=1
+        read -r cpu runs edges < <(sum_up "$1")
+        if [ "$result" != ok ] || [ "$cpu" -ge "$seconds" ]; then break; fi
+    done
+    printf '%-10s %5d s of CPU %11d runs %6d edges  %s\n' "$1" "$cpu" "$runs" "$edges" "$result"
 }
 
 install_toolchain
