@@ -12,7 +12,9 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::scope::{Scopes, Sieve};
-use super::{Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, WriteBatch};
+use super::{
+    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, VisitValue, WriteBatch,
+};
 use crate::codec::{put_varint, take_varint};
 use crate::disk::{Disk, OpenMode, RealDisk};
 use crate::error::{Result, StorageError};
@@ -121,7 +123,7 @@ impl Backend for MemBackend {
         Ok(Some(self.get(family, key, &mut value)?.then_some(value)))
     }
 
-    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
+    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
         let state = self.state.read();
         let mut out = Vec::new();
         self.looked_up.fetch_add(keys.len() as u64, Ordering::Relaxed);

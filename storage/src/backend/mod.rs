@@ -159,6 +159,9 @@ impl BackendSize {
     }
 }
 
+/// The callback of [`Backend::get_many`].
+pub type VisitValue<'a> = dyn FnMut(usize, Option<&[u8]>) + 'a;
+
 /// An ordered store of bytes. Writes are atomic but not synced: a crash leaves the state after some earlier write
 /// batch, and the server replays the rest from the Raft log.
 pub trait Backend: Send + Sync + 'static {
@@ -173,7 +176,12 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Looks up `keys`, which must be sorted. Calls `visit` for each key, with the key's index in `keys` and with its
     /// value or `None`. This is cheaper than a call of [`Backend::get`] for each key.
-    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()>;
+    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()>;
+    /// Like [`Backend::get_many`], but caches few of the blocks that it reads. For keys that lie close together, and are
+    /// a part of very many.
+    fn get_many_once(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
+        self.get_many(family, keys, visit)
+    }
     /// As [`Backend::get`], but reads only what would survive a crash now.
     fn get_durable(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
     /// A cursor on the first item of `span`, or on the last one for a backward iteration.

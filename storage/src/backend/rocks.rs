@@ -29,7 +29,7 @@ use rocksdb::{
 use super::scope::Scopes;
 use super::{
     Backend, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family, Span, View,
-    WriteBatch,
+    VisitValue, WriteBatch,
 };
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Result, StorageError};
@@ -73,6 +73,7 @@ pub struct RocksBackend {
     cache: Cache,
     memtables: WriteBufferManager,
     read: ReadOptions,
+    read_once: ReadOptions,
     read_durable: ReadOptions,
     read_at_once: ReadOptions,
     write: WriteOptions,
@@ -151,6 +152,8 @@ impl RocksBackend {
         write_at_once.set_no_slowdown(true);
         let mut read_at_once = ReadOptions::default();
         read_at_once.set_read_tier(ReadTier::BlockCache);
+        let mut read_once = ReadOptions::default();
+        read_once.fill_cache(false);
         let read = ReadOptions::default();
         let retired = Retired { is_set: AtomicBool::new(false), dir: dir.clone() };
         Ok(Arc::new(Self {
@@ -160,6 +163,7 @@ impl RocksBackend {
             cache,
             memtables,
             read,
+            read_once,
             read_durable,
             read_at_once,
             write,
@@ -241,6 +245,23 @@ impl RocksBackend {
             Ok(None) => Ok(false),
             Err(error) => Err(explain(&self.dir, error)),
         }
+    }
+
+    fn lookup_many(
+        &self,
+        family: Family,
+        keys: &[&[u8]],
+        options: &ReadOptions,
+        visit: &mut VisitValue<'_>,
+    ) -> Result<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let found = self.db.batched_multi_get_cf_opt(self.family(family), keys.iter().copied(), true, options);
+        for (place, value) in found.into_iter().enumerate() {
+            visit(place, value.map_err(|error| explain(&self.dir, error))?.as_deref());
+        }
+        Ok(())
     }
 
     fn cursor(
@@ -403,12 +424,15 @@ impl Backend for RocksBackend {
         }
     }
 
-    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
-        let found = self.db.batched_multi_get_cf_opt(self.family(family), keys.iter().copied(), true, &self.read);
-        for (place, value) in found.into_iter().enumerate() {
-            visit(place, value.map_err(|error| explain(&self.dir, error))?.as_deref());
-        }
-        Ok(())
+    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
+        self.lookup_many(family, keys, &self.read, visit)
+    }
+
+    fn get_many_once(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
+        let Some((first, others)) = keys.split_at_checked(1) else { return Ok(()) };
+        // The first key puts the index of its file into the cache. Each call would otherwise read that index again.
+        self.lookup_many(family, first, &self.read, visit)?;
+        self.lookup_many(family, others, &self.read_once, &mut |place, value| visit(1 + place, value))
     }
 
     fn get_durable(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {

@@ -18,7 +18,9 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 
-use super::{Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, WriteBatch};
+use super::{
+    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, VisitValue, WriteBatch,
+};
 use crate::error::{Result, StorageError};
 use crate::mvcc::layout;
 
@@ -190,9 +192,14 @@ impl Backend for Scope {
         self.outer.get_at_once(Family::Tenants, &row(self.id, family, key))
     }
 
-    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
+    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
         let rows: Vec<_> = keys.iter().map(|key| row(self.id, family, key)).collect();
         self.outer.get_many(Family::Tenants, &rows.iter().map(Vec::as_slice).collect::<Vec<_>>(), visit)
+    }
+
+    fn get_many_once(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
+        let rows: Vec<_> = keys.iter().map(|key| row(self.id, family, key)).collect();
+        self.outer.get_many_once(Family::Tenants, &rows.iter().map(Vec::as_slice).collect::<Vec<_>>(), visit)
     }
 
     fn get_durable(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {

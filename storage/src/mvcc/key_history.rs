@@ -1,18 +1,23 @@
-//! Reads the past events of a small key range, with [`Keyspace::history_by_key`]. The module `history` finds events by
-//! scanning the changes of all keys in revision order. Such a scan is wasteful if the range has few keys and few
+//! Reads the past events of small key ranges, with [`Keyspace::history_by_key`]. The module `history` finds events by
+//! scanning the changes of all keys in revision order. Such a scan is wasteful if the ranges have few keys and few
 //! changes.
 //!
-//! This module starts at the newest record of each key in the range instead. Each change has an undo record, which
-//! holds the key's previous state and the revision of that state. So the changes of a key form a chain that can be
-//! followed backwards.
+//! This module starts at the newest record of each key instead. Each change has an undo record, which holds the key's
+//! previous state and the revision of that state. So the changes of a key form a *chain* that can be followed
+//! backwards.
+//!
+//! All chains take one step in each round, in the order of their revisions. Undo records are stored in that order, so
+//! neighbouring lookups share a block, or at least the part of the index that leads to it.
 
+use std::mem;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::Ordering;
 
 use super::event::Event;
 use super::history::Reader;
-use super::layout;
+use super::layout::{self, Record};
 use super::range::KeyRange;
+use super::revision::Revision;
 use super::rewind::Source;
 use super::{Keyspace, ReadError, ReadResult};
 use crate::backend::Direction;
@@ -20,36 +25,44 @@ use crate::backend::Direction;
 /// The bytes of a record that count as one more key for [`KeyHistoryBounds::unchanged_keys_max`].
 const BYTES_PER_UNCHANGED_KEY: usize = 8 << 10;
 
-/// Limits on the work of [`Keyspace::history_by_key`], which gives up when it would exceed one of them. A scan in
-/// revision order may be cheaper then.
+/// The undo records that are read at once. RocksDB divides a larger request into batches of this size.
+const BATCH_RECORDS: usize = 32;
+
+/// A round of more chains does not fill the block cache. Its blocks would push out current values, and copying a block
+/// into the cache costs as much as reading it.
+const CACHED_CHAINS_MAX: usize = 1024;
+
+/// Limits on the work of [`Keyspace::history_by_key`], which gives up on a range that would exceed one of them. A scan
+/// in revision order may be cheaper then.
 #[derive(Copy, Clone, Debug)]
 pub struct KeyHistoryBounds {
-    /// The maximum number of unchanged keys in the range. A key is unchanged if its last change
+    /// The maximum number of unchanged keys in one range. A key is unchanged if its last change
     /// is before the first requested revision. A key with a large value counts as several, because the value is read
     /// with the key.
     pub unchanged_keys_max: usize,
-    /// The maximum number of changes to look up.
+    /// The maximum number of changes to look up for one range.
     pub changes_max: usize,
-    /// The maximum memory of the returned events, in bytes.
+    /// No further range is begun once the events of the earlier ones are expected to take this much memory.
+    pub bytes_wanted: usize,
+    /// The maximum memory for all ranges together, in bytes.
     pub bytes_max: usize,
 }
 
 impl Keyspace {
-    /// Returns all events of `range` in `revisions`, in order. `with_prev` fills in [`Event::prev`]. `revisions` must
-    /// not extend beyond the current revision.
+    /// Returns all events in `revisions` for each of the first few `ranges`, in order. The flag beside a range fills in
+    /// [`Event::prev`]. `revisions` must not extend beyond the current revision.
     ///
-    /// Reads each key of the range and each of its changes since the first requested revision. Returns `None` if that
-    /// work exceeds `bounds`; the caller can then use [`Keyspace::history`].
+    /// Reads each key of a range and each of its changes since the first requested revision. The result ends before the
+    /// first range that exceeds `bounds`. If it is empty, the caller can use [`Keyspace::history`].
     ///
-    /// Also returns `None` if `revisions` starts at the compact revision, because keys that were deleted in that
-    /// revision may have no record left.
+    /// It is also empty if `revisions` starts at the compact revision, because keys that were deleted in that revision
+    /// may have no record left.
     pub fn history_by_key(
         &self,
-        range: &KeyRange,
+        ranges: impl IntoIterator<Item = (KeyRange, bool)>,
         revisions: RangeInclusive<i64>,
-        with_prev: bool,
-        mut bounds: KeyHistoryBounds,
-    ) -> ReadResult<Option<Vec<Event>>> {
+        bounds: KeyHistoryBounds,
+    ) -> ReadResult<Vec<Vec<Event>>> {
         let shared = self.shared();
         let (from, (current, compact)) = (*revisions.start(), shared.revisions());
         if from < compact {
@@ -57,63 +70,166 @@ impl Keyspace {
         }
         assert!(*revisions.end() <= current, "only published revisions have a history");
         if from == compact {
-            return Ok(None);
+            return Ok(Vec::new());
         }
-        let reader = Reader { source: &Source::new(&shared, None), compact, with_prev };
-        let mut events = Vec::new();
-        let read = reader.source.newest_in(range, Direction::Forward, from - 1, &mut |key, record| {
-            reader.read_changes(key, record, &revisions, &mut bounds, &mut events).map(ControlFlow::Continue)
-        });
-        self.history_records_read.fetch_add(reader.source.records_read(), Ordering::Relaxed);
+        let source = &Source::new(&shared, None);
+        let mut walk = Walk { source, compact, revisions, bounds, ranges: Vec::new(), chains: Vec::new(), bytes: 0 };
+        let read = walk.begin(&mut ranges.into_iter()).and_then(|()| walk.follow_chains());
+        self.history_records_read.fetch_add(source.records_read(), Ordering::Relaxed);
         shared.check_floor(from - 1)?;
-        if let Err(ReadError::TooLong) = read {
-            return Ok(None);
-        }
         read?;
-        events.sort_unstable_by_key(|event| (event.kv.mod_revision, event.sub));
-        Ok(Some(events))
+        let mut events: Vec<_> = walk.ranges.into_iter().map(|range| range.events).collect();
+        events.iter_mut().for_each(|events| events.sort_unstable_by_key(|event| (event.kv.mod_revision, event.sub)));
+        Ok(events)
     }
 }
 
-impl Reader<'_> {
-    /// Adds the events of one key, from its newest `record` back.
-    fn read_changes(
-        &self,
-        key: &[u8],
-        record: &[u8],
-        revisions: &RangeInclusive<i64>,
-        bounds: &mut KeyHistoryBounds,
-        events: &mut Vec<Event>,
-    ) -> ReadResult<()> {
-        let from = *revisions.start();
-        let newest = self.source.shared.decode_record(key, record)?;
-        let mut change = newest.modified().filter(|at| at.main >= from);
-        if change.is_none() {
-            return spend(&mut bounds.unchanged_keys_max, 1 + record.len() / BYTES_PER_UNCHANGED_KEY);
-        }
-        let (mut written, mut scratch) = (record.to_vec(), Vec::new());
-        while let Some(at) = change {
-            spend(&mut bounds.changes_max, 1)?;
-            let undo = self.source.undo(at, from - 1, &mut scratch)?;
-            if undo.key != key || undo.previous.modified().is_some_and(|earlier| earlier >= at) {
-                return Err(self.source.broken(format!("undo record {at} does not lead back from its key")));
+/// One read by key.
+///
+/// Invariant: `bytes` is the sum of the `bytes` of `ranges`, and at most `bounds.bytes_max` between two steps.
+struct Walk<'a> {
+    source: &'a Source<'a>,
+    compact: i64,
+    revisions: RangeInclusive<i64>,
+    bounds: KeyHistoryBounds,
+    /// The ranges that are begun, and not given up.
+    ranges: Vec<RangeEvents>,
+    /// The chains of the next round.
+    chains: Vec<Chain>,
+    bytes: usize,
+}
+
+/// What has been found for one range.
+#[derive(Default)]
+struct RangeEvents {
+    with_prev: bool,
+    events: Vec<Event>,
+    /// The changes that have been looked up, or that a chain points to.
+    changes: usize,
+    /// The memory of the events and of the range's chains.
+    bytes: usize,
+}
+
+/// The next change of a key to look up.
+struct Chain {
+    at: Revision,
+    /// An index of [`Walk::ranges`], or beyond them if the range was given up.
+    range: usize,
+    key: Box<[u8]>,
+    /// The record that the change has written.
+    written: Vec<u8>,
+}
+
+impl Chain {
+    fn byte_len(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.written.len()
+    }
+}
+
+impl Walk<'_> {
+    /// Starts a chain at each changed key of the first ranges.
+    fn begin(&mut self, ranges: &mut dyn Iterator<Item = (KeyRange, bool)>) -> ReadResult<()> {
+        let (source, from, mut bytes_expected) = (self.source, *self.revisions.start(), 0_usize);
+        for (index, (range, with_prev)) in ranges.enumerate() {
+            self.ranges.push(RangeEvents { with_prev, ..RangeEvents::default() });
+            let mut unchanged_keys = 0;
+            source.newest_in(&range, Direction::Forward, from - 1, &mut |key, record| {
+                let newest = source.shared.decode_record(key, record)?;
+                if let Some(at) = newest.modified().filter(|at| at.main >= from) {
+                    let bytes = expected_bytes(key, &newest, from).saturating_mul(1 + usize::from(with_prev));
+                    bytes_expected = bytes_expected.saturating_add(bytes);
+                    self.add_chain(Chain { at, range: index, key: key.into(), written: record.to_vec() });
+                } else {
+                    unchanged_keys += 1 + record.len() / BYTES_PER_UNCHANGED_KEY;
+                    if unchanged_keys > self.bounds.unchanged_keys_max {
+                        self.give_up_from(index);
+                    }
+                }
+                Ok(if index < self.ranges.len() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            })?;
+            if index >= self.ranges.len() || bytes_expected >= self.bounds.bytes_wanted {
+                break;
             }
-            if revisions.contains(&at.main) {
-                let event = self.event_with_record(at, &undo, &self.source.shared.decode_record(key, &written)?)?;
-                spend(&mut bounds.bytes_max, event.byte_len() + size_of::<Event>())?;
-                events.push(event);
-            }
-            change = undo.previous.modified().filter(|at| at.main >= from);
-            written.clear();
-            layout::encode_record(&undo.previous, &mut written);
         }
         Ok(())
     }
+
+    /// Takes rounds until each chain has left the requested revisions.
+    fn follow_chains(&mut self) -> ReadResult<()> {
+        let mut records = vec![Vec::new(); BATCH_RECORDS];
+        while !self.chains.is_empty() {
+            self.chains.sort_unstable_by_key(|chain| chain.at);
+            let fills_cache = self.chains.len() <= CACHED_CHAINS_MAX;
+            let mut round = mem::take(&mut self.chains).into_iter();
+            while round.len() > 0 {
+                let is_wanted = |chain: &Chain| chain.range < self.ranges.len();
+                let batch: Vec<Chain> = round.by_ref().filter(is_wanted).take(BATCH_RECORDS).collect();
+                let changes: Vec<Revision> = batch.iter().map(|chain| chain.at).collect();
+                self.source.read_undos(&changes, self.revisions.start() - 1, fills_cache, &mut records)?;
+                batch.into_iter().zip(&records).try_for_each(|(chain, record)| self.step(chain, record))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the event of the change that `chain` points to, whose undo record is `record`.
+    fn step(&mut self, mut chain: Chain, record: &[u8]) -> ReadResult<()> {
+        let (source, at) = (self.source, chain.at);
+        let Some(range) = self.ranges.get_mut(chain.range) else { return Ok(()) };
+        let undo = source.shared.decode_undo(at, record)?;
+        if undo.key != &*chain.key || undo.previous.modified().is_some_and(|earlier| earlier >= at) {
+            return Err(source.broken(format!("undo record {at} does not lead back from its key")));
+        }
+        range.bytes -= chain.byte_len();
+        self.bytes -= chain.byte_len();
+        if self.revisions.contains(&at.main) {
+            let reader = Reader { source, compact: self.compact, with_prev: range.with_prev };
+            let event = reader.event_with_record(at, &undo, &source.shared.decode_record(undo.key, &chain.written)?)?;
+            let bytes = event.byte_len() + size_of::<Event>();
+            range.events.push(event);
+            self.charge(chain.range, bytes);
+        }
+        if let Some(earlier) = undo.previous.modified().filter(|earlier| earlier.main >= *self.revisions.start()) {
+            chain.at = earlier;
+            chain.written.clear();
+            layout::encode_record(&undo.previous, &mut chain.written);
+            self.add_chain(chain);
+        }
+        Ok(())
+    }
+
+    fn add_chain(&mut self, chain: Chain) {
+        let Some(range) = self.ranges.get_mut(chain.range) else { return };
+        range.changes += 1;
+        if range.changes > self.bounds.changes_max {
+            return self.give_up_from(chain.range);
+        }
+        self.charge(chain.range, chain.byte_len());
+        self.chains.push(chain);
+    }
+
+    /// Counts memory of a range. The last ranges give way if there is too little.
+    fn charge(&mut self, range: usize, bytes: usize) {
+        self.ranges[range].bytes += bytes;
+        self.bytes += bytes;
+        while self.bytes > self.bounds.bytes_max {
+            self.give_up_from(self.ranges.len() - 1);
+        }
+    }
+
+    fn give_up_from(&mut self, range: usize) {
+        self.bytes -= self.ranges.drain(range..).map(|range| range.bytes).sum::<usize>();
+    }
 }
 
-fn spend(left: &mut usize, amount: usize) -> ReadResult<()> {
-    *left = left.checked_sub(amount).ok_or(ReadError::TooLong)?;
-    Ok(())
+/// Estimates the memory of a key's events from the revision `from` on. `newest` is one of them. The estimate assumes that
+/// the key has changed at an even pace since it was created.
+fn expected_bytes(key: &[u8], newest: &Record<'_>, from: i64) -> usize {
+    let bytes = size_of::<Event>() + key.len();
+    let Record::Live(meta, value) = newest else { return bytes };
+    let lifetime = (meta.modified.main - meta.create_revision).max(1) as f64;
+    let share = ((meta.modified.main - from) as f64 / lifetime).min(1.0);
+    ((1.0 + (meta.version - 1) as f64 * share) * (bytes + value.byte_len()) as f64) as usize
 }
 
 #[cfg(test)]
@@ -127,8 +243,12 @@ mod tests {
     use crate::log_id::LogId;
     use crate::mvcc::Writer;
 
-    const UNBOUNDED: KeyHistoryBounds =
-        KeyHistoryBounds { unchanged_keys_max: usize::MAX, changes_max: usize::MAX, bytes_max: usize::MAX };
+    const UNBOUNDED: KeyHistoryBounds = KeyHistoryBounds {
+        unchanged_keys_max: usize::MAX,
+        changes_max: usize::MAX,
+        bytes_wanted: usize::MAX,
+        bytes_max: usize::MAX,
+    };
 
     /// Each transaction is a list of keys to put or to delete.
     fn write(writer: &mut Writer, txns: &[Vec<(u8, bool)>]) {
@@ -158,7 +278,9 @@ mod tests {
         fn the_events_equal_those_of_a_scan(
             txns in prop::collection::vec(prop::collection::vec((0..6_u8, any::<bool>()), 1..4), 1..25),
             compact in 1..12_i64,
-            with_prev: bool,
+            with_prev: [bool; 3],
+            bytes_max in 0..8000_usize,
+            changes_max in 0..40_usize,
         ) {
             let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
             write(&mut writer, &txns);
@@ -167,16 +289,24 @@ mod tests {
             writer.compact(compact).unwrap();
             publish(&mut writer);
             keyspace.reclaim().unwrap();
-            for range in [KeyRange::all(), KeyRange::prefix(b"b"), KeyRange::point(&b"a\x01"[..])] {
-                let by_key = |from, to| keyspace.history_by_key(&range, from..=to, with_prev, UNBOUNDED);
-                prop_assert!(matches!(by_key(compact - 1, current), Err(ReadError::Compacted)));
-                prop_assert_eq!(by_key(compact, current).unwrap(), None);
-                for from in compact + 1..=current {
-                    for to in [from, (from + current) / 2, current] {
-                        let scan = keyspace.history(from, to, Some(&range), with_prev, 1 << 20).unwrap();
-                        let events = scan.events_by_revision.into_iter().flat_map(|(_, events)| events).collect();
-                        prop_assert_eq!(by_key(from, to).unwrap(), Some(events));
-                    }
+            let ranges = [KeyRange::prefix(b"b"), KeyRange::all(), KeyRange::point(&b"a\x01"[..])];
+            let ranges: Vec<_> = ranges.into_iter().zip(with_prev).collect();
+            let by_key = |from, to, bounds| keyspace.history_by_key(ranges.clone(), from..=to, bounds);
+            prop_assert!(matches!(by_key(compact - 1, current, UNBOUNDED), Err(ReadError::Compacted)));
+            prop_assert!(by_key(compact, current, UNBOUNDED).unwrap().is_empty());
+            for from in compact + 1..=current {
+                for to in [from, (from + current) / 2, current] {
+                    let scan = |(range, with_prev): &(KeyRange, bool)| {
+                        let scan = keyspace.history(from, to, Some(range), *with_prev, 1 << 20).unwrap();
+                        scan.events_by_revision.into_iter().flat_map(|(_, events)| events).collect()
+                    };
+                    let scanned: Vec<Vec<Event>> = ranges.iter().map(scan).collect();
+                    prop_assert_eq!(&by_key(from, to, UNBOUNDED).unwrap(), &scanned);
+                    // A range is whole or left out.
+                    let first = by_key(from, to, KeyHistoryBounds { bytes_max, changes_max, ..UNBOUNDED }).unwrap();
+                    prop_assert!(scanned.starts_with(&first));
+                    let bytes = first.iter().flatten().map(|event| event.byte_len() + size_of::<Event>());
+                    prop_assert!(bytes.sum::<usize>() <= bytes_max);
                 }
             }
         }
@@ -191,7 +321,7 @@ mod tests {
         write(&mut writer, &[vec![(0, true)]]);
         let is_read = |unchanged_keys_max| {
             let bounds = KeyHistoryBounds { unchanged_keys_max, ..UNBOUNDED };
-            keyspace.history_by_key(&KeyRange::all(), 3..=3, false, bounds).unwrap().is_some()
+            !keyspace.history_by_key([(KeyRange::all(), false)], 3..=3, bounds).unwrap().is_empty()
         };
         assert_eq!([is_read(10), is_read(11)], [false, true]);
     }
@@ -200,11 +330,41 @@ mod tests {
     fn each_bound_ends_the_read() {
         let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).unwrap();
         write(&mut writer, &[vec![(0, true), (1, true)], vec![(2, true)], vec![(2, true)]]);
-        let events = |bounds| keyspace.history_by_key(&KeyRange::all(), 3..=4, false, bounds).unwrap();
+        let lengths = |bounds| {
+            let ranges = [KeyRange::prefix(b"b"), KeyRange::all(), KeyRange::prefix(b"b")].map(|range| (range, false));
+            keyspace.history_by_key(ranges, 3..=4, bounds).unwrap().iter().map(Vec::len).collect::<Vec<_>>()
+        };
         let enough = KeyHistoryBounds { unchanged_keys_max: 2, changes_max: 2, ..UNBOUNDED };
-        assert_eq!(events(enough).map(|events| events.len()), Some(2));
-        assert_eq!(events(KeyHistoryBounds { unchanged_keys_max: 1, ..enough }), None);
-        assert_eq!(events(KeyHistoryBounds { changes_max: 1, ..enough }), None);
-        assert_eq!(events(KeyHistoryBounds { bytes_max: size_of::<Event>(), ..enough }), None);
+        assert_eq!(lengths(enough), [2, 2, 2]);
+        assert_eq!(lengths(KeyHistoryBounds { unchanged_keys_max: 1, ..enough }), [2]);
+        assert_eq!(lengths(KeyHistoryBounds { changes_max: 1, ..enough }), []);
+        assert_eq!(lengths(KeyHistoryBounds { bytes_wanted: 3 * size_of::<Event>(), ..enough }), [2, 2]);
+        assert_eq!(lengths(KeyHistoryBounds { bytes_max: 3 * size_of::<Event>(), ..enough }), [2]);
+        assert_eq!(lengths(KeyHistoryBounds { bytes_max: size_of::<Event>(), ..enough }), []);
+    }
+
+    #[cfg(feature = "rocksdb")]
+    #[test]
+    fn a_long_round_leaves_the_cache_alone() {
+        use crate::backend::{Backend, RocksBackend, RocksOptions};
+        let dir = tempfile::tempdir().unwrap();
+        let backend = RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
+        let (keyspace, mut writer) = Keyspace::open(backend.clone()).unwrap();
+        let keys = 2 * CACHED_CHAINS_MAX;
+        for number in 0..3 * keys {
+            let mut txn = writer.begin();
+            txn.put(format!("a{}", number % keys).into(), number.to_string().into(), 0).unwrap();
+            txn.put("b".into(), vec![0; 4000].into(), 0).unwrap();
+            txn.finish();
+        }
+        publish(&mut writer);
+        backend.flush().unwrap();
+        let cached = || backend.size().unwrap().cache_bytes;
+        let (before, range, to) = (cached(), KeyRange::prefix(b"a"), keyspace.current_revision());
+        let events = keyspace.history_by_key([(range, false)], 2..=to, UNBOUNDED).unwrap();
+        assert!(
+            events[0].iter().map(|event| event.kv.value.clone()).eq((0..3 * keys).map(|number| number.to_string()))
+        );
+        assert!(cached().saturating_sub(before) < 6 << 20, "the history has 24 MB");
     }
 }

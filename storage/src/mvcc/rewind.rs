@@ -365,11 +365,41 @@ impl<'a> Source<'a> {
             scratch.clear();
             scratch.extend_from_slice(record);
         } else if !self.look_up(Family::Undo, &layout::revision_key(at), scratch)? {
-            self.shared.check_floor(revision)?;
-            return Err(self.broken(format!("undo record {at} is missing for a read at revision {revision}")));
+            return Err(self.missing_undo(at, revision));
         }
         self.step(scratch.len() / self.bytes_per_step)?;
         Ok(self.shared.decode_undo(at, scratch)?)
+    }
+
+    /// Reads the stored undo records of `changes`, which must be sorted, into the first buffers of `out`. This costs less
+    /// than a call of [`Source::undo`] for each, and charges no steps. `revision` is used as there. Without `fills_cache`,
+    /// most of their blocks stay out of the backend's cache.
+    pub fn read_undos(
+        &self,
+        changes: &[Revision],
+        revision: i64,
+        fills_cache: bool,
+        out: &mut [Vec<u8>],
+    ) -> ReadResult<()> {
+        let keys: Vec<_> = changes.iter().map(|at| layout::revision_key(*at)).collect();
+        let (keys, mut missing) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
+        let mut visit = |place: usize, record: Option<&[u8]>| {
+            self.count_record();
+            match record {
+                Some(record) => record.clone_into(&mut out[place]),
+                None => missing = Some(changes[place]),
+            }
+        };
+        match fills_cache {
+            true => self.shared.backend.get_many(Family::Undo, &keys, &mut visit)?,
+            false => self.shared.backend.get_many_once(Family::Undo, &keys, &mut visit)?,
+        }
+        missing.map_or(Ok(()), |at| Err(self.missing_undo(at, revision)))
+    }
+
+    fn missing_undo(&self, at: Revision, revision: i64) -> ReadError {
+        let broken = || self.broken(format!("undo record {at} is missing for a read at revision {revision}"));
+        self.shared.check_floor(revision).err().unwrap_or_else(broken)
     }
 
     /// Makes the error for stored records that contradict each other.

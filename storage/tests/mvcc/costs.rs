@@ -99,8 +99,13 @@ fn the_history_of_a_range_has_a_key_that_was_created_among_deleted_ones() {
     store.write(|txn| drop(txn.delete_range(&all).unwrap()));
     assert!(store.keys(&all, false, 0).is_empty());
     let created = store.put([key(1000)], b"again");
-    let bounds = KeyHistoryBounds { unchanged_keys_max: usize::MAX, changes_max: usize::MAX, bytes_max: usize::MAX };
-    let events = store.keyspace.history_by_key(&all, created..=created, false, bounds).unwrap().unwrap();
+    let bounds = KeyHistoryBounds {
+        unchanged_keys_max: usize::MAX,
+        changes_max: usize::MAX,
+        bytes_wanted: 0,
+        bytes_max: usize::MAX,
+    };
+    let events = store.keyspace.history_by_key([(all.clone(), false)], created..=created, bounds).unwrap().remove(0);
     assert_eq!(events.into_iter().map(|event| event.kv.key).collect::<Vec<_>>(), [key(1000)]);
 }
 

@@ -21,7 +21,7 @@ use daymark_core::error::Error;
 use daymark_core::request::Backlog;
 use daymark_storage::StorageError;
 use daymark_storage::mvcc::{Event, Keyspace, ReadError};
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use prost::Message;
 
 use super::chunk::{Chunk, Interests, MATCHES_MAX, Source};
@@ -41,7 +41,8 @@ mod bounds {
     pub const UNPARKED_MAX: usize = WATCHERS_MAX / 2;
     /// A scan starts once it has about this many watchers, even if more watchers could join it.
     pub const SCAN_WATCHERS_MAX: usize = 1 << 17;
-    /// One turn examines about this many bytes of events in the ring, and one scan returns about as many.
+    /// One turn examines about this many bytes of events in the ring, and encodes about as many from history. A scan of
+    /// all changes returns about as many.
     pub const EVENT_BYTES_MAX: usize = 1 << 20;
     /// Watchers share a scan if their next revisions are at most this far apart. The allowed distance grows beyond this
     /// value if recent scans have covered more revisions.
@@ -406,7 +407,7 @@ impl Engine {
             watchers.retain(|key| {
                 let Some(watcher) = self.watchers.get_mut(*key) else { return false };
                 match &chunk.source {
-                    Source::Keys(groups) if !groups.contains(&watcher.group) => {
+                    Source::Keys(groups) if !groups.contains_key(&watcher.group) => {
                         left_out.push(*key);
                         return false;
                     }
@@ -425,8 +426,17 @@ impl Engine {
 
     /// Delivers the chunk to the next watchers that wait for it.
     fn serve_from_chunk(&mut self) {
-        let CatchUp { served, unserved, is_used, .. } = &mut self.catch_up;
-        let count = served.len().min(bounds::WATCHERS_MAX);
+        let CatchUp { served, unserved, is_used, chunk, .. } = &mut self.catch_up;
+        let (mut groups, mut bytes) = (HashSet::new(), 0);
+        let fits = |key: &&SlotKey| {
+            let Some(group) = self.watchers.get(**key).map(|watcher| watcher.group) else { return true };
+            let own_bytes = chunk.own_bytes(group);
+            let is_new = own_bytes > 0 && groups.insert(group);
+            let fits = !is_new || bytes < bounds::EVENT_BYTES_MAX;
+            bytes += if is_new { own_bytes } else { 0 };
+            fits
+        };
+        let count = served.iter().take(bounds::WATCHERS_MAX).take_while(fits).count();
         if count == 0 {
             return;
         }

@@ -4,7 +4,7 @@
 //! options, and is identified by a [`SlotKey`].
 
 use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, ReadError};
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 
 use super::SlotKey;
 use super::watcher::{Flags, Interest};
@@ -21,7 +21,10 @@ pub const MATCHES_MAX: usize = 1 << 16;
 const BY_KEY_REVISIONS_MIN: usize = 4096;
 /// A change that is looked up by key costs about as much as this many in a scan.
 const LOOK_UP_COST: usize = 4;
-/// Most bytes of the events of one range that are read by key. They are read at once, because they come in no order.
+/// Ranges are read by key together until their events take about this many bytes. The more there are, the more of them
+/// lie in the same block of history.
+const BY_KEY_BYTES: usize = 12 << 20;
+/// Most bytes of the events that are read by key. Those of a range are read at once, because they come in no order.
 const BY_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// The key ranges and filters of the groups that are served together.
@@ -95,16 +98,17 @@ pub enum Source {
     Scan,
     /// Like `Scan`, because a read by key (see `Keys`) has exceeded its bounds.
     ScanInstead,
-    /// By key, that is, by looking up the history of each watched key. The chunk covers only the groups in this set.
-    Keys(HashSet<SlotKey>),
+    /// By key, that is, by looking up the history of each watched key. The chunk covers only these groups. Beside each
+    /// are the bytes of its events.
+    Keys(HashMap<SlotKey, usize>),
 }
 
 impl Chunk {
     /// Reads the events that `interests` want in the revisions `from..=to`. Looks up the history of each watched key if
     /// `may_read_by_key` is set and the lookups are cheaper than a scan. Otherwise scans all changes.
     ///
-    /// Reading stops at about `bytes_max` bytes of events. So a chunk that was read by key may omit groups (see
-    /// [`Source::Keys`]), and a scanned chunk may end before `to`.
+    /// A scan stops at about `bytes_max` bytes of events, so its chunk may end before `to`. A chunk that was read by key
+    /// may omit groups instead, see [`Source::Keys`].
     pub fn read(
         keyspace: &Keyspace,
         (from, to): (i64, i64),
@@ -120,23 +124,25 @@ impl Chunk {
         // All groups together may cost as much as the scan that they would share.
         let share = revisions / interests.groups.len().max(1);
         let changes_max = revisions / LOOK_UP_COST;
-        let bounds = KeyHistoryBounds { unchanged_keys_max: share, changes_max, bytes_max: BY_KEY_BYTES_MAX };
-        let mut chunk = Self { from, next_revision: to + 1, ..Self::default() };
-        let (mut read, mut bytes) = (HashSet::new(), 0);
+        let bounds = KeyHistoryBounds {
+            unchanged_keys_max: share,
+            changes_max,
+            bytes_wanted: BY_KEY_BYTES,
+            bytes_max: BY_KEY_BYTES_MAX,
+        };
         // Neighbouring ranges share blocks of the backend.
         let mut groups: Vec<_> = interests.groups.iter().collect();
         groups.sort_unstable_by_key(|(_, interest)| *interest);
-        for (group, interest) in groups {
-            let with_prev = interest.flags.has(Flags::PREV_KV);
-            let Some(events) = keyspace.history_by_key(&interest.range(), from..=to, with_prev, bounds)? else { break };
+        let ranges = groups.iter().map(|(_, interest)| (interest.range(), interest.flags.has(Flags::PREV_KV)));
+        let found = keyspace.history_by_key(ranges, from..=to, bounds)?;
+        let events = Vec::with_capacity(found.iter().map(Vec::len).sum());
+        let (mut chunk, mut read) = (Self { from, next_revision: to + 1, events, ..Self::default() }, HashMap::new());
+        for ((group, interest), events) in groups.into_iter().zip(found) {
+            let bytes = read.entry(*group).or_default();
             for event in events.into_iter().filter(|event| interest.wants(event)) {
-                bytes += event.byte_len();
+                *bytes += event.byte_len();
                 chunk.matches.push((*group, chunk.events.len() as u32));
                 chunk.events.push(event);
-            }
-            read.insert(*group);
-            if bytes >= bytes_max || chunk.matches.len() >= MATCHES_MAX {
-                break;
             }
         }
         if read.is_empty() {
@@ -164,6 +170,14 @@ impl Chunk {
             events.truncate(covered);
         }
         Ok(Self { from, next_revision, events, matches, source: Source::Scan })
+    }
+
+    /// The bytes of the events that only `group` gets. That is 0 after a scan, whose events are few and shared.
+    pub fn own_bytes(&self, group: SlotKey) -> usize {
+        match &self.source {
+            Source::Keys(groups) => groups.get(&group).copied().unwrap_or(0),
+            Source::Scan | Source::ScanInstead => 0,
+        }
     }
 
     /// Whether the chunk can serve a watcher that belongs to `group` and needs the events from `next_revision` on.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use daymark_storage::backend::{
-    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, MemBackend, Span, View, WriteBatch, for_each,
+    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, MemBackend, Span, View, VisitValue,
+    WriteBatch, for_each,
 };
 use daymark_storage::disk::{Disk, OpenMode};
 use daymark_storage::sim_disk::SimDisk;
@@ -140,7 +141,7 @@ impl Backend for Rows {
         self.model.get_at_once(family, key)
     }
 
-    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut dyn FnMut(usize, Option<&[u8]>)) -> Result<()> {
+    fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
         self.model.get_many(family, keys, visit)
     }
 

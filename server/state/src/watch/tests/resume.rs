@@ -48,7 +48,7 @@ fn a_quiet_range_is_read_without_the_changes_of_others() {
 #[test]
 fn ranges_that_exceed_one_chunk_are_read_one_after_the_other() {
     let mut world = World::new();
-    fill(&mut world, (0..40).map(|number| format!("{}/{number}", number % 8)), 100_000);
+    fill(&mut world, (0..40).map(|number| format!("{}/{number}", number % 8)), 1_000_000);
     fill_others(&mut world);
     let clients: Vec<Client> = (0..8).map(|_| world.open()).collect();
     for (number, client) in clients.iter().enumerate() {
@@ -59,6 +59,24 @@ fn ranges_that_exceed_one_chunk_are_read_one_after_the_other() {
         assert_eq!(revisions(client), [2, 10, 18, 26, 34].map(|first| first + number));
     }
     assert_eq!(world.jobs, 3, "three ranges fill a chunk");
+}
+
+/// Requests and Raft wait for the same thread.
+#[test]
+fn a_turn_encodes_only_a_part_of_a_large_chunk() {
+    let mut world = World::new();
+    fill(&mut world, (0..8).map(|number| number.to_string()), 600_000);
+    fill_others(&mut world);
+    let clients: Vec<Client> = (0..8).map(|_| world.open()).collect();
+    clients.iter().enumerate().for_each(|(number, client)| client.create(from(2, on_key(&number.to_string()))));
+    let mut served = Vec::new();
+    for _ in 0..20 {
+        world.turn();
+        world.run_job();
+        served.push(clients.iter().flat_map(revisions).count());
+    }
+    served.retain(|events| *events > 0);
+    assert_eq!((served, world.jobs), (vec![2; 4], 1));
 }
 
 #[test]
