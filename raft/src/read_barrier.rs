@@ -176,4 +176,29 @@ mod tests {
         }
         assert_eq!(queue.read_index().await, Err(ProposeError::Stopped));
     }
+
+    /// The leader may have read its commit index before the later caller's last write.
+    #[tokio::test]
+    async fn a_caller_gets_no_index_that_was_asked_for_before_it() {
+        let shared = Arc::new(Shared::new(1, Duration::from_secs(1), AppliedProgress::default()));
+        let (queue, requests) = ReadQueue::new(Duration::from_secs(60));
+        let (asked, [is_asked, has_called]) = (Cell::new(0), [(); 2].map(|()| tokio::sync::Notify::new()));
+        let ask = async || {
+            asked.set(asked.get() + 1);
+            if asked.get() == 1 {
+                is_asked.notify_one();
+                has_called.notified().await;
+            }
+            Ok(asked.get())
+        };
+        let later = async {
+            is_asked.notified().await;
+            has_called.notify_one();
+            queue.read_index().await
+        };
+        tokio::select! {
+            _ = answer_reads(shared, requests, ask) => unreachable!("it runs as long as the queue exists"),
+            answers = async { tokio::join!(queue.read_index(), later) } => assert_eq!(answers, (Ok(1), Ok(2))),
+        }
+    }
 }

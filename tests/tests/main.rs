@@ -23,6 +23,7 @@ mod idle;
 mod install;
 mod jobs;
 mod joins;
+mod known_bugs;
 mod kubernetes;
 mod log_lines;
 mod long_use;

@@ -311,6 +311,22 @@ fn a_truncation_is_durable_before_the_next_append() {
     assert_eq!(wal.last(), None);
 }
 
+/// After a power cut the member could otherwise vote for a second candidate of that term.
+#[test]
+fn a_vote_is_durable_before_it_is_given() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_wal, mut log, held) = log_on_a_held_disk(dir.path());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    for vote in [openraft::Vote::new(2, 7), openraft::Vote::new(3, 7), openraft::Vote::new_committed(4, 8)] {
+        let hold = held.write().unwrap();
+        let mut saved = Box::pin(log.save_vote(&vote));
+        let early = runtime.block_on(async { tokio::time::timeout(Duration::from_millis(50), &mut saved).await });
+        drop(hold);
+        assert!(early.is_err(), "{vote} is saved without a sync");
+        runtime.block_on(saved).unwrap();
+    }
+}
+
 /// As after a start, when apply may lack more entries than fit into memory.
 #[test]
 fn heartbeats_do_not_wait_for_reads_of_the_log() {

@@ -318,6 +318,35 @@ fn says_that_another_one_leads(seed: u64) -> bool {
     !is_timed_out(waited) && handed_over == Ok(other)
 }
 
+/// The old leader may have acknowledged its last entry, although the new one does not know that it is committed.
+#[test]
+fn a_new_leader_reads_all_entries_of_the_old_one() {
+    let mut cluster = Cluster::start(72);
+    let old = cluster.leader_of(&[1, 2, 3]);
+    let others = cluster.others(old);
+    let acknowledged = [cluster.write(old).0];
+    cluster.expect_same(&acknowledged);
+    others.iter().for_each(|id| cluster.net.cut(*id, old));
+    let before = cluster.members[&old].handle.status().last_index;
+    cluster.propose(old);
+    eventually("the others have it", || {
+        others.iter().all(|id| cluster.members[id].handle.status().last_index > before)
+    });
+    // Votes and heartbeats pass, but the first entry of the next leader does not.
+    others.iter().for_each(|id| cluster.net.clog(*id));
+    cluster.stop_member(old);
+    cluster.leader_of(&others);
+    for id in others {
+        let reading = async { tokio::time::timeout(ELECTION / 2, cluster.members[&id].handle.read_barrier()).await };
+        if let Ok(Ok(index)) = cluster.runtime.block_on(reading) {
+            assert!(Some(index) > before, "the read index {index} lies before the last entry of the old leader");
+        }
+    }
+    cluster.net.heal();
+    eventually("both can read", || others.iter().all(|id| cluster.read(*id).is_ok()));
+    cluster.stop();
+}
+
 /// The next leader could overwrite that entry, and a starting member would wait for its index until somebody writes.
 #[test]
 fn a_read_index_names_no_uncommitted_entry() {

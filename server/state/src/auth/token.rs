@@ -521,6 +521,19 @@ mod tests {
     }
 
     #[test]
+    fn a_web_token_counts_only_in_its_own_tenant() {
+        let clock = Arc::new(Manual(Mutex::new(Duration::ZERO)));
+        let jwt = Arc::new(Jwt::with_secret(b"a secret of thirty-two characters", Duration::from_secs(300)));
+        let outside = Tokens::with_clock(TokenSpec::Jwt(jwt), Duration::ZERO, clock.clone());
+        let stores = [outside.for_tenant(1), outside.for_tenant(2), outside];
+        for (issuer, tokens) in stores.iter().enumerate() {
+            let token = tokens.issue_jwt("root", 9, clock.wall()).expect("signs");
+            let accepted = stores.each_ref().map(|tokens| tokens.identify(token.as_bytes(), 9, 0).is_ok());
+            assert_eq!(accepted, [0, 1, 2].map(|store| store == issuer));
+        }
+    }
+
+    #[test]
     fn web_tokens_are_remembered_within_a_bound_until_they_expire() {
         let clock = Arc::new(Manual(Mutex::new(Duration::ZERO)));
         let jwt = Arc::new(Jwt::with_secret(b"a secret of thirty-two characters", Duration::from_secs(300)));
