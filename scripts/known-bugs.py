@@ -112,7 +112,7 @@ class Copy:
         files = {name: (ROOT / name).read_bytes() for name in names}
         files["Cargo.toml"] = files["Cargo.toml"].replace(b"members = [", f'members = ["{ALL_FEATURES}",'.encode(), 1)
         files[f"{ALL_FEATURES}/Cargo.toml"] = all_features_manifest(self.packages).encode()
-        files[f"{ALL_FEATURES}/main.rs"] = b"fn main() {}\n"
+        files[f"{ALL_FEATURES}/main.rs"] = b"//! Never compiled.\n"
         for path in list(self.source.rglob("*")):
             if not path.is_dir() and str(path.relative_to(self.source)) not in files:
                 path.unlink()

@@ -103,7 +103,7 @@ pub fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<Option<LogOnDisk
         superblock_file,
         superblock,
     };
-    found.replay()?;
+    found.replay(dir)?;
     if let Some(mark) = DurableMark::read(disk, dir)? {
         found.check_mark(dir, mark)?;
     }
@@ -216,7 +216,7 @@ fn check_continues(before: &Segment, next: &Segment) -> Result<()> {
 
 impl LogOnDisk {
     /// Reads all frames of all segments, in order.
-    fn replay(&mut self) -> Result<()> {
+    fn replay(&mut self, dir: &Path) -> Result<()> {
         if let Some((first, _)) = self.segments.front() {
             self.tail.begin_after(first.header.last);
             self.chain = first.header.link;
@@ -232,6 +232,11 @@ impl LogOnDisk {
             }
         }
         if let Some(released) = self.superblock.released {
+            // The frame of a release is durable before the superblock names it.
+            if self.tail.last().is_none_or(|last| last.index < released.index) {
+                let what = format!("the superblock releases the entry {released}, which the log never had");
+                return Err(corrupt(&dir.join(SUPERBLOCK_FILE), 0, what));
+            }
             self.tail.release(released);
         }
         match self.segments.front() {
