@@ -38,7 +38,7 @@ QUICK = {
 READ_THE_SOURCE = "package(daymark-tests) & test(/^(known_bugs|tidy)::/)"
 # A line in which nextest reports a failure, with the test program and the test.
 FAILURE = re.compile(r"^ *(?:FAIL|FAIL \+ LEAK|TIMEOUT|ABORT|SIG[A-Z]+) \[[^\]]*\] (?:\([^)]*\) )?(\S+) (\S+)$", re.MULTILINE)
-# A package of the copy that is never compiled, see `all_features_manifest`.
+# An empty package of the copy, see `all_features_manifest`.
 ALL_FEATURES = "all-features"
 # Exit statuses of nextest.
 TESTS_FAILED, BUILD_FAILED, NO_TESTS = 100, 101, 4
@@ -112,7 +112,7 @@ class Copy:
         files = {name: (ROOT / name).read_bytes() for name in names}
         files["Cargo.toml"] = files["Cargo.toml"].replace(b"members = [", f'members = ["{ALL_FEATURES}",'.encode(), 1)
         files[f"{ALL_FEATURES}/Cargo.toml"] = all_features_manifest(self.packages).encode()
-        files[f"{ALL_FEATURES}/main.rs"] = b"//! Never compiled.\n"
+        files[f"{ALL_FEATURES}/main.rs"] = b"//! Only the dependencies matter.\nfn main() {}\n"
         for path in list(self.source.rglob("*")):
             if not path.is_dir() and str(path.relative_to(self.source)) not in files:
                 path.unlink()
