@@ -318,6 +318,20 @@ fn says_that_another_one_leads(seed: u64) -> bool {
     !is_timed_out(waited) && handed_over == Ok(other)
 }
 
+/// Stops the leader `old`. Votes and heartbeats pass, but the first entry of the next leader does not. Returns the read
+/// indexes that the others get meanwhile, if any.
+fn read_indexes_of_a_stuck_successor(cluster: &mut Cluster, old: u64) -> Vec<u64> {
+    let others = cluster.others(old);
+    others.iter().for_each(|id| cluster.net.clog(*id));
+    cluster.stop_member(old);
+    cluster.leader_of(&others);
+    let read = |id: &u64| {
+        let reading = async { tokio::time::timeout(ELECTION / 2, cluster.members[id].handle.read_barrier()).await };
+        cluster.runtime.block_on(reading).ok()?.ok()
+    };
+    others.iter().filter_map(read).collect()
+}
+
 /// The old leader may have acknowledged its last entry, although the new one does not know that it is committed.
 #[test]
 fn a_new_leader_reads_all_entries_of_the_old_one() {
@@ -332,15 +346,8 @@ fn a_new_leader_reads_all_entries_of_the_old_one() {
     eventually("the others have it", || {
         others.iter().all(|id| cluster.members[id].handle.status().last_index > before)
     });
-    // Votes and heartbeats pass, but the first entry of the next leader does not.
-    others.iter().for_each(|id| cluster.net.clog(*id));
-    cluster.stop_member(old);
-    cluster.leader_of(&others);
-    for id in others {
-        let reading = async { tokio::time::timeout(ELECTION / 2, cluster.members[&id].handle.read_barrier()).await };
-        if let Ok(Ok(index)) = cluster.runtime.block_on(reading) {
-            assert!(Some(index) > before, "the read index {index} lies before the last entry of the old leader");
-        }
+    for index in read_indexes_of_a_stuck_successor(&mut cluster, old) {
+        assert!(Some(index) > before, "the read index {index} lies before the last entry of the old leader");
     }
     cluster.net.heal();
     eventually("both can read", || others.iter().all(|id| cluster.read(*id).is_ok()));
@@ -355,16 +362,10 @@ fn a_read_index_names_no_uncommitted_entry() {
     let others = cluster.others(old);
     let acknowledged = [cluster.write(old).0];
     cluster.expect_same(&acknowledged);
-    // Votes and heartbeats pass, but the first entry of the next leader does not.
-    others.iter().for_each(|id| cluster.net.clog(*id));
-    cluster.stop_member(old);
-    cluster.leader_of(&others);
+    let indexes = read_indexes_of_a_stuck_successor(&mut cluster, old);
     let committed = || others.iter().map(|id| cluster.members[id].handle.status().committed_index).max().flatten();
-    for id in others {
-        let reading = async { tokio::time::timeout(ELECTION / 2, cluster.members[&id].handle.read_barrier()).await };
-        if let Ok(Ok(index)) = cluster.runtime.block_on(reading) {
-            eventually("the read index is committed", || committed() >= Some(index));
-        }
+    for index in indexes {
+        eventually("the read index is committed", || committed() >= Some(index));
     }
     cluster.net.heal();
     eventually("both can read", || others.iter().all(|id| cluster.read(*id).is_ok()));
