@@ -82,7 +82,8 @@ impl LeaseTimes {
     /// - In a new term, the previous leader's renewals are unknown. Each lease gets the remaining time in its
     ///   checkpoint, or its full TTL if it has no checkpoint. `grace` is added to either time.
     /// - In the same term, all renewals are known. But clients could not renew during the interruption, because the
-    ///   quorum did not answer or the process was suspended. Each deadline moves by the length of the interruption.
+    ///   quorum did not answer or the process was suspended. Each deadline moves by the length of the interruption,
+    ///   but at most as far as a renewal would move it: the lease may have been granted only at the interruption's end.
     ///
     /// The keys of an expired lease may be deleted in several steps. If those steps have begun, the lease gets no more
     /// time in either case, and its revocation is due at once.
@@ -105,7 +106,11 @@ impl LeaseTimes {
             timed.is_expired = timed.checkpoint_secs < 0;
             timed.deadline_ms = match timed.checkpoint_secs {
                 ..0 => now,
-                _ if goes_on => timed.deadline_ms.saturating_add(silence),
+                _ if goes_on => {
+                    // The grace of a new leader may still be running.
+                    let latest = deadline(now, timed.ttl_secs).max(timed.deadline_ms);
+                    timed.deadline_ms.saturating_add(silence).min(latest)
+                }
                 0 => deadline(begin, timed.ttl_secs),
                 left => deadline(begin, left),
             };
@@ -458,6 +463,27 @@ mod tests {
         assert_eq!(times.renew(1, 11_000), Renewal::Renewed { ttl_secs: 2 });
         assert_eq!(over(&mut times, 12_500, 10), [0; 0]);
         assert_eq!(over(&mut times, 13_000, 10), [1]);
+    }
+
+    #[test]
+    fn a_lease_granted_late_in_an_interruption_does_not_get_its_length() {
+        let mut times = times(&[]);
+        times.rest();
+        // The quorum is back after an hour, and commits a grant before this member knows that it leads again.
+        times.handle_change(LeaseChange::Granted(record(1, 5)), 3_600_000);
+        times.lead(1, 3_600_030, Duration::from_millis(1000));
+        assert_eq!(over(&mut times, 3_604_999, 10), [0; 0]);
+        assert_eq!(over(&mut times, 3_605_030, 10), [1]);
+    }
+
+    #[test]
+    fn an_interruption_does_not_shorten_the_grace_of_a_new_leader() {
+        let mut times = times(&[(1, 2)]);
+        times.lead(2, 1000, Duration::from_millis(1000));
+        times.rest();
+        times.lead(2, 1100, Duration::from_millis(1000));
+        assert_eq!(over(&mut times, 3999, 10), [0; 0]);
+        assert_eq!(over(&mut times, 4000, 10), [1]);
     }
 
     #[test]
