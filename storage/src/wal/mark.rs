@@ -12,7 +12,7 @@ use crate::Result;
 use crate::codec::{crc32c, put_u32_at, put_u64_at, u32_at, u64_at};
 use crate::disk::{Disk, DiskFile, OpenMode};
 
-const MARK_FILE: &str = "durable-mark";
+pub const MARK_FILE: &str = "durable-mark";
 const MAGIC: &[u8; 8] = b"DMRKMARK";
 const CHECKSUM_AT: usize = 28;
 const MARK_BYTES: usize = CHECKSUM_AT + 4;

@@ -21,7 +21,7 @@ use crate::disk::{Disk, LOCK_FILE, OpenMode};
 use crate::{Result, StorageError};
 
 use super::frame::{FRAME_ALIGNMENT, FRAME_HEADER_BYTES, FrameType, NUMBER_MAX, frame_bytes};
-use super::mark::DurableMark;
+use super::mark::{DurableMark, MARK_FILE};
 use super::segment::{self, FrameReader, Segment};
 use super::spare;
 use super::superblock::{SUPERBLOCK_FILE, SUPERBLOCK_TMP_FILE, Superblock, SuperblockFile};
@@ -58,6 +58,7 @@ pub struct LogOnDisk {
 #[derive(Default)]
 struct Names {
     superblock: bool,
+    mark: bool,
     segments: BTreeSet<u64>,
     spares: Vec<String>,
     temporary: Vec<String>,
@@ -70,6 +71,7 @@ impl Names {
             match name.as_str() {
                 LOCK_FILE => {}
                 SUPERBLOCK_FILE => names.superblock = true,
+                MARK_FILE => names.mark = true,
                 SUPERBLOCK_TMP_FILE | spare::SPARE_TMP_FILE => names.temporary.push(name),
                 _ if spare::spare_number(&name).is_some() => names.spares.push(name),
                 _ => names.segments.extend(segment::parse_file_name(&name)),
@@ -113,7 +115,8 @@ pub fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<Option<LogOnDisk
 /// Checks a directory without a superblock. It may only hold what an interrupted creation leaves.
 fn no_superblock(dir: &Path, names: &Names) -> Result<()> {
     let segment = names.segments.first().map(|first| segment::file_name(*first));
-    let Some(left) = segment.or_else(|| names.spares.first().cloned()) else { return Ok(()) };
+    let mark = names.mark.then(|| MARK_FILE.to_owned());
+    let Some(left) = segment.or_else(|| names.spares.first().cloned()).or(mark) else { return Ok(()) };
     let what = format!("the superblock is missing, but log files exist ({left})");
     Err(corrupt(&dir.join(SUPERBLOCK_FILE), 0, what))
 }

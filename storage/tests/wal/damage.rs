@@ -131,6 +131,14 @@ fn a_damaged_or_foreign_mark_refuses_nothing() {
 }
 
 #[test]
+fn a_log_of_which_only_the_mark_is_left_is_not_created_anew() {
+    let (disk, _) = marked_log();
+    let (emptied, path) = (SimDisk::new(1), std::path::Path::new(DIR).join("durable-mark"));
+    emptied.set_content(&path, Some(bytes_of(&disk, &path)));
+    assert_eq!(assert_corrupt(&emptied, "only the mark"), (superblock_path(), 0));
+}
+
+#[test]
 fn a_torn_write_behind_the_mark_is_cut() {
     let (disk, _) = marked_log();
     let (wal, mut worker, _) = open(&disk).unwrap();
