@@ -107,7 +107,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         saved.map_err(io_error)?;
         self.voted_for = Some(vote.leader_id);
         if !vote.committed {
-            self.shared.campaign.note_voted(runtime::now().duration_since(begun), self.shared.election);
+            let (LeaderId { term, voted_for }, took) = (vote.leader_id, runtime::now().duration_since(begun));
+            tracing::info!(term, candidate = self.shared.label(voted_for), ?took, "voted");
+            self.shared.campaign.note_voted(took, self.shared.election);
         }
         Ok(())
     }

@@ -5,8 +5,12 @@
 //!
 //! In openraft, a candidate grants every pre-vote. Suppose that a candidate still waits for the vote of a member with a
 //! slow disk. A member with a fast disk has already voted. It times out, gets the candidate's pre-vote, and starts the
-//! next election. The slow disk then has to save another vote, and this can repeat forever. Refusing pre-votes does not
-//! delay the election of a leader, because the candidate stops refusing as soon as another member denies it a vote.
+//! next election. The slow disk then has to save another vote, and this can repeat forever.
+//!
+//! One refusal does not decide an election: of five members, two may be candidates, and the slow vote of a third one
+//! settles it. But a vote that is missing may also be that of a dead machine. So a candidate that was refused waits only
+//! as long as votes have lately taken, twice over, and meanwhile neither grants pre-votes nor asks for them. With fast
+//! disks that is some milliseconds.
 //!
 //! Upstream: not reported. This file can be removed when `Engine::handle_pre_vote_req` refuses pre-votes while the
 //! member is a candidate that may still win.
@@ -17,8 +21,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::config::leader_lease;
-use crate::runtime::{self, Instant};
+use crate::runtime::{self, Instant, VOTE_TIMEOUT};
 use crate::types::RaftVote;
+
+/// For so long, a slow vote is taken as a sign that the next one will be slow.
+const SLOW_VOTE_MEMORY: Duration = VOTE_TIMEOUT.saturating_mul(2);
 
 /// The progress of the elections in which this member is a candidate or a voter.
 #[derive(Default)]
@@ -29,11 +36,15 @@ pub(crate) struct Campaign {
     undecided_until: Mutex<Option<Instant>>,
     /// Whether openraft is waiting for a vote to become durable.
     is_saving_vote: AtomicBool,
+    /// The longest time that a vote has lately taken, this member's own or an answer, and when that vote ended.
+    slowest_vote: Mutex<Option<(Duration, Instant)>>,
 }
 
 #[derive(Default)]
 struct Election {
     term: u64,
+    /// When this member asked for the votes.
+    asked_at: Option<Instant>,
     /// Number of members that have not answered yet.
     votes_awaited: usize,
     /// A member has refused its vote: it has voted for another candidate, or its log is longer. So another candidate
@@ -45,27 +56,45 @@ struct Election {
 pub(crate) struct AwaitedVote<'a> {
     campaign: &'a Campaign,
     term: u64,
+    asked_at: Instant,
 }
 
 impl Campaign {
     /// Records that this member asks another one for its vote in `term`. The vote counts as outstanding until the
     /// returned guard is dropped.
     pub(crate) fn await_vote(&self, term: u64) -> AwaitedVote<'_> {
-        let mut election = self.own.lock();
+        let (mut election, asked_at) = (self.own.lock(), runtime::now());
         if election.term != term {
-            *election = Election { term, ..Election::default() };
+            *election = Election { term, asked_at: Some(asked_at), ..Election::default() };
         }
         election.votes_awaited += 1;
-        AwaitedVote { campaign: self, term }
+        AwaitedVote { campaign: self, term, asked_at }
     }
 
-    /// Whether this member is a candidate that may still win: some votes are outstanding, and none was refused. `vote`
-    /// is this member's current vote.
+    /// Whether this member is a candidate that may still win: some votes are outstanding, and either none was refused
+    /// or they are not late yet. `vote` is this member's current vote.
     pub(crate) fn is_open(&self, own_id: u64, vote: &RaftVote) -> bool {
         let election = self.own.lock();
         let is_candidate =
             !vote.committed && (vote.leader_id.voted_for, vote.leader_id.term) == (own_id, election.term);
-        is_candidate && election.votes_awaited > 0 && !election.is_refused
+        is_candidate && election.votes_awaited > 0 && (!election.is_refused || self.are_votes_due(&election))
+    }
+
+    /// Whether votes of `election` are outstanding, and may be missing only because disks are slow.
+    fn are_votes_due(&self, election: &Election) -> bool {
+        let (now, patience) = (runtime::now(), 2 * self.slowest_vote());
+        election.votes_awaited > 0 && election.asked_at.is_some_and(|asked_at| now < asked_at + patience)
+    }
+
+    fn slowest_vote(&self) -> Duration {
+        let recent = self.slowest_vote.lock().filter(|(_, ended)| runtime::now() < *ended + SLOW_VOTE_MEMORY);
+        recent.map_or(Duration::ZERO, |(took, _)| took)
+    }
+
+    fn note_vote_took(&self, took: Duration) {
+        if took >= self.slowest_vote() {
+            *self.slowest_vote.lock() = Some((took, runtime::now()));
+        }
     }
 
     /// Called by the log store before and after it makes a vote durable.
@@ -83,12 +112,13 @@ impl Campaign {
     /// then has to send its first heartbeat. The upper limit is the leader lease, 0.65 election timeouts.
     pub(crate) fn note_voted(&self, took: Duration, election: Duration) {
         *self.undecided_until.lock() = Some(runtime::now() + (2 * took).min(leader_lease(election)));
+        self.note_vote_took(took);
     }
 
     /// Whether the last election in which this member has voted may still produce a leader. While this is true,
-    /// openraft's pre-vote requests are not sent.
+    /// openraft's pre-vote requests are not sent, and those of others are refused.
     pub(crate) fn is_undecided(&self) -> bool {
-        self.undecided_until.lock().is_some_and(|until| runtime::now() < until)
+        self.undecided_until.lock().is_some_and(|until| runtime::now() < until) || self.are_votes_due(&self.own.lock())
     }
 }
 
@@ -100,9 +130,11 @@ impl AwaitedVote<'_> {
         }
     }
 
-    /// Records that the other member has refused its vote.
-    pub(crate) fn note_refusal(&self) {
-        self.election(|election| election.is_refused = true);
+    /// Records the other member's answer. One that comes after the next election has begun still tells how long votes
+    /// take.
+    pub(crate) fn note_answer(self, is_granted: bool) {
+        self.campaign.note_vote_took(runtime::now().duration_since(self.asked_at));
+        self.election(|election| election.is_refused |= !is_granted);
     }
 }
 
@@ -128,10 +160,28 @@ mod tests {
         assert!(!campaign.is_open(1, &vote(4, 1, true)), "it is won");
         assert!(!campaign.is_open(1, &vote(5, 2, false)), "another member is a candidate in a later term");
         let next = campaign.await_vote(5);
-        slow.note_refusal();
-        drop(slow);
+        slow.note_answer(false);
         assert!(campaign.is_open(1, &vote(5, 1, false)), "the refusal was late");
-        next.note_refusal();
+        next.note_answer(false);
         assert!(!campaign.is_open(1, &vote(5, 1, false)));
+    }
+
+    #[test]
+    fn a_refused_candidate_waits_only_where_votes_are_slow() {
+        let own = RaftVote { leader_id: LeaderId { term: 4, voted_for: 1 }, committed: false };
+        let waits = |took_secs, age_secs| {
+            let ended = runtime::now().checked_sub(Duration::from_secs(age_secs)).expect("the clock is that old");
+            let slowest_vote = Mutex::new(Some((Duration::from_secs(took_secs), ended)));
+            let campaign = Campaign { slowest_vote, ..Campaign::default() };
+            let (missing, refusing) = (campaign.await_vote(4), campaign.await_vote(4));
+            refusing.election(|election| election.is_refused = true);
+            let waits = (campaign.is_open(1, &own), campaign.is_undecided());
+            drop((missing, refusing));
+            assert!(!campaign.is_open(1, &own) && !campaign.is_undecided(), "no vote is missing");
+            waits
+        };
+        assert_eq!(waits(10, 0), (true, true));
+        assert_eq!(waits(0, 0), (false, false), "the missing vote is that of a dead machine");
+        assert_eq!(waits(10, SLOW_VOTE_MEMORY.as_secs()), (false, false), "the disks were slow long ago");
     }
 }

@@ -173,7 +173,8 @@ pub(crate) async fn vote(
 
 /// Returns a refusal for a pre-vote in two cases:
 ///
-/// - This member may still win its own election, and the other member's log is not ahead of its own.
+/// - The last election may still be won, by this member or by the one that it has just voted for, and the other
+///   member's log is not ahead of its own.
 /// - The disk is saving a vote, which may take seconds. openraft would answer the pre-vote after the sync but before it
 ///   sends the vote. The candidate that waits for the vote would begin the next election, and the vote would come too
 ///   late, again and again.
@@ -184,8 +185,8 @@ fn refuse_while_undecided(
 ) -> Option<VoteResponse<TypeConfig>> {
     let shared = &peers.context.shared;
     let (vote, last_log_id) = (raft.metrics().borrow_watched().vote, shared.last_log_id().map(raft_log_id));
-    let may_win = shared.campaign.is_open(shared.member_id, &vote) && request.last_log_id <= last_log_id;
-    let has_to_wait = shared.campaign.is_saving_vote() || may_win;
+    let may_be_won = shared.campaign.is_open(shared.member_id, &vote) || shared.campaign.is_undecided();
+    let has_to_wait = shared.campaign.is_saving_vote() || may_be_won && request.last_log_id <= last_log_id;
     has_to_wait.then(|| VoteResponse::new(vote, last_log_id, false))
 }
 

@@ -255,9 +255,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let awaited = self.peers.context.shared.campaign.await_vote(request.vote.leader_id.term);
         let answer = self.request_within(VOTE_TIMEOUT, tag::VOTE, request.encode()).await?;
         let answer = self.decoded(VoteResponse::decode(answer))?;
-        if !answer.vote_granted {
-            awaited.note_refusal();
-        }
+        awaited.note_answer(answer.vote_granted);
         Ok(answer)
     }
 

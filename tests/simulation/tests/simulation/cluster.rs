@@ -36,6 +36,8 @@ const TROUBLE_SECS: std::ops::Range<u64> = 10..50;
 const RECOVERY_MAX: Duration = Duration::from_secs(30);
 /// After this another member is asked who is one.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// The key with which a member shows that it serves.
+const SERVED: Bytes = Bytes::from_static(b"served");
 const CLIENTS: std::ops::Range<usize> = 1..10;
 const WATCHERS: usize = 2;
 const CONSUMERS: usize = 2;
@@ -66,6 +68,17 @@ impl Cluster {
         let nodes = RefCell::new(founders.iter().map(node).collect());
         let (is_healed, is_calm, is_over) = Default::default();
         Self { nodes, setup, net, truth, is_healed, is_calm, is_over }
+    }
+
+    /// Starts its members, and creates the tenants if it has any.
+    pub async fn start(members: u64, setup: Rc<Setup>, random: &mut StdRng) -> Rc<Self> {
+        let cluster = Rc::new(Self::new(members, setup, random));
+        cluster.nodes().iter().for_each(|node| node.start());
+        match cluster.setup.tenant {
+            Some(_) => neighbours::create_tenants(&cluster).await,
+            None => cluster.truth().tenant_id = Some(0),
+        }
+        cluster
     }
 
     /// The members, as their operators see it.
@@ -99,9 +112,13 @@ impl Cluster {
         let asked = async {
             loop {
                 for serving in self.nodes().iter().filter_map(|node| node.serving()) {
-                    let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
+                    // A removal whose call has failed may still be in the log. A write is committed behind it.
+                    let listing = async {
+                        self.write_through(&serving).await.then_some(())?;
+                        serving.call_in(None, Request::MemberList(pb::MemberListRequest { linearizable: true })).await
+                    };
                     // One that was removed may end before it answers.
-                    let answer = timeout(ANSWER_MAX, serving.call_in(None, request)).await;
+                    let answer = timeout(ANSWER_MAX, listing).await;
                     if let Ok(Some(Ok(Reply::MemberList(reply)))) = answer {
                         return reply.members;
                     }
@@ -135,19 +152,21 @@ impl Cluster {
         self.truth.lock().expect("not held over a panic")
     }
 
+    /// Whether a write through this member succeeds.
+    async fn write_through(&self, serving: &Serving) -> bool {
+        let value = Bytes::from(format!("{:?}", Instant::now()));
+        self.truth().note_asked(&[(SERVED, Some(value.clone()))]);
+        let put = pb::PutRequest { key: SERVED, value, ..Default::default() };
+        matches!(serving.call(Request::Put(put)).await, Some(Ok(Reply::Put(_))))
+    }
+
     /// Waits until a member serves and has answered a write and a read.
     pub async fn wait_served(&self, node: &Node) -> Serving {
-        let key = || Bytes::from_static(b"served");
-        let put = || {
-            let value = Bytes::from(format!("{:?}", Instant::now()));
-            self.truth().note_asked(&[(key(), Some(value.clone()))]);
-            pb::PutRequest { key: key(), value, ..Default::default() }
-        };
-        let get = || pb::RangeRequest { key: key(), ..Default::default() };
+        let get = || pb::RangeRequest { key: SERVED, ..Default::default() };
         let served = async {
             loop {
                 if let Some(serving) = node.serving()
-                    && let Some(Ok(Reply::Put(_))) = serving.call(Request::Put(put())).await
+                    && self.write_through(&serving).await
                     && let Some(Ok(Reply::Range(_))) = serving.call(Request::Range(get())).await
                 {
                     return serving;
@@ -161,7 +180,7 @@ impl Cluster {
         }
     }
 
-    async fn wait_all_served(&self) -> Vec<Serving> {
+    pub async fn wait_all_served(&self) -> Vec<Serving> {
         let mut all = Vec::new();
         for node in self.nodes() {
             all.push(self.wait_served(&node).await);
@@ -238,12 +257,7 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
     let mut random = StdRng::seed_from_u64(seed);
     let members = if random.random_range(0..4) == 0 { 5 } else { 3 };
     let setup = Rc::new(Setup::new(seed, lie, &mut random));
-    let cluster = Rc::new(Cluster::new(members, setup.clone(), &mut random));
-    cluster.nodes().iter().for_each(|node| node.start());
-    match setup.tenant {
-        Some(_) => neighbours::create_tenants(&cluster).await,
-        None => cluster.truth().tenant_id = Some(0),
-    }
+    let cluster = Cluster::start(members, setup.clone(), &mut random).await;
     let first = cluster.wait_all_served().await.swap_remove(0);
     if setup.has_auth {
         users::enable(&cluster, &first).await;

@@ -10,6 +10,7 @@ mod calls;
 mod clients;
 mod cluster;
 mod consumers;
+mod elections;
 mod journal;
 mod lies;
 mod lockers;
@@ -85,6 +86,42 @@ const USUAL_KINDS: [(&str, &str); 16] = [
     ("runs", "with checkpoints of leases"),
 ];
 
+/// The seeds up to this one each run ten elections on slow disks.
+const ELECTION_SEEDS: u64 = 16;
+
+/// What the process of a seed does.
+#[derive(Copy, Clone)]
+enum Scenario {
+    /// All faults under all clients.
+    Faults,
+    /// The same with something that is wrong on purpose.
+    Control(Lie),
+    Elections,
+}
+
+impl Scenario {
+    fn name(self) -> String {
+        match self {
+            Self::Faults => "faults".into(),
+            Self::Control(lie) => format!("{lie:?}"),
+            Self::Elections => "elections".into(),
+        }
+    }
+
+    fn named(name: &str) -> Self {
+        let found = [Self::Faults, Self::Elections].into_iter().find(|it| it.name() == name);
+        found.unwrap_or_else(|| Self::Control(Lie::named(name)))
+    }
+
+    async fn run(self, seed: u64) -> String {
+        match self {
+            Self::Faults => cluster::run(seed, None).await,
+            Self::Control(lie) => cluster::run(seed, Some(lie)).await,
+            Self::Elections => elections::run(seed).await,
+        }
+    }
+}
+
 /// The results of the seeds so far.
 #[derive(Default)]
 struct Results {
@@ -121,7 +158,7 @@ fn clusters_keep_their_promises_whatever_happens() {
             first + results.begun - 1
         })
     };
-    on_all_cores(next, |seed| match run(seed, None) {
+    on_all_cores(next, |seed| match run(seed, Scenario::Faults) {
         Ok((told, counts)) => {
             let tally = &mut results().tally;
             let before = tally.hours();
@@ -153,10 +190,21 @@ fn clusters_keep_their_promises_whatever_happens() {
 }
 
 #[test]
+fn slow_disks_do_not_keep_a_leader_from_being_elected() {
+    let first = setting("DAYMARK_SIM_SEED", 1);
+    let seeds = Mutex::new(first..first + setting("DAYMARK_SIM_SEEDS", ELECTION_SEEDS));
+    let next = || seeds.lock().expect("no holder panics").next();
+    on_all_cores(next, |seed| match run(seed, Scenario::Elections) {
+        Ok((told, _)) => println!("{told}"),
+        Err(told) => panic!("{told}\nseed {seed} has failed"),
+    });
+}
+
+#[test]
 fn a_seed_gives_the_same_run_each_time() {
     // Both have authentication, and the second one runs in a tenant.
     for seed in [1, 3] {
-        let [first, second] = [(); 2].map(|()| run(seed, None).unwrap_or_else(|told| panic!("{told}")));
+        let [first, second] = [(); 2].map(|()| run(seed, Scenario::Faults).unwrap_or_else(|told| panic!("{told}")));
         assert_eq!(first, second);
     }
 }
@@ -169,7 +217,8 @@ fn each_check_notices_what_is_wrong_on_purpose() {
     on_all_cores(next, |Control { lie, workload, message, .. }| {
         // Odd seeds have authentication. Only visitors need a tenant; the lies about the lessor work outside one.
         let seeds = (1..).step_by(2).filter(|seed: &u64| seed.is_multiple_of(3) == (*workload == Workload::Visitors));
-        let noticed = seeds.take(SEEDS_TO_NOTICE).find_map(|seed| Some((seed, run(seed, Some(*lie)).err()?)));
+        let noticed =
+            seeds.take(SEEDS_TO_NOTICE).find_map(|seed| Some((seed, run(seed, Scenario::Control(*lie)).err()?)));
         let (seed, told) = noticed.unwrap_or_else(|| panic!("{lie:?}: nobody has noticed"));
         let wrong = told.lines().find(|line| line.contains("WRONG")).unwrap_or(&told);
         assert!(wrong.contains(message), "{lie:?}: another check has failed with seed {seed}:\n{told}");
@@ -186,13 +235,12 @@ fn on_all_cores<T>(next: impl Fn() -> Option<T> + Sync, work: impl Fn(T) + Sync)
     });
 }
 
-/// Runs a seed in a process of its own, perhaps with something that is wrong on purpose. What it says in the end and
-/// its counts, or all it has said if it fails.
-fn run(seed: u64, lie: Option<Lie>) -> Result<(String, String), String> {
+/// Runs a seed in a process of its own. What it says in the end and its counts, or all it has said if it fails.
+fn run(seed: u64, scenario: Scenario) -> Result<(String, String), String> {
     let mut command = Command::new(env::current_exe().expect("it runs"));
     let test = "clusters_keep_their_promises_whatever_happens";
-    let lie = lie.map_or(String::new(), |lie| format!("{lie:?}"));
-    command.args(["--exact", test, "--nocapture", "--test-threads=1"]).env(INSIDE, format!("{seed} {lie}"));
+    let inside = format!("{seed} {}", scenario.name());
+    command.args(["--exact", test, "--nocapture", "--test-threads=1"]).env(INSIDE, inside);
     let output = command.stdin(Stdio::null()).output().expect("this binary can be run");
     let (said, shown) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if env::var_os(SHOW).is_some() {
@@ -207,9 +255,9 @@ fn run(seed: u64, lie: Option<Lie>) -> Result<(String, String), String> {
 
 /// Runs a seed here, says what it was, and ends the process.
 fn simulate(what: &str) {
-    let (seed, lie) = what.split_once(' ').expect("a seed and a lie");
+    let (seed, scenario) = what.split_once(' ').expect("a seed and a scenario");
     let seed: u64 = seed.parse().expect("it was a number");
-    let lie = (!lie.is_empty()).then(|| Lie::named(lie));
+    let scenario = Scenario::named(scenario);
     // A new thread has drawn nothing random yet.
     let simulating = thread::Builder::new().name("simulation".into()).stack_size(16 << 20).spawn(move || {
         machine::begin(seed);
@@ -223,7 +271,7 @@ fn simulate(what: &str) {
             .enable_io()
             .on_thread_start(|| journal::fail("something runs on a real thread, for which the clock does not wait"))
             .build();
-        let told = LocalSet::new().block_on(&runtime.expect("a runtime"), cluster::run(seed, lie));
+        let told = LocalSet::new().block_on(&runtime.expect("a runtime"), scenario.run(seed));
         println!("seed {seed}: {told}, {:?} long, digest {:016x}", machine::elapsed(), journal::digest());
         println!("{COUNTS}{}", tally::line());
         // Nothing that is left has to end in order.
