@@ -427,24 +427,28 @@ fn a_renewed_lease_survives_a_busy_apply() {
 /// An unknown lease may have been granted by a command that is not applied yet.
 #[test]
 fn a_waiting_renewal_does_not_delay_the_next_ones() {
+    const OTHERS: usize = 200;
+    let ids = || std::iter::once(8).chain([7; OTHERS]);
     let member = member_with_learner();
     grant(&member, 7, 60);
     let sink = Sink::new(1 << 20);
     member.wait(async |frontend| {
         keep_apply_busy(&member).await;
-        let requests = [8, 7].map(|id| Ok(pb::LeaseKeepAliveRequest { id }));
+        let requests = ids().map(|id| Ok(pb::LeaseKeepAliveRequest { id }));
         let (serving, answers) = (frontend.clone(), sink.clone());
         let served = tokio::task::spawn_local(async move {
             serving.lease_keep_alive(Context::default(), Box::pin(futures_util::stream::iter(requests)), answers).await;
         });
-        while frontend.shared.lessor.renewed() == 0 {
+        let begun = Instant::now();
+        while frontend.shared.lessor.renewed() < OTHERS as u64 {
+            assert!(begun.elapsed() < Duration::from_secs(5), "only {} are renewed", frontend.shared.lessor.renewed());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(matches!(sink.take(Waker::noop()), NextMessage::Pending), "answers keep the order of the requests");
         member.release_apply();
         served.await.expect("no panic");
     });
-    for (id, ttl) in [(8, 0), (7, 60)] {
+    for (id, ttl) in ids().map(|id| (id, if id == 7 { 60 } else { 0 })) {
         let NextMessage::Message(parts) = sink.take(Waker::noop()) else { panic!("an answer is missing") };
         let response = pb::LeaseKeepAliveResponse::decode(&parts.concat()[..]).expect("a response");
         assert_eq!((response.id, response.ttl), (id, ttl));

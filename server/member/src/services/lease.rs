@@ -5,6 +5,7 @@
 //! tracks deadlines, in its [`Lessor`]. Other members therefore forward renewals and `TimeToLive` requests to the
 //! leader.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use daymark_core::request::{Context, Reply, Sink};
 use daymark_raft::Handle;
 use daymark_state::auth::authorize::Streaming;
 use daymark_state::published::Published;
+use futures_util::stream::FuturesOrdered;
 use futures_util::{Stream, StreamExt};
 use prost::Message;
 use smallvec::smallvec;
@@ -35,7 +37,37 @@ use crate::read::Reader;
 
 /// Renewals of one LeaseKeepAlive stream that are in progress at the same time. Further requests of the stream wait.
 /// Each renewal that is forwarded to the leader counts against the leader's `PEER_QUESTIONS_MAX`.
-pub const RENEWALS_AT_ONCE_MAX: usize = 16;
+pub const RENEWALS_AT_ONCE_MAX: usize = 256;
+/// While a net thread has this many renewals in progress, a stream may have only [`RENEWALS_AT_ONCE_MIN`].
+const RENEWALS_OF_THREAD_MAX: usize = 1024;
+const RENEWALS_AT_ONCE_MIN: usize = 16;
+
+thread_local! {
+    /// The renewals in progress, of all streams and tenants.
+    static RENEWALS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Counts in [`RENEWALS`] until it is dropped.
+struct InProgress;
+
+impl InProgress {
+    fn begin() -> Self {
+        RENEWALS.set(RENEWALS.get() + 1);
+        Self
+    }
+
+    /// Whether a stream with `renewals` in progress may begin another one. A client renews all its leases on one
+    /// stream, and on a busy cluster each way to the leader and back may take a good part of a TTL.
+    fn has_room(renewals: usize) -> bool {
+        renewals < RENEWALS_AT_ONCE_MIN || renewals < RENEWALS_AT_ONCE_MAX && RENEWALS.get() < RENEWALS_OF_THREAD_MAX
+    }
+}
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        RENEWALS.set(RENEWALS.get() - 1);
+    }
+}
 
 /// How often a renewal of an expired lease checks whether the revocation was applied. It is also the pause before a
 /// request to the leader is repeated.
@@ -144,13 +176,25 @@ impl Leases {
             sink.wait_for_credit().await;
             request
         });
+        let renew = |request: Result<_, Error>, counted: InProgress| async move {
+            Ok::<_, Error>((self.keep_alive(context, request?).await?, counted))
+        };
         // A renewal that waits does not block the following ones.
-        let renewals = requests.map(move |request| async move { self.keep_alive(context, request?).await });
-        let mut renewals = pin!(renewals.buffered(RENEWALS_AT_ONCE_MAX));
-        while let Some(response) = renewals.next().await {
-            sink.push(smallvec![response?.encode_to_vec().into()]);
+        let (mut requests, mut renewals, mut has_ended) = (pin!(requests), FuturesOrdered::new(), false);
+        loop {
+            tokio::select! {
+                biased;
+                Some(renewed) = renewals.next() => {
+                    let (response, _counted): (pb::LeaseKeepAliveResponse, InProgress) = renewed?;
+                    sink.push(smallvec![response.encode_to_vec().into()]);
+                }
+                request = requests.next(), if !has_ended && InProgress::has_room(renewals.len()) => match request {
+                    Some(request) => renewals.push_back(renew(request, InProgress::begin())),
+                    None => has_ended = true,
+                },
+                else => return Ok(()),
+            }
         }
-        Ok(())
     }
 
     /// Answers one request of a keep-alive stream. The TTL is 0 if the lease does not exist or has expired; an error
