@@ -69,7 +69,7 @@ fn four_times_too_many_lists() {
 /// `clients` in a closed loop find the best rate of the load.
 fn check(test: &str, load: impl Fn() -> Arc<Torrent>, clients: usize) {
     if std::env::var_os("DAYMARK_OVERLOAD_SECONDS").is_none() {
-        return skip::unable(test, "the target is not reached reliably: set DAYMARK_OVERLOAD_SECONDS=8");
+        return skip::unable(test, "the result varies too much with the machine: set DAYMARK_OVERLOAD_SECONDS=8");
     }
     let allowed = sched_getaffinity(None).expect("the cores");
     let cores: Vec<_> = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect();

@@ -107,9 +107,17 @@ struct InFlight {
 /// The caller of one command.
 struct Caller {
     answer: oneshot::Sender<Answer>,
-    /// What the command has reserved. It is dropped when the command is answered or removed, even if the caller has
-    /// gone before.
-    _reserved: Option<Box<dyn Any>>,
+    terms: Terms,
+}
+
+/// What accompanies a command while it waits.
+#[derive(Default)]
+pub struct Terms {
+    /// A guard for resources that the command needs. It is dropped when the command is answered or removed, even if the
+    /// caller has gone before.
+    pub reserved: Option<Box<dyn Any>>,
+    /// From [`Batcher::admit`]. If the command reaches the head of a backlog too late for it, it is refused after all.
+    pub deadline: Option<std::time::Instant>,
 }
 
 impl Caller {
@@ -135,17 +143,19 @@ impl Batch {
         std::mem::replace(self, Self { bytes, callers, keys: 0, since: None, clock: None })
     }
 
-    /// Removes commands whose callers have gone.
-    fn remove_abandoned(&mut self) {
-        let is_waiting: Vec<bool> = self.callers.iter().map(Caller::is_waiting).collect();
-        if !is_waiting.contains(&true) {
-            *self = Self::default();
-        } else if is_waiting.contains(&false) {
-            let mut commands = is_waiting.iter();
+    /// Removes the commands of the callers that are not wanted, and returns those callers.
+    fn retain(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
+        let wanted: Vec<bool> = self.callers.iter().map(is_wanted).collect();
+        if !wanted.contains(&true) {
+            return std::mem::take(self).callers;
+        }
+        if wanted.contains(&false) {
+            let mut commands = wanted.iter();
             let is_wanted = || *commands.next().expect("each command has a caller");
             command::retain(&mut self.bytes, BATCH_HEADER_BYTES + 1, is_wanted);
-            self.callers.retain(Caller::is_waiting);
         }
+        let mut wanted = wanted.into_iter();
+        self.callers.extract_if(.., |_| wanted.next() == Some(false)).collect()
     }
 }
 
@@ -197,15 +207,16 @@ impl Batcher {
         }
     }
 
-    /// Fails with `TooManyRequests` if the write of the current caller would wait until it times out.
+    /// Fails with `TooManyRequests` if the write of the current caller would wait until it times out. Otherwise returns
+    /// the caller's deadline, if it has one.
     #[inline]
-    pub fn admit(&self) -> Result<(), Error> {
-        if self.state.borrow().full.is_empty() {
-            return Ok(());
+    pub fn admit(&self) -> Result<Option<std::time::Instant>, Error> {
+        let Some(backlog::Caller { deadline }) = backlog::Caller::current() else { return Ok(None) };
+        if !self.state.borrow().full.is_empty() {
+            let now = self.state.borrow().turn.unwrap_or_else(Instant::now).into_std();
+            self.admit_within(deadline.map(|deadline| deadline.saturating_duration_since(now)))?;
         }
-        let Some(caller) = backlog::Caller::current() else { return Ok(()) };
-        let now = self.state.borrow().turn.unwrap_or_else(Instant::now).into_std();
-        self.admit_within(caller.deadline.map(|deadline| deadline.saturating_duration_since(now)))
+        Ok(deadline)
     }
 
     /// As [`Self::admit`], for a client that has `time_left`, or no deadline.
@@ -225,8 +236,7 @@ impl Batcher {
     /// unless the command is waiting for a leader.
     ///
     /// `kind` says which type of request `message` is, and `identity` is the authenticated user, if there is one.
-    /// `keys` is the number of puts and single-key deletes in the command. `reserved` is a guard for resources that the
-    /// command needs, and is dropped when the command is answered or is discarded without being proposed.
+    /// `keys` is the number of puts and single-key deletes in the command. `reserved` is [`Terms::reserved`].
     pub fn submit(
         &self,
         kind: Kind,
@@ -235,7 +245,7 @@ impl Batcher {
         message: &impl Message,
         reserved: Option<Box<dyn Any>>,
     ) -> Result<Submitted, Error> {
-        self.submit_in(0, kind, keys, identity, message, reserved)
+        self.submit_in(0, kind, keys, identity, message, Terms { reserved, deadline: None })
     }
 
     /// As [`Self::submit`], for the tenant with the id `tenant`. All tenants share the batches.
@@ -246,7 +256,7 @@ impl Batcher {
         keys: usize,
         identity: Option<&Identity>,
         message: &impl Message,
-        reserved: Option<Box<dyn Any>>,
+        terms: Terms,
     ) -> Result<Submitted, Error> {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
@@ -285,7 +295,7 @@ impl Batcher {
             timeline.write(open.clock.get_or_insert_default());
         }
         let (answer, result) = oneshot::channel();
-        open.callers.push(Caller { answer, _reserved: reserved });
+        open.callers.push(Caller { answer, terms });
         open.keys += keys;
         let is_full =
             open.bytes.len() >= limits::COMMAND_BATCH_BYTES_MAX || open.callers.len() >= COMMAND_BATCH_COUNT_MAX;
@@ -388,11 +398,8 @@ impl Batches {
         if self.is_leaderless || self.in_flight.len() >= COMMAND_BATCHES_IN_FLIGHT_MAX {
             return None;
         }
-        let Batch { bytes, callers, since, clock, .. } = match self.full.pop_front() {
-            Some(batch) => {
-                self.backlog.advance(Instant::now().into_std());
-                batch
-            }
+        let Batch { bytes, callers, since, clock, .. } = match self.next_full() {
+            Some(batch) => batch,
             None if ends_turn && !self.open.callers.is_empty() => {
                 self.backlog.pause();
                 self.open.take()
@@ -406,8 +413,29 @@ impl Batches {
         Some((number, bytes, clock))
     }
 
+    /// Takes the first full batch, without the commands that would be answered too late. The pace may have been unknown
+    /// when they were admitted, or better than it is now. Work for them would make those behind them late, too.
+    fn next_full(&mut self) -> Option<Batch> {
+        while let Some(mut batch) = self.full.pop_front() {
+            let (now, bytes) = (Instant::now().into_std(), batch.bytes.len());
+            let waited = batch.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since.into_std()));
+            let has_time = |deadline: std::time::Instant| {
+                let left = deadline.saturating_duration_since(now);
+                // The pace may be old. It refuses nobody who has not been waiting.
+                left >= waited || self.backlog.admit(COMMAND_BATCHES_IN_FLIGHT_MAX, left).is_ok()
+            };
+            fail_all(batch.retain(|caller| caller.terms.deadline.is_none_or(has_time)), &Error::TooManyRequests);
+            self.waiting_bytes -= bytes - batch.bytes.len();
+            if !batch.callers.is_empty() {
+                self.backlog.advance(now);
+                return Some(batch);
+            }
+        }
+        None
+    }
+
     fn remove_abandoned(&mut self) {
-        self.full.iter_mut().chain([&mut self.open]).for_each(Batch::remove_abandoned);
+        self.full.iter_mut().chain([&mut self.open]).for_each(|batch| drop(batch.retain(Caller::is_waiting)));
         self.full.retain(|batch| !batch.callers.is_empty());
         self.waiting_bytes = self.full.iter().chain([&self.open]).map(|batch| batch.bytes.len()).sum();
     }
@@ -522,7 +550,7 @@ mod tests {
             let admit = |millis| {
                 let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
                 let _current = backlog::Caller { deadline }.enter();
-                batcher.admit()
+                batcher.admit().map(drop)
             };
             assert_eq!(admit(1), Ok(()), "a queue that stands still has no pace");
             for batch in 0..10 {
@@ -531,9 +559,35 @@ mod tests {
                 batcher.seal(false);
             }
             assert_eq!(admit(500), Err(Error::TooManyRequests));
-            assert_eq!(batcher.admit(), Ok(()), "the member's own commands");
+            assert_eq!(batcher.admit(), Ok(None), "the member's own commands");
             batcher.state.borrow_mut().full.truncate(1);
             assert_eq!(admit(5000), Ok(()));
+        });
+    }
+
+    #[test]
+    fn a_command_that_reaches_the_head_of_a_backlog_too_late_is_not_proposed() {
+        run(async || {
+            let (batcher, _mailbox, sent) = batcher();
+            batcher.set_keys_max(2);
+            let within = |millis| {
+                let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
+                let terms = Terms { reserved: None, deadline };
+                batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted")
+            };
+            let _ahead: Vec<_> = (0..10).map(|_| submit(&batcher, 1)).collect();
+            let mut behind = [1, 1, 1, 60_000, 60_000].map(within);
+            for batch in 0..4 {
+                std::thread::sleep(Duration::from_millis(2));
+                batcher.handle_replies(replies(batch, &[1, 2]));
+                batcher.seal(false);
+            }
+            assert_eq!(counts(&sent), [2, 2, 2, 2, 2, 1]);
+            let answers = behind.each_mut().map(|submitted| submitted.now_or_never().map(Result::err));
+            let refused = || Some(Some(Error::TooManyRequests));
+            assert_eq!(answers, [refused(), refused(), refused(), None, None]);
+            let state = batcher.state.borrow();
+            assert_eq!(state.waiting_bytes, state.open.bytes.len());
         });
     }
 

@@ -23,7 +23,7 @@ use daymark_state::published::mailbox::CommandResult;
 use prost::Message;
 
 use crate::config::requests::Settings;
-use batcher::{Batcher, Submitted};
+use batcher::{Batcher, Submitted, Terms};
 
 /// A command batch with this many commands is full.
 pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
@@ -67,7 +67,7 @@ impl Proposer {
     /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
     /// limit for client requests does not apply.
     pub async fn propose_own(&self, kind: Kind, message: &impl Message) -> CommandResult {
-        let result = self.batcher.submit_in(self.tenant, kind, 0, None, message, None)?.await;
+        let result = self.batcher.submit_in(self.tenant, kind, 0, None, message, Terms::default())?.await;
         result.inspect_err(|error| self.count_failed(error))
     }
 
@@ -86,10 +86,11 @@ impl Proposer {
     ) -> Result<Submitted, Error> {
         check::size(message, self.settings.max_request_bytes)?;
         // An operator's commands, such as a compaction, may be the remedy for an overload.
-        if matches!(kind, Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant) {
-            self.batcher.admit()?;
-        }
-        self.batcher.submit_in(self.tenant, kind, keys, identity.as_ref(), message, reserved)
+        let deadline = match kind {
+            Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant => self.batcher.admit()?,
+            _ => None,
+        };
+        self.batcher.submit_in(self.tenant, kind, keys, identity.as_ref(), message, Terms { reserved, deadline })
     }
 
     /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The

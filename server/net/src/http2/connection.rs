@@ -25,6 +25,7 @@ use tokio::sync::watch;
 
 use super::frame::Reason;
 use super::head::Head;
+use super::lag::Lag;
 use super::pings::{self, PingPolicy, Probes, TOO_MANY_PINGS};
 use super::receive::Receiver;
 use super::send::{Fields, WRITE_BUFFER_BYTES};
@@ -135,6 +136,7 @@ pub(super) struct Connection<S> {
     socket: Socket,
     pings: Option<PingPolicy>,
     probes: Probes,
+    lag: Lag,
     /// Unary calls with their streams. The client may cancel them.
     calls: FuturesUnordered<Abortable<LocalBoxFuture<'static, (u32, Answer)>>>,
     /// Bytes that were read but not handled yet. Unless `has_unhandled` is set, they are less than a whole frame.
@@ -192,6 +194,7 @@ impl<S: Service> Connection<S> {
             socket,
             pings,
             probes: Probes::default(),
+            lag: Lag::default(),
             calls: FuturesUnordered::new(),
             received,
             has_unhandled: true,
@@ -242,11 +245,14 @@ impl<S: Service> Connection<S> {
             }
         }
         if has_more {
+            if let Some(payload) = self.lag.note_behind(self.turn.started) {
+                self.handle.streams.borrow_mut().out.put_ping(&payload);
+            }
             if self.poll_write(cx).is_err() {
                 return Poll::Ready(End::Lost);
             }
-            // After a long turn, this lets the runtime check all sockets before the next turn.
-            if self.turn.is_over {
+            // After a busy turn, this lets the runtime check all sockets and run Raft before the next turn.
+            if self.turn.is_over || self.turn.events >= EVENTS_PER_CHECK {
                 let _ = pin!(daymark_core::threads::yield_turn()).poll(cx);
             } else {
                 cx.waker().wake_by_ref();
@@ -314,7 +320,10 @@ impl<S: Service> Connection<S> {
             false => pin!(self.socket.read_buf(&mut buffer)).poll(cx).map_ok(Some),
         };
         let outcome = match read {
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                self.lag.note_caught_up();
+                Poll::Pending
+            }
             Poll::Ready(Ok(Some(0)) | Err(_)) => Poll::Ready(false),
             Poll::Ready(Ok(bytes)) => {
                 let received_bytes = &self.handle.received_bytes;
@@ -379,7 +388,8 @@ impl<S: Service> Connection<S> {
             Event::Data { stream, data, ends } => self.on_data(stream, data, ends, now, cx),
             Event::Reset(served_by) => served_by.cancel(),
             Event::Ping(payload) => self.on_ping(&payload, now),
-            Event::Pong => self.handle.pong.notify_one(),
+            Event::Pong(payload) if self.lag.note_pong(payload) => {}
+            Event::Pong(_) => self.handle.pong.notify_one(),
         }
     }
 
@@ -436,7 +446,7 @@ impl<S: Service> Connection<S> {
         now: Instant,
         cx: &mut Context<'_>,
     ) {
-        let body = Body { connection: &self.handle, stream, received, is_complete };
+        let body = Body { connection: &self.handle, stream, received, is_complete, lag: self.lag.at(now) };
         let Some(call) = self.service.begin(head, body, now) else { return };
         // Tokio's cooperative budget is meant for one task, but many calls share this task. So they are exempt from it.
         let call = tokio::task::unconstrained(call).map(move |answer| (stream, answer));
@@ -591,7 +601,7 @@ async fn keep_alive(handle: &ConnectionHandle, transport: TransportOptions) {
             continue;
         }
         silent_looks = 0;
-        handle.streams.borrow_mut().out.put_ping();
+        handle.streams.borrow_mut().out.put_ping(b"daymark?");
         let pong = tokio::time::timeout(transport.keepalive_timeout, handle.pong.notified()).await;
         if pong.is_err() && handle.received_bytes.get() == before {
             tracing::debug!("closing an HTTP/2 connection that does not answer a PING");

@@ -16,6 +16,7 @@ mod frame;
 mod head;
 mod hpack;
 mod huffman;
+mod lag;
 mod pings;
 mod receive;
 mod send;

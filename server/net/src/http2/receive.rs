@@ -463,14 +463,14 @@ impl Receiver {
         if head.stream != 0 {
             return Err(ConnectionError::protocol("PING on a stream"));
         }
-        if payload.len() != 8 {
+        let Ok(payload) = <[u8; 8]>::try_from(payload) else {
             return Err(ConnectionError::size("PING of another length"));
-        }
+        };
         if !head.has(frame::ACK) {
-            return Ok(Some(Event::Ping(payload.try_into().expect("its length was checked"))));
+            return Ok(Some(Event::Ping(payload)));
         }
-        streams.on_pong(payload);
-        Ok(Some(Event::Pong))
+        streams.on_pong(&payload);
+        Ok(Some(Event::Pong(payload)))
     }
 
     /// Handles a frame for a closed stream.

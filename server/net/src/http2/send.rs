@@ -83,8 +83,8 @@ impl FrameWriter {
     }
 
     /// Writes a keepalive PING.
-    pub fn put_ping(&mut self) {
-        frame::put(&mut self.bytes, frame::PING, 0, 0, b"daymark?");
+    pub fn put_ping(&mut self, payload: &[u8; 8]) {
+        frame::put(&mut self.bytes, frame::PING, 0, 0, payload);
     }
 
     /// Answers a PING, after an earlier one whose answer was held back.

@@ -4,7 +4,7 @@
 
 use std::future::Future;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_core::error::Error;
@@ -61,6 +61,8 @@ pub(crate) struct Body<'a> {
     pub(super) received: Bytes,
     /// Whether `received` is the whole body.
     pub(super) is_complete: bool,
+    /// The least time for which the request has waited in the sockets.
+    pub lag: Duration,
 }
 
 impl Body<'_> {

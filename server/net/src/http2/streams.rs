@@ -53,8 +53,8 @@ pub(crate) enum Event<T> {
     Reset(T),
     /// The client has sent a PING with this payload. The connection has to answer it.
     Ping([u8; 8]),
-    /// The client has answered a PING of the server.
-    Pong,
+    /// The client has answered the PING of the server that had this payload.
+    Pong([u8; 8]),
 }
 
 /// The state of one open stream. Windows count bytes. They are signed numbers, because new settings may make a window

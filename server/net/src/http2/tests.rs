@@ -78,7 +78,7 @@ impl Server {
                     self.streams.out.put_pong(&payload);
                     Seen::Ping
                 }
-                Event::Pong => Seen::Pong,
+                Event::Pong(_) => Seen::Pong,
             });
         }
         Ok(seen)

@@ -104,9 +104,15 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 
 /// A whole call.
 fn call(stream: u32, path: &str, message: &impl prost::Message) -> Vec<u8> {
+    call_with(stream, path, &[], message)
+}
+
+fn call_with(stream: u32, path: &str, fields: &[(&str, &str)], message: &impl prost::Message) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in
         [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", "application/grpc")]
+            .iter()
+            .chain(fields)
     {
         put_field(&mut block, name, value.as_bytes());
     }
@@ -177,6 +183,37 @@ fn a_client_that_does_not_read_is_not_answered_ahead() {
             assert!(payload.len() < 2048);
         }
         assert!(waited.get() < 4 * WRITE_BUFFER_BYTES, "{} bytes waited", waited.get());
+    });
+}
+
+#[test]
+fn a_call_that_has_spent_its_time_in_the_socket_is_not_served() {
+    const CALLS: u32 = 900;
+    let hurried = |stream| {
+        call_with(
+            stream,
+            "/etcdserverpb.KV/Put",
+            &[("grpc-timeout", "400m")],
+            &pb::PutRequest { key: "key".into(), ..Default::default() },
+        )
+    };
+    run(async |net| {
+        let calls = (0..CALLS).flat_map(|number| put(2 * number + 1, "busy"));
+        let (mut client, _) = net.serve(&calls.chain(hurried(2 * CALLS + 1)).collect::<Vec<u8>>());
+        for _ in 0..CALLS {
+            next(&mut client, frame::DATA).await;
+        }
+        let is_served = async |client: &mut UnixStream, stream| loop {
+            let (head, _) = next(client, frame::HEADERS).await;
+            if head.stream == stream {
+                break !head.has(frame::END_STREAM);
+            }
+        };
+        assert!(!is_served(&mut client, 2 * CALLS + 1).await);
+        // The connection finds its socket empty. The PINGs are still not answered.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        client.write_all(&hurried(2 * CALLS + 3)).await.expect("the connection stands");
+        assert!(is_served(&mut client, 2 * CALLS + 3).await);
     });
 }
 
