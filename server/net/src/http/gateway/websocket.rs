@@ -68,8 +68,12 @@ pub(crate) fn accept(
     slot: &Cell<Option<Upgrade>>,
 ) -> Response<ResponseBody> {
     let key = head.headers.get(header::SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty());
+    // After a broken body, the HTTP library gives up the socket although the response may be unsent.
+    let has_body = head.headers.contains_key(header::TRANSFER_ENCODING)
+        || head.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0");
     let refusal = match key {
         _ if head.method != Method::GET => StatusCode::METHOD_NOT_ALLOWED,
+        _ if has_body => StatusCode::BAD_REQUEST,
         Some(_) if !has_token(&head.headers, header::SEC_WEBSOCKET_VERSION, "13") => StatusCode::BAD_REQUEST,
         None => StatusCode::BAD_REQUEST,
         Some(key) => {
@@ -165,7 +169,8 @@ pub(crate) async fn run<D: Handler>(
         biased;
         () = stop_idle => CloseCode::Away,
         code = receive(&mut messages, sender, &has_request) => code,
-        () = write => CloseCode::Normal,
+        // Another thread may have announced the stop after `stop_idle` was polled.
+        () = write => if *thread.stopping.borrow() && !has_request.get() { CloseCode::Away } else { CloseCode::Normal },
     };
     // This cannot fail, because both halves belong to one socket.
     if let Ok(mut socket) = out.reunite(messages) {
