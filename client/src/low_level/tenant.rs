@@ -38,7 +38,7 @@ const NO_SUCH_TENANT: &str = "daymark: no such tenant";
 const UPDATE_ATTEMPTS_MAX: u32 = 8;
 
 /// Creates, changes, copies and deletes tenants. `Client::tenants` returns it. The client must be root of the cluster,
-/// and must not have selected a tenant. etcd, and Daymark up to 0.3.0, refuse all calls as unimplemented.
+/// and must not have selected a tenant. etcd, and Daymark before 0.3.0, refuse all calls as unimplemented.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Error, tenant::TenantSettings};
