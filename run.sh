@@ -5,7 +5,7 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/scripts/common.sh"
 
-(cd "$here" && install_toolchain)
+prepare_build
 (cd "$here" && build_workspace --bin daymark)
 say "starting a member; stop it with Ctrl-C"
 exec "$CARGO_TARGET_DIR/release/daymark" "$@"

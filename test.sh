@@ -22,7 +22,7 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
-[ ${#crates[@]} -gt 0 ] || selection=(--workspace)
+[ ${#crates[@]} -gt 0 ] && selection+=(-p daymark-features) || selection=(--workspace)
 selection+=(--release --locked)
 
 # is_tested CRATE
@@ -81,7 +81,7 @@ rm -f "$reports/$profile/junit.xml"
 # For what several tests need and only the first one has to make.
 export DAYMARK_SHARED_DIR=$work
 
-install_toolchain
+prepare_build
 # Before the tools: the released program is among them, and finds RocksDB compiled.
 stage build build
 stage tools install_tools

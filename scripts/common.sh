@@ -3,7 +3,12 @@
 
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}"
 export PATH="$HOME/.cargo/bin:$PATH"
-tools_dir="${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}"
+tools_dir=$(realpath -m "${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}")
+scripts_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+# shellcheck source=scripts/conda.sh
+. "$scripts_dir/conda.sh"
+# shellcheck source=scripts/rocksdb.sh
+. "$scripts_dir/rocksdb.sh"
 
 say() { printf '==> %s\n' "$*" >&2; }
 
@@ -43,8 +48,9 @@ install_packages() {
     say "installing ${missing[*]}"
     # A failed update is no reason to stop when the package lists are already there.
     "${sudo[@]}" apt-get update -q </dev/null >&2 || say "apt-get update failed; going on with the lists that are there"
-    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive \
-        apt-get install -q -y --no-install-recommends "${missing[@]}" </dev/null >&2 ||
+    # Another script may be installing, too.
+    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=1200 \
+        install -q -y --no-install-recommends "${missing[@]}" </dev/null >&2 ||
         fail "apt-get install ${missing[*]} failed"
 }
 
@@ -92,27 +98,10 @@ install_toolchain() {
     cargo --version >&2 </dev/null || fail "the toolchain of rust-toolchain.toml is not there: run 'rustup toolchain install'"
 }
 
-# install_conda PACKAGE SHA256 DIR PATH...: these files or folders of a package of conda-forge, unless DIR is there.
-# PACKAGE is name-version-build. Only for packages that need no other package.
-install_conda() {
-    local package=$1 sha256=$2 dir=$3 work
-    shift 3
-    [ -e "$dir/$1" ] && return 0
-    [ "$(uname -m)" = x86_64 ] || fail "$package is pinned for x86-64 only: install this version yourself, on PATH"
-    command -v curl >/dev/null || install_packages ca-certificates curl
-    command -v unzip >/dev/null && command -v zstd >/dev/null || install_packages unzip zstd
-    say "fetching $package into $dir"
-    # Beside its place, so that it is moved there at once.
-    mkdir -p "$(dirname "$dir")" && work=$(mktemp -d "$dir.XXXXXX") || fail "$dir cannot be made"
-    (
-        trap 'rm -rf "$work"' EXIT
-        curl --proto '=https' -fsSL --retry 3 -o "$work/package" \
-            "https://conda.anaconda.org/conda-forge/linux-64/$package.conda" || fail "$package could not be fetched"
-        [ "$(sha256sum <"$work/package")" = "$sha256  -" ] || fail "$package has a wrong checksum"
-        mkdir "$work/files" &&
-            unzip -p "$work/package" "pkg-$package.tar.zst" | tar --zstd -x --no-same-owner -C "$work/files" "$@" &&
-            rm -rf "$dir" && mv -T "$work/files" "$dir" || fail "$package could not be unpacked"
-    ) || exit
+# prepare_build: the toolchain, and the prebuilt RocksDB if there is one for this machine.
+prepare_build() {
+    (cd "$scripts_dir" && install_toolchain)
+    use_prebuilt_rocksdb
 }
 
 # is_recent_go GO: whether that is Go 1.26 or later.
@@ -123,8 +112,8 @@ is_recent_go() {
 # install_go: sets $go to the go command. That is the one on PATH if it is recent enough, else one of our own.
 install_go() {
     go=$(command -v go) && is_recent_go "$go" && return 0
-    install_conda go-1.26.3-h1a1113d_0 79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da \
-        "$tools_dir/go-1.26.3" go
+    install_conda "$tools_dir/go-1.26.3" 'take go' \
+        go=1.26.3=h1a1113d_0@79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da
     go=$tools_dir/go-1.26.3/go/bin/go
     # It would name the library of another Go.
     unset GOROOT
@@ -134,8 +123,8 @@ install_go() {
 install_nextest() {
     local version=0.9.132
     nextest=$(command -v cargo-nextest) && [[ $("$nextest" --version) == "cargo-nextest $version"* ]] && return 0
-    install_conda "cargo-nextest-$version-hb17b654_0" a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1 \
-        "$tools_dir/nextest-$version" bin/cargo-nextest
+    install_conda "$tools_dir/nextest-$version" 'take bin/cargo-nextest' \
+        "cargo-nextest=$version=hb17b654_0@a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1"
     nextest=$tools_dir/nextest-$version/bin/cargo-nextest
 }
 
@@ -155,12 +144,12 @@ report_build() {
     local began=$SECONDS what spent
     until read -r -t "${DAYMARK_REPORT_SECONDS:-30}" || [ $? -le 128 ]; do
         what=$(compiling) spent=$((SECONDS - began))
-        [[ $what != RocksDB* ]] || what+=" (RocksDB needs about 20 minutes of one core, the first time only)"
+        [[ $what != RocksDB* ]] || what+=" (RocksDB needs up to half an hour of one core, the first time only)"
         say "$((spent / 60)) min $((spent % 60)) s so far: compiling ${what:-Rust}"
     done
 }
 
-# build_workspace [ARGUMENT...]: always the whole workspace and always this profile, so that RocksDB is compiled once.
+# build_workspace [ARGUMENT...]: always the whole workspace and always this profile, so that each crate is compiled once.
 build_workspace() {
     local began=$SECONDS reports status=0
     say "building into $CARGO_TARGET_DIR on $(nproc) cores"

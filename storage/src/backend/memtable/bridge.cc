@@ -10,6 +10,7 @@
 #include "memory/arena.h"
 #include "rocksdb/memtablerep.h"
 #include "rocksdb/utilities/object_registry.h"
+#include "util/coding.h"
 
 namespace {
 

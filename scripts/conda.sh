@@ -1,0 +1,59 @@
+# Pinned packages of conda-forge, through a conda client. Part of common.sh.
+# shellcheck shell=bash disable=SC2154
+
+# install_rattler: the conda client for machines without micromamba, in $rattler_dir.
+install_rattler() {
+    local version=0.30.0 work
+    rattler_dir=$tools_dir/py-rattler-$version
+    [ -d "$rattler_dir" ] && return 0
+    python3 -m pip --version >/dev/null 2>&1 || install_packages ca-certificates python3-pip
+    say "there is no micromamba: fetching py-rattler $version into $rattler_dir"
+    work=$(mktemp -d "$rattler_dir.XXXXXX")
+    PIP_ROOT_USER_ACTION=ignore python3 -m pip install -q --no-deps --only-binary=:all: --disable-pip-version-check \
+        --target "$work" "py-rattler==$version" </dev/null >&2 && mv -T "$work" "$rattler_dir" && return 0
+    rm -rf "$work"
+    fail "py-rattler could not be installed"
+}
+
+# conda_create PREFIX NAME=VERSION=BUILD...: these packages and no others. The user's settings of a mirror apply.
+conda_create() {
+    local prefix=$1 cache=$tools_dir/conda rattler_dir
+    shift
+    if command -v micromamba >/dev/null; then
+        CONDA_PKGS_DIRS=$cache/pkgs micromamba create --quiet --yes --root-prefix "$cache" --prefix "$prefix" \
+            --override-channels --channel conda-forge --platform linux-64 --no-deps "$@"
+    else
+        install_rattler
+        PYTHONPATH=$rattler_dir python3 -B "$scripts_dir/conda_install.py" "$prefix" "$cache" "$@"
+    fi </dev/null >&2
+}
+
+# install_conda DIR FILL NAME=VERSION=BUILD@SHA256...: makes DIR of these packages, unless it is there. FILL is a command
+# that gets the directory with the packages' files and the future DIR. A failure leaves no DIR.
+install_conda() {
+    local dir=$1 fill=$2 pin package work
+    shift 2
+    [ -d "$dir" ] && return 0
+    [ "$(uname -sm)" = "Linux x86_64" ] || fail "${1%@*} is pinned for Linux on x86-64 only"
+    mkdir -p "$tools_dir" "$(dirname "$dir")" || fail "$dir cannot be made"
+    (
+        # Scripts that run side by side share the client's cache, and may want the same package.
+        flock 9
+        [ ! -d "$dir" ] || exit 0
+        say "fetching ${*%@*} into $dir"
+        # Beside its place, so that it is moved there at once.
+        work=$(mktemp -d "$dir.XXXXXX") || fail "$dir cannot be made"
+        trap 'rm -rf "$work"' EXIT
+        conda_create "$work/packages" "${@%@*}" || fail "${*%@*} could not be fetched from conda-forge"
+        for pin; do
+            # The client has compared the file with the checksum that it records here.
+            package=${pin%@*}
+            grep -qF "\"${pin#*@}\"" "$work/packages/conda-meta/${package//=/-}.json" || fail "$package has a wrong checksum"
+        done
+        mkdir "$work/files" && $fill "$work/packages" "$work/files" && mv -T "$work/files" "$dir" ||
+            fail "${*%@*} could not be unpacked"
+    ) 9>"$tools_dir/conda.lock" || exit
+}
+
+# take PATH... FROM TO: a FILL for install_conda, which keeps these files or folders.
+take() { (cd "${*: -2:1}" && cp -a --parents "${@:1:$#-2}" "${@: -1}"); }

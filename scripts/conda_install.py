@@ -1,0 +1,50 @@
+"""Installs packages of conda-forge without their dependencies, by py-rattler. For machines without micromamba.
+
+Usage: conda_install.py PREFIX CACHE NAME=VERSION=BUILD...
+
+A mirror is named as for other conda clients: by CONDA_CHANNEL_ALIAS, or by `channel_alias` in a .condarc.
+"""
+
+import asyncio
+import os
+import re
+import sys
+from pathlib import Path
+
+from rattler import Channel, ChannelConfig, Gateway, install
+
+
+def channel_alias() -> str | None:
+    if alias := os.environ.get("CONDA_CHANNEL_ALIAS"):
+        return alias
+    home = Path.home()
+    for path in (os.environ.get("CONDARC"), home / ".mambarc", home / ".condarc", "/etc/conda/.condarc"):
+        if path and Path(path).is_file():
+            text = Path(path).read_text(encoding="utf-8-sig")
+            if found := re.search(r"""^channel_alias:\s*["']?([^\s"']+)""", text, re.MULTILINE):
+                return found[1]
+    return None
+
+
+async def main(prefix: Path, cache: Path, specs: list[str]) -> None:
+    alias = channel_alias()
+    channel = Channel("conda-forge", ChannelConfig(alias.rstrip("/") + "/") if alias else None)
+    found = await Gateway(cache / "repodata").query([channel], ["linux-64", "noarch"], specs, recursive=False)
+    records = {f"{each.name.normalized}={each.version}={each.build}": each for platform in found for each in platform}
+    if missing := [spec for spec in specs if spec not in records]:
+        raise LookupError(f"the channel does not have {', '.join(missing)}")
+    wanted = [records[spec] for spec in specs]
+    await install(wanted, prefix, cache / "packages", execute_link_scripts=False, show_progress=False)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) < 4:
+        sys.exit(__doc__)
+    status = 0
+    try:
+        asyncio.run(main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:]))
+    except Exception as error:  # The library's errors have no common class.
+        print(f"py-rattler: {error}", file=sys.stderr, flush=True)
+        status = 1
+    # The library's threads may crash an interpreter that shuts down beneath them.
+    os._exit(status)
