@@ -29,7 +29,8 @@ def channel_alias() -> str | None:
 async def main(prefix: Path, cache: Path, specs: list[str]) -> None:
     alias = channel_alias()
     channel = Channel("conda-forge", ChannelConfig(alias.rstrip("/") + "/") if alias else None)
-    found = await Gateway(cache / "repodata").query([channel], ["linux-64", "noarch"], specs, recursive=False)
+    names = [spec.split("=")[0] for spec in specs]
+    found = await Gateway(cache / "repodata").query([channel], ["linux-64", "noarch"], names, recursive=False)
     records = {f"{each.name.normalized}={each.version}={each.build}": each for platform in found for each in platform}
     if missing := [spec for spec in specs if spec not in records]:
         raise LookupError(f"the channel does not have {', '.join(missing)}")
