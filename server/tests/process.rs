@@ -70,7 +70,7 @@ fn version_and_help_go_to_standard_output() {
     let text = String::from_utf8(version.stdout).expect("text");
     assert!(version.status.success());
     assert!(text.starts_with("etcd Version: 3.7.1\nGit SHA: "), "{text}");
-    assert!(text.ends_with("\nDaymark Version: 0.3.0\n"), "{text}");
+    assert!(text.ends_with(concat!("\nDaymark Version: ", env!("CARGO_PKG_VERSION"), "\n")), "{text}");
     let help = daymark(directory.path(), &["-h"]).output().expect("runs");
     assert!(help.status.success() && String::from_utf8_lossy(&help.stdout).contains("--listen-client-urls"));
 }
