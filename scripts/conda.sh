@@ -20,6 +20,8 @@ conda_create() {
     local prefix=$1 cache=$tools_dir/conda rattler_dir
     shift
     if command -v micromamba >/dev/null; then
+        # It reads a .condarc, but has its own name for this variable.
+        [ -z "${CONDA_CHANNEL_ALIAS:-}" ] || export MAMBA_CHANNEL_ALIAS=${MAMBA_CHANNEL_ALIAS:-$CONDA_CHANNEL_ALIAS}
         CONDA_PKGS_DIRS=$cache/pkgs micromamba create --quiet --yes --root-prefix "$cache" --prefix "$prefix" \
             --override-channels --channel conda-forge --platform linux-64 --no-deps "$@"
     else
