@@ -17,13 +17,16 @@ install_rattler() {
 
 # conda_create PREFIX NAME=VERSION=BUILD...: these packages and no others. The user's settings of a mirror apply.
 conda_create() {
-    local prefix=$1 cache=$tools_dir/conda rattler_dir
+    local prefix=$1 cache=$tools_dir/conda rattler_dir said
     shift
     if command -v micromamba >/dev/null; then
         # It reads a .condarc, but has its own name for this variable.
         [ -z "${CONDA_CHANNEL_ALIAS:-}" ] || export MAMBA_CHANNEL_ALIAS=${MAMBA_CHANNEL_ALIAS:-$CONDA_CHANNEL_ALIAS}
-        CONDA_PKGS_DIRS=$cache/pkgs micromamba create --quiet --yes --root-prefix "$cache" --prefix "$prefix" \
-            --override-channels --channel conda-forge --platform linux-64 --no-deps "$@"
+        # With --quiet it would not say why it has failed.
+        said=$(CONDA_PKGS_DIRS=$cache/pkgs micromamba create --yes --root-prefix "$cache" --prefix "$prefix" \
+            --override-channels --channel conda-forge --platform linux-64 --no-deps "$@" 2>&1) && return 0
+        tail -n 12 <<<"$said"
+        return 1
     else
         install_rattler
         PYTHONPATH=$rattler_dir python3 -B "$scripts_dir/conda_install.py" "$prefix" "$cache" "$@"
