@@ -1,15 +1,25 @@
 #!/usr/bin/env bash
 # Installs what the tests need, builds them, runs them, and sums up. See docs/testing.md.
-#   ./test.sh                                  every test, the examples in the documentation, and the guard of cost
-#   ./test.sh -p CRATE                         the tests of one crate; builds and installs only what they need
-#   ./test.sh -p CRATE FILTER [--no-capture]   those with FILTER in their name; arguments go to `cargo nextest run`
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cd "$here"
 . scripts/common.sh
 exec </dev/null
 
-crates=() selection=() arguments=() profile=default
+usage() {
+    cat <<'END'
+./test.sh                                  the tests of the gate, the examples in the documentation, and the guard of cost
+./test.sh --lints                          the same, with scripts/lint.sh beside the tests
+./test.sh -p CRATE                         the tests of one crate; builds and installs only what they need
+./test.sh -p CRATE FILTER [--no-capture]   those with FILTER in their name; arguments go to `cargo nextest run`
+./test.sh --long [SUITE...]                the long level; see ./test.sh --long --help
+END
+}
+
+command -v python3 >/dev/null || install_packages python3
+[ "${1:-}" != --long ] || exec python3 -B scripts/long.py "${@:2}"
+
+crates=() selection=() arguments=() profile=default lints='' suite='' is_captured=yes
 while [ $# -gt 0 ]; do
     case $1 in
     -p | --package)
@@ -17,20 +27,27 @@ while [ $# -gt 0 ]; do
         crates+=("$2") selection+=(-p "$2")
         shift
         ;;
-    --no-capture | --nocapture) profile=long arguments+=("$1") ;;
+    # From scripts/long.py: the filter of a suite, in the place of the gate's.
+    --suite) suite=$2 profile=long && shift ;;
+    --lints) lints=yes ;;
+    --long) fail "--long has to be the first argument: ./test.sh --long [SUITE...]" ;;
+    -h | --help) usage && exit ;;
+    --no-capture | --nocapture) profile=long is_captured='' arguments+=("$1") ;;
     *) arguments+=("$1") ;;
     esac
     shift
 done
-[ ${#crates[@]} -gt 0 ] && selection+=(-p daymark-features) || selection=(--workspace)
+# See tests/features.
+if [ ${#crates[@]} -gt 0 ]; then selection+=(-p daymark-features); else selection=(--workspace); fi
 selection+=(--release --locked)
 
 # is_tested CRATE
 is_tested() { [ ${#crates[@]} -eq 0 ] || [[ " ${crates[*]} " == *" $1 "* ]]; }
 
+# has_library: whether one of the tested crates has a library, without which Cargo refuses to look for doctests.
+has_library() { ! [[ ${crates[*]} =~ ^(daymark-(simulation|server) ?)+$ ]]; }
+
 install_tools() {
-    command -v python3 >/dev/null || install_packages python3
-    install_nextest
     if is_tested daymark-tests; then
         scripts/install-test-tools.sh
     elif is_tested daymark-client; then
@@ -38,58 +55,96 @@ install_tools() {
     fi
 }
 
+# build: also lists the tests. nextest runs them by these lists, so that it never waits for a Cargo that lints.
 build() {
     if [ ${#crates[@]} -eq 0 ]; then
-        # In one call, so that every crate is compiled with one set of features.
         build_workspace --bins --examples --tests
     elif is_tested daymark-tests || is_tested daymark-client; then
-        # Their tests run the program. With the examples, its libraries have the same features as in a run of all tests.
+        # Their tests run the program and its examples.
         build_workspace --bins --examples
     fi
+    "$nextest" nextest list "${selection[@]}" --list-type binaries-only --message-format json >"$work/programs.json"
+    cargo metadata --locked --format-version 1 >"$work/metadata.json"
+    nextest_of_level list --message-format json >"$work/list.json"
+}
+
+# nextest_of_level COMMAND ARGUMENT...
+nextest_of_level() {
+    "$nextest" nextest "$1" --binaries-metadata "$work/programs.json" --cargo-metadata "$work/metadata.json" \
+        --profile "$profile" --tool-config-file "daymark:$work/level.toml" "${@:2}"
 }
 
 run_tests() {
-    # Else nextest writes its report into the checkout.
-    printf '[store]\ndir = "%s"\n' "$reports" >"$work/store.toml"
-    local run=("$nextest" nextest run "${selection[@]}" --profile "$profile" --tool-config-file "daymark:$work/store.toml")
-    if [ "$profile" = long ]; then
-        # Output that is not captured is not in the report.
-        "${run[@]}" "${arguments[@]}" 2>&1 | tee "$work/output.log"
+    if [ -n "$is_captured" ]; then
+        nextest_of_level run "${arguments[@]}"
     else
-        "${run[@]}" "${arguments[@]}"
+        # Output that is not captured is not in the report.
+        nextest_of_level run "${arguments[@]}" 2>&1 | tee "$work/output.log"
     fi
 }
-
-list_tests() { "$nextest" nextest list "${selection[@]}" --message-format json >"$work/list.json"; }
 
 run_doctests() { cargo test "${selection[@]}" --doc --no-fail-fast 2>&1 | tee "$work/doctests.log"; }
 
 # check NAME COMMAND...: a stage whose failure does not end the run. The summary learns how it ended.
 check() {
-    local status=0
+    local status=0 began=$SECONDS
     stage "$@" || status=$?
-    echo "$status $1" >>"$work/stages.txt"
+    echo "$status $((SECONDS - began)) $1" >>"$work/stages.txt"
 }
 
-# has_library: whether one of the tested crates has a library, without which Cargo refuses to look for doctests.
-has_library() { ! [ "${crates[*]}" = daymark-simulation ]; }
+# begin NAME COMMAND...: a stage that runs beside the next ones. It has a process group, by which it can be stopped.
+begin() {
+    say "$1: beside the next stage"
+    set -m
+    (
+        began=$SECONDS
+        trap 'echo "$? $((SECONDS - began)) $1" >>"$work/stages.txt"' EXIT
+        set +m
+        stage "$@"
+    ) &>"$work/$1.log" &
+    beside[$1]=$!
+    set +m
+}
 
+# finish NAME: shows the output of a stage that has begun, and waits for its end.
+finish() {
+    local pid=${beside[$1]}
+    tail --pid "$pid" -s 0.1 -n +1 -f "$work/$1.log" >&2
+    unset "beside[$1]"
+    wait "$pid"
+}
+
+clean_up() {
+    local pid
+    for pid in "${beside[@]}"; do kill -- "-$pid" 2>/dev/null && wait "$pid" || true; done
+    rm -rf "$work"
+}
+
+declare -A beside=()
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-reports=$CARGO_TARGET_DIR/nextest
-rm -f "$reports/$profile/junit.xml"
+trap clean_up EXIT
 # For what several tests need and only the first one has to make.
 export DAYMARK_SHARED_DIR=$work
+level=${suite:-$(python3 -B scripts/long.py --gate-filter)}
+# Without a store, nextest writes its report into the checkout.
+printf "[store]\ndir = '%s'\n[profile.default]\ndefault-filter = '''%s'''\n" "$work" "$level" >"$work/level.toml"
 
 prepare_build
-# Before the tools: the released program is among them, and finds RocksDB compiled.
+install_nextest
+begin tools install_tools
+began=$SECONDS
 stage build build
-stage tools install_tools
-stage "list of tests" list_tests
+echo "0 $((SECONDS - began)) build" >>"$work/stages.txt"
+finish tools || fail "the tools of the tests could not be installed"
+# Most tests wait most of the time. The lints get only the CPU time that the tests leave.
+[ -z "$lints" ] || begin lints chrt --idle 0 scripts/lint.sh
 check tests run_tests
-if [ ${#arguments[@]} -eq 0 ]; then
+[ -z "$lints" ] || finish lints || true
+if [ ${#arguments[@]} -eq 0 ] && [ -z "$suite" ]; then
     ! has_library || check doctests run_doctests
     [ ${#crates[@]} -gt 0 ] || check memcheck scripts/memcheck.sh
     [ ${#crates[@]} -gt 0 ] || check guard scripts/guard.py
 fi
-python3 -B scripts/test-summary.py "$reports/$profile/junit.xml" "$work"
+echo "0 $SECONDS all" >>"$work/stages.txt"
+[ ${#crates[@]} -gt 0 ] || python3 -B scripts/long.py --refuse-if-due 2>"$work/due.txt" || true
+python3 -B scripts/test-summary.py "$work/$profile/junit.xml" "$work"

@@ -76,8 +76,8 @@ def build(source: pathlib.Path, target: pathlib.Path) -> pathlib.Path:
     # Not in the usual directory itself: Cargo would later take the faulty crates for those of the checkout.
     run(["cp", "--archive", "--reflink=auto", *(str(usual / part) for part in (".fingerprint", "build", "deps")),
          str(target / "release")])
-    subprocess.run(["bash", "-ec", ". scripts/common.sh; build_workspace --bins --examples"], cwd=source, check=True,
-                   env={**os.environ, "CARGO_TARGET_DIR": str(target)})
+    subprocess.run(["bash", "-ec", ". scripts/common.sh; prepare_build; build_workspace --bins"], cwd=source,
+                   check=True, env={**os.environ, "CARGO_TARGET_DIR": str(target)})
     return target / "release/daymark"
 
 

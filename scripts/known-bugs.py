@@ -5,8 +5,8 @@
     scripts/known-bugs.py vote-not-synced   one bug
 
 Tests run until the first fails: those that the patch names, then those of the quick crates, then the rest if --tests
-asks for it. A test counts only if it passes without the patch. Build the program first, because the copy takes
-RocksDB and the other libraries from that build. The checkout and its target directory are not changed. See docs/known-bugs.md.
+asks for it. A test counts only if it passes without the patch. The copy takes the libraries that are compiled in the
+usual target directory, and changes neither that nor the checkout. See docs/known-bugs.md.
 """
 import argparse
 import fcntl
@@ -20,8 +20,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from long import gate_filter
 from members import clean_up_at_sigterm, default_daymark, run
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
@@ -38,8 +39,6 @@ QUICK = {
 READ_THE_SOURCE = "package(daymark-tests) & test(/^(known_bugs|tidy)::/)"
 # A line in which nextest reports a failure, with the test program and the test.
 FAILURE = re.compile(r"^ *(?:FAIL|FAIL \+ LEAK|TIMEOUT|ABORT|SIG[A-Z]+) \[[^\]]*\] (?:\([^)]*\) )?(\S+) (\S+)$", re.MULTILINE)
-# An empty package of the copy, see `all_features_manifest`.
-ALL_FEATURES = "all-features"
 # Exit statuses of nextest.
 TESTS_FAILED, BUILD_FAILED, NO_TESTS = 100, 101, 4
 
@@ -92,15 +91,18 @@ class Copy:
         except BlockingIOError:
             sys.exit(f"another run uses {self.work}: wait for it, or choose another --work")
         self.timeout_secs: int = options.timeout
-        self.nextest = run(["bash", "-ec", '. "$0"; install_nextest; echo "$nextest"', str(ROOT / "scripts/common.sh")]).strip()
-        self.env = {**os.environ, "CARGO_TARGET_DIR": str(self.work / "target"), "CARGO_TERM_COLOR": "never",
+        prepare = '. "$0"; prepare_build; install_nextest; NEXTEST_PROGRAM=$nextest env -0'
+        prepared = run(["bash", "-ec", prepare, str(ROOT / "scripts/common.sh")]).split("\0")
+        variables = {name: value for name, _, value in (variable.partition("=") for variable in prepared if variable)}
+        self.nextest = variables.pop("NEXTEST_PROGRAM")
+        self.env = {**variables, "CARGO_TARGET_DIR": str(self.work / "target"), "CARGO_TERM_COLOR": "never",
                     "GIT_CEILING_DIRECTORIES": str(self.work)}
         # It would name a program without the bug.
         self.env.pop("DAYMARK_BIN", None)
         copy_libraries(pathlib.Path(default_daymark()).parent, self.work / "target/release")
-        self.packages = json.loads(run(["cargo", "metadata", "--no-deps", "--format-version=1", "--manifest-path",
-                                        str(ROOT / "Cargo.toml")]))["packages"]
-        unoptimised = [package["name"] for package in self.packages if package["name"].startswith("daymark-")]
+        packages = json.loads(run(["cargo", "metadata", "--no-deps", "--format-version=1", "--manifest-path",
+                                   str(ROOT / "Cargo.toml")]))["packages"]
+        unoptimised = [package["name"] for package in packages if package["name"].startswith("daymark-")]
         (self.work / ".cargo").mkdir(exist_ok=True)
         (self.work / ".cargo/config.toml").write_text("" if options.optimised else "[profile.release.package]\n" + "".join(
             f"{name} = {{ opt-level = 0 }}\n" for name in unoptimised))
@@ -110,9 +112,6 @@ class Copy:
         listed = run(["git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
         names = [name for name in listed.split("\0") if name and (ROOT / name).is_file()]
         files = {name: (ROOT / name).read_bytes() for name in names}
-        files["Cargo.toml"] = files["Cargo.toml"].replace(b"members = [", f'members = ["{ALL_FEATURES}",'.encode(), 1)
-        files[f"{ALL_FEATURES}/Cargo.toml"] = all_features_manifest(self.packages).encode()
-        files[f"{ALL_FEATURES}/main.rs"] = b"//! Only the dependencies matter.\nfn main() {}\n"
         for path in list(self.source.rglob("*")):
             if not path.is_dir() and str(path.relative_to(self.source)) not in files:
                 path.unlink()
@@ -121,8 +120,7 @@ class Copy:
             if not path.exists() or path.read_bytes() != content:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content)
-                if (ROOT / name).exists():
-                    shutil.copymode(ROOT / name, path)
+                shutil.copymode(ROOT / name, path)
 
     def execute(self, command: list[str], log: pathlib.Path) -> tuple[int, str]:
         """Runs a command in the copy, and appends its output to `log`. Returns its exit status and its output."""
@@ -149,7 +147,7 @@ class Copy:
                           f'slow-timeout = {{ period = "{self.timeout_secs}s", terminate-after = 1 }}\n')
         status, output = self.execute(
             [self.nextest, "nextest", "run", "--release", "--profile=known-bugs", f"--tool-config-file=daymark:{config}",
-             "--max-fail=1:immediate", "--no-tests=fail", "-p", ALL_FEATURES, *selection], log)
+             "--max-fail=1:immediate", "--no-tests=fail", "-p", "daymark-features", *selection], log)
         if status == 0:
             return None
         if status == TESTS_FAILED and (failure := FAILURE.search(output)):
@@ -164,7 +162,7 @@ class Copy:
         self.reset()
         if self.execute(["git", "apply", str(bug.patch)], log)[0] != 0:
             raise BrokenRun("the patch does not apply")
-        only = " & ".join(f"not ({tests})" for tests in [READ_THE_SOURCE, *map(Test.filter, left_out)])
+        only = " - ".join(f"({tests})" for tests in [gate_filter(), READ_THE_SOURCE, *map(Test.filter, left_out)])
         for selection in bug.selections(extent):
             if test := self.first_failure(selection, only, log):
                 return selection, test
@@ -174,34 +172,10 @@ class Copy:
         return self.logs / f"{bug.patch.stem}.log"
 
 
-def all_features_manifest(packages: list[dict[str, Any]]) -> str:
-    """A package that depends on all that the workspace and its tests depend on. Selected beside one crate, it gives every
-    library the features that it has in the gate. Otherwise each crate's tests would compile all libraries again."""
-    wanted: dict[tuple[str, str], set[str]] = {}
-    for package in packages:
-        folder = pathlib.Path(package["manifest_path"]).parent.relative_to(ROOT)
-        if any("lib" in target["kind"] for target in package["targets"]):
-            wanted[package["name"], f'path = "../{folder}"'] = {"default"} & set(package["features"])
-    ours = {name: (name, source) for name, source in wanted}
-    defaults = set()
-    for dependency in (dependency for package in packages for dependency in package["dependencies"]):
-        if dependency["kind"] == "dev":
-            key = ours.get(dependency["name"], (dependency["name"], f'version = "{dependency["req"]}"'))
-            wanted.setdefault(key, set()).update(dependency["features"])
-            if dependency["uses_default_features"]:
-                defaults.add(key)
-    lines = [f"{name} = {{ {source}, default-features = {json.dumps((name, source) in defaults)}, "
-             f"features = {json.dumps(sorted(features))} }}\n" for (name, source), features in wanted.items()]
-    return (f'[package]\nname = "{ALL_FEATURES}"\nedition.workspace = true\n'
-            f'[[bin]]\nname = "{ALL_FEATURES}"\npath = "main.rs"\ntest = false\n[dependencies]\n{"".join(lines)}')
-
-
 def copy_libraries(built: pathlib.Path, to: pathlib.Path) -> None:
     """Starts a new target directory with what is compiled already, except for our own crates."""
-    if to.exists():
+    if to.exists() or not (built / "deps").exists():
         return
-    if not list(built.glob("build/librocksdb-sys-*/out/librocksdb.a")):
-        sys.exit(f"{built} has no RocksDB: build the program first")
     partial = to.with_suffix(".partial")
     shutil.rmtree(partial, ignore_errors=True)
     for part in (".fingerprint", "build", "deps"):

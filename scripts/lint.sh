@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Checks all code that is not Rust: shell, Python and its types, JavaScript, Go, and the manifests of the crates. Fails
-# on any finding. Installs the tools, pinned, and compiles nothing of Daymark.
+# Checks the code of every language, tests included, and builds the documentation. Fails on any finding. Installs the
+# tools, pinned.
+#   scripts/lint.sh [CHECK...]    of: shell python javascript go manifests suites rust documentation
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/common.sh
@@ -27,7 +28,7 @@ once() {
 check_shell() {
     install_packages shellcheck
     # "A && B || fail" is meant as it is written: either may fail.
-    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/release scripts/rustc-{fuzz,release,tests} \
+    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/{cargo,release} scripts/rustc-{fuzz,release,tests} \
         packaging/debian/{postinst,prerm,postrm} packaging/archive/daymark-portable
 }
 
@@ -67,7 +68,8 @@ check_manifests() {
     local log crate file
     rm -rf "$lint_dir/crates"
     log=$(cargo package --locked --workspace --exclude daymark-tests --exclude daymark-simulation \
-        --exclude daymark-fuzz --exclude base2histogram --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
+        --exclude daymark-features --exclude daymark-fuzz \
+        --exclude base2histogram --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
     # The project has no address that a manifest could name.
     ! grep 'manifest has no' <<<"$log" | grep -v 'has no documentation, homepage or repository' ||
         fail "a manifest lacks metadata: see the output of cargo package"
@@ -78,7 +80,23 @@ check_manifests() {
     done
 }
 
-for language in shell python javascript go manifests; do
-    say "lints: $language"
-    "check_$language"
+check_suites() { python3 -B scripts/long.py --check; }
+
+check_rust() {
+    prepare_build
+    cargo clippy --release --locked --workspace --all-targets -- -D warnings
+    # The workspace turns all features on. Users of the libraries have fewer, and no RocksDB.
+    cargo clippy --release --locked -p daymark-testing -- -D warnings
+    cargo clippy --release --locked -p daymark-client --no-default-features -- -D warnings
+}
+
+check_documentation() {
+    prepare_build
+    RUSTDOCFLAGS='-D warnings' cargo doc --release --locked --workspace --no-deps
+}
+
+[ $# -gt 0 ] || set -- shell python javascript go manifests suites rust documentation
+for check; do
+    declare -F "check_$check" >/dev/null || fail "there is no check $check: the head of $0 lists them"
+    stage "lints: $check" "check_$check"
 done

@@ -6,6 +6,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 cd "$here"
 install_packages valgrind
+prepare_build
 # The same selection as in test.sh, so that nothing is compiled again.
 program=$(cargo test --release --locked --workspace --tests --no-run 2>&1 </dev/null |
     sed -n 's/.*unittests.*(\(.*daymark_storage-.*\))$/\1/p')

@@ -1,28 +1,30 @@
 #!/usr/bin/env python3
-"""Sums up a run of test.sh: the slowest tests, every retry, every skip, and how many tests passed.
+"""Sums up a run of test.sh: where the time went, every retry and skip, the long suites that are due, and what passed.
 
 Usage: test-summary.py JUNIT_FILE DIRECTORY
 
 The directory has what test.sh has noted. Each of these files may be missing:
-  stages.txt    exit code and name of each stage
+  stages.txt    exit code, seconds and name of each stage
   list.json     nextest's list of tests, which marks those with #[ignore]
   output.log    the output of a run that did not capture it
   doctests.log  the output of `cargo test --doc`
+  due.txt       what scripts/long.py says of the suites that are due
 
-Fails if a test or a stage failed, or if no test ran. On the gate (CI=true) it also fails for a skip that
-tests/allowed-skips.txt does not list.
+Fails if a test or a stage failed, or if no test ran. On the gate (CI=true) it also fails for a skip.
 """
 
 import json
 import os
 import re
 import sys
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
-ALLOWED_SKIPS = "tests/allowed-skips.txt"
 SLOWEST_SHOWN = 10
+# Stages whose failure a failed test explains.
+STAGES_OF_TESTS = ("tests", "doctests")
 
 
 @dataclass
@@ -37,6 +39,7 @@ class Run:
     retries: list[str] = field(default_factory=list)
     # Seconds and name.
     times: list[tuple[float, str]] = field(default_factory=list)
+    stages: list[tuple[int, str]] = field(default_factory=list)
 
     def read_output(self, output: str) -> list[str]:
         """Notes the skips and retries that tests have reported, and returns these skips."""
@@ -82,11 +85,20 @@ class Run:
     def read_stages(self, text: str) -> None:
         """A stage can fail without a failed test: the guard does, and so does a runner that is killed."""
         has_failed_tests = bool(self.failed)
-        for status, name in (line.split(" ", 1) for line in text.splitlines()):
-            if status != "0" and (name == "guard" or not has_failed_tests):
+        for status, seconds, name in (line.split(" ", 2) for line in text.splitlines()):
+            self.stages.append((int(seconds), name))
+            if status != "0" and not (name in STAGES_OF_TESTS and has_failed_tests):
                 self.failed.append(f"{name} (exit code {status})")
             elif name == "guard":
                 self.passed += 1
+
+    def modules(self) -> list[tuple[float, str]]:
+        """The seconds of all tests of each top module of a test program."""
+        sums: Counter[str] = Counter()
+        for seconds, name in self.times:
+            program, test = name.split(" ", 1)
+            sums[f"{program} {test.split('::')[0]}::" if "::" in test else program] += round(seconds * 1000)
+        return [(milliseconds / 1000, name) for name, milliseconds in sums.items()]
 
     def ignore(self, name: str) -> None:
         self.skipped += 1
@@ -111,21 +123,20 @@ def main(junit: Path, notes: Path) -> int:
         if path.exists():
             read(path.read_text(encoding="utf-8", errors="replace"))
     if not run.times and not run.failed:
-        run.failed.append("no test ran")
-    allowed = (Path(__file__).resolve().parent.parent / ALLOWED_SKIPS).read_text(encoding="utf-8").splitlines()
+        run.failed.append("no test ran; ./test.sh --long --list names the suites that ./test.sh leaves out")
     skips = sorted(set(run.skips))
-    unlisted = [skip for skip in skips if skip not in allowed]
     is_gate = os.environ.get("CI") == "true"
 
-    slowest = sorted(run.times, reverse=True)[:SLOWEST_SHOWN]
-    show("The slowest tests", [f"{seconds:6.1f} s  {name}" for seconds, name in slowest])
+    show("The stages; tools and lints run beside others", [f"{seconds / 60:6.1f} min  {name}" for seconds, name in run.stages])
+    for title, times in [("The slowest modules, all their tests added up", run.modules()), ("The slowest tests", run.times)]:
+        show(title, [f"{seconds:6.1f} s  {name}" for seconds, name in sorted(times, reverse=True)[:SLOWEST_SHOWN]])
     show("Checks of time that were tried again", run.retries)
-    show(f"Skipped, as {ALLOWED_SKIPS} allows", [skip for skip in skips if skip in allowed])
-    verdict = "fails the gate" if is_gate else "would fail the gate"
-    show(f"SKIPPED, and not listed in {ALLOWED_SKIPS}. This {verdict}", unlisted, "!!! ")
+    if (notes / "due.txt").exists() and (due := (notes / "due.txt").read_text(encoding="utf-8").strip()):
+        print(f"\n{due}\nRun them with ./test.sh --long --due, or one with ./test.sh --long SUITE.")
+    show(f"SKIPPED. This {'fails' if is_gate else 'would fail'} the gate", skips, "!!! ")
     show("FAILED", run.failed, "!!! ")
     print(f"\n{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped")
-    return 1 if run.failed or (is_gate and unlisted) else 0
+    return 1 if run.failed or (is_gate and skips) else 0
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 //! Tests that cannot run on this machine. libtest knows no "skipped", so each one says so past its capture of output,
-//! and `test.sh` counts these lines and takes them off the tests that passed. On the gate a skip is a failure, unless
-//! `tests/allowed-skips.txt` lists it.
+//! and `test.sh` counts these lines and takes them off the tests that passed. On the gate and in a long suite, a
+//! skip is a failure.
 
 use std::io::Write;
 

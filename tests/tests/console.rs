@@ -9,7 +9,7 @@ use daymark_tests::{
     skip,
 };
 
-const REMEDY: &str = "run ./test.sh, which installs it";
+const REMEDY: &str = "run ./test.sh --long console";
 const PLAYWRIGHT: &str = "browser/node_modules/playwright-core";
 
 /// Runs one file of checks with Node's test runner. `tool` is what it needs below the directory of tools. Each file has

@@ -1,9 +1,7 @@
 //! A whole Kubernetes control plane on three members, of which one after the other is killed. What runs and what has to
-//! be true is in `tests/tools/control-plane`; here is only that it runs, on request, since it takes half an hour to
-//! build.
+//! be true is in `tests/tools/control-plane`; here is only that it runs.
 
 use std::{
-    env,
     fs::{self, File},
     process::{Command, Stdio},
 };
@@ -20,12 +18,9 @@ const SHOWN_LINES_MAX: usize = 100;
 #[test]
 fn a_control_plane_loses_nothing_with_members_of_its_store() {
     let test = "a_control_plane_loses_nothing_with_members_of_its_store";
-    if env::var_os("DAYMARK_CONTROL_PLANE").is_none() {
-        return skip::unable(test, "it takes half an hour to build: set DAYMARK_CONTROL_PLANE=1");
-    }
     let program = etcd::tools_directory().join("control-plane/control-plane");
     if !program.exists() {
-        return skip::missing_tool(test, &program.display().to_string(), "run ./test.sh, which installs it");
+        return skip::missing_tool(test, &program.display().to_string(), "run ./test.sh --long control-plane");
     }
     let home = tempfile::Builder::new().prefix("daymark-control-plane-").tempdir().expect("a directory");
     let path = home.path().join("log");

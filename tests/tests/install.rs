@@ -3,7 +3,7 @@
 //!
 //! The commands run as they are written, outside the checkout and without a network. Cargo is real: it finds the
 //! package, resolves and locks the dependencies, and installs. Only the compiler is a script, because RocksDB would take
-//! twenty minutes.
+//! half an hour.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -25,6 +25,7 @@ mod jobs;
 mod joins;
 mod known_bugs;
 mod kubernetes;
+mod levels;
 mod log_lines;
 mod long_use;
 mod lost_disks;

@@ -23,7 +23,6 @@ use daymark_client::{
 use daymark_tests::{
     etcd, ports,
     process::{Ended, Program, Server, clear_settings, http_get, run_to_end},
-    skip,
     wire::runtime,
 };
 use tempfile::TempDir;
@@ -626,13 +625,10 @@ fn a_period_is_compacted_as_by_etcd() {
     }
 }
 
-/// etcd looks every five minutes, so this takes as long: run on request.
+/// etcd looks every five minutes, so this takes as long.
 #[test]
 fn a_number_of_revisions_is_kept_as_by_etcd() {
     const TEST: &str = "a_number_of_revisions_is_kept_as_by_etcd";
-    if std::env::var_os("DAYMARK_SLOW_TESTS").is_none() {
-        return skip::unable(TEST, "it takes five minutes: set DAYMARK_SLOW_TESTS=1");
-    }
     let Some(programs) = both(TEST) else { return };
     let servers = programs
         .map(|program| Server::start(&program, &["--auto-compaction-mode=revision", "--auto-compaction-retention=10"]));

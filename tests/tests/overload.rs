@@ -2,8 +2,7 @@
 //! serving within the clients' deadline, keep their leader, their leases and their memory, and recover at once.
 //!
 //! The members share one core, and the load has another: otherwise it could not offer so much.
-//! `DAYMARK_OVERLOAD_SECONDS` is the length of each overload. Without it the tests are skipped, see
-//! `docs/reliability.md`.
+//! `DAYMARK_OVERLOAD_SECONDS` is the length of each overload.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -68,9 +67,6 @@ fn four_times_too_many_lists() {
 
 /// `clients` in a closed loop find the best rate of the load.
 fn check(test: &str, load: impl Fn() -> Arc<Torrent>, clients: usize) {
-    if std::env::var_os("DAYMARK_OVERLOAD_SECONDS").is_none() {
-        return skip::unable(test, "the result varies too much with the machine: set DAYMARK_OVERLOAD_SECONDS=8");
-    }
     let allowed = sched_getaffinity(None).expect("the cores");
     let cores: Vec<_> = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect();
     let [of_members, of_load, ..] = cores[..] else {

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const REMEDY: &str = "run scripts/install-test-tools.sh";
+const REMEDY: &str = "run ./test.sh --long packaging";
 const NAMESPACES: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 fn checkout() -> PathBuf {
@@ -50,7 +50,7 @@ fn release(test: &str) -> Option<TempDir> {
     let out = tempfile::tempdir().expect("a directory");
     let make = || {
         let mut script = Command::new(checkout().join("scripts/release"));
-        output(script.arg("--program").arg(Program::daymark().binary).arg("--out").arg(out.path()));
+        output(script.args(["--untested", "--program"]).arg(Program::daymark().binary).arg("--out").arg(out.path()));
     };
     let Some(shared) = std::env::var_os("DAYMARK_SHARED_DIR").map(PathBuf::from) else {
         make();
@@ -141,7 +141,7 @@ fn two_releases_have_the_same_checksums() {
     let script = r#"umask 077; cp -r "$1" program; mkdir copy
         export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$2" log -1 --format=%ct)} TZ=Asia/Tokyo LC_ALL=C
         tar -c -C "$2" --exclude=./.git --exclude=./target --exclude=./dist . | tar -xm --no-same-permissions -C copy
-        copy/scripts/release --program program --out second; cd second; sha256sum --check SHA256SUMS"#;
+        copy/scripts/release --untested --program program --out second; cd second; sha256sum --check SHA256SUMS"#;
     let mut bash = Command::new("bash");
     let program = fs::canonicalize(Program::daymark().binary).expect("it is there");
     output(bash.args(["-ec", script, "bash"]).arg(program).arg(checkout()).current_dir(work.path()));
@@ -172,24 +172,8 @@ fn components_are_those_of_the_program_with_their_licences() {
     // Panics name their source files, so the program itself tells of crates that are in it.
     let mut grep = Command::new("grep");
     let paths = output(grep.args(["-aoP", r"/registry/src/[^/]+/\K[\w.+-]+(?=/)"]).arg(Program::daymark().binary));
-    // Only a build for tests has logos: the generator of the API's code asks for more features of prost-reflect.
+    // Only a build with the features of the tests has logos: the generator of the API's code asks for more features of prost-reflect.
     for directory in paths.lines().filter(|directory| !directory.starts_with("logos-")) {
         assert!(components.iter().any(|(name, version)| directory == format!("{name}-{version}")), "{directory}");
     }
-}
-
-/// Cargo is played by a script that runs a build script of RocksDB until the build has reported it.
-#[test]
-fn a_build_says_what_it_compiles_and_passes_its_failure_on() {
-    let work = tempfile::tempdir().expect("a directory");
-    let build_script = work.path().join("release/build/librocksdb-sys-0123abcd/build-script-build");
-    fs::create_dir_all(build_script.parent().expect("it has one")).expect("made");
-    fs::write(&build_script, "until grep -q RocksDB said; do sleep 0.1; done; exit 7\n").expect("written");
-    let script = r#". "$1"; built=$2; cargo() { timeout 60 sh "$built"; }; build_workspace 2>said || echo "status $?""#;
-    let mut bash = Command::new("bash");
-    bash.args(["-euc", script, "bash"]).arg(checkout().join("scripts/common.sh")).arg(&build_script);
-    bash.env("CARGO_TARGET_DIR", work.path()).env("DAYMARK_REPORT_SECONDS", "0.1").current_dir(work.path());
-    assert_eq!(output(&mut bash), "status 7\n");
-    let said = fs::read_to_string(work.path().join("said")).expect("written");
-    assert!(said.contains(" s so far: compiling RocksDB") && !said.contains("built in"), "{said}");
 }

@@ -1,20 +1,26 @@
-//! What the shell scripts decide by themselves: which library will do, which program is the one that was asked for.
-//! And which runs the summary of `test.sh` takes for failed.
+//! What the shell scripts decide by themselves: which library will do, which program is the one that was asked for,
+//! and what they do without a download.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 
-/// Runs it as the scripts do, with what they share; whether it succeeded.
-fn succeeds(script: &str, arguments: &[&Path]) -> bool {
+/// Runs it as the scripts do, with what they share.
+fn run(script: &str, arguments: &[&Path]) -> Output {
     let common = daymark_tests::package().join("../scripts/common.sh");
     let script = format!("set -euo pipefail; . '{}'; {script}", common.display());
     let mut bash = Command::new("bash");
     // Whoever builds here may have said where the library is.
-    bash.env_remove("LIBCLANG_PATH").env_remove("LLVM_CONFIG_PATH");
-    let done = bash.args(["-c", &script, "bash"]).args(arguments).output().expect("bash runs");
-    done.status.success()
+    for name in ["LIBCLANG_PATH", "LLVM_CONFIG_PATH", "ROCKSDB_LIB_DIR", "ROCKSDB_STATIC", "DAYMARK_ROCKSDB"] {
+        bash.env_remove(name);
+    }
+    bash.args(["-c", &script, "bash"]).args(arguments).output().expect("bash runs")
+}
+
+fn succeeds(script: &str, arguments: &[&Path]) -> bool {
+    run(script, arguments).status.success()
 }
 
 /// An empty file, with the folders above it.
@@ -96,53 +102,83 @@ fn a_stage_ends_at_its_first_failure() {
     assert!(!succeeds("stage name false || exit 1", &[]));
 }
 
-/// Sums up a run with one passed test, one that has `inside` in its report, and these notes of `test.sh`. Returns
-/// whether the run counts as good, and the summary.
-fn summary(is_gate: bool, inside: &str, notes: &[(&str, &str)]) -> (bool, String) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let junit = format!(
-        r#"<testsuites><testsuite><testcase classname="c" name="quick" time="0.1"/>
-        <testcase classname="c" name="slow" time="7.5">{inside}</testcase></testsuite></testsuites>"#
-    );
-    for (name, text) in [("junit.xml", junit.as_str())].iter().chain(notes) {
-        fs::write(dir.path().join(name), text).expect("written");
+/// Cargo is played by a script that runs a build script of RocksDB until the build has reported it.
+#[test]
+fn a_build_says_what_it_compiles_and_passes_its_failure_on() {
+    let work = tempfile::tempdir().expect("a directory");
+    let build_script = work.path().join("release/build/librocksdb-sys-0123abcd/build-script-build");
+    place(&build_script);
+    fs::write(&build_script, "until grep -q RocksDB said; do sleep 0.1; done; exit 7\n").expect("written");
+    let script = r#"cd "$1"; CARGO_TARGET_DIR=$1 DAYMARK_REPORT_SECONDS=0.1 built=$2
+        cargo() { timeout 60 sh "$built"; }; build_workspace 2>said || echo "status $?""#;
+    assert_eq!(run(script, &[work.path(), &build_script]).stdout, b"status 7\n");
+    let said = fs::read_to_string(work.path().join("said")).expect("written");
+    assert!(said.contains(" s so far: compiling RocksDB") && !said.contains("built in"), "{said}");
+}
+
+/// Our C++ is compiled with the headers that the bindings bring. Another library would link, and then misread objects.
+#[test]
+fn the_prebuilt_rocksdb_is_that_of_the_bindings() {
+    let lock = fs::read_to_string(daymark_tests::package().join("../Cargo.lock")).expect("the lock file");
+    let (_, entry) = lock.split_once("name = \"librocksdb-sys\"\nversion = \"").expect("the bindings");
+    let (_, brought) = entry.split('"').next().and_then(|version| version.split_once('+')).expect("RocksDB's version");
+    assert_eq!(String::from_utf8_lossy(&run("printf %s $rocksdb_version", &[]).stdout), brought);
+}
+
+/// Plays a conda client that has the package `tool=1=b` with the checksum `abc`, on the machine that the pins are for.
+const CONDA: &str = r#"tools_dir=$1
+    uname() { echo Linux x86_64; }
+    conda_create() {
+        mkdir -p "$1/conda-meta" "$1/bin" && touch "$1/bin/tool" "$1/bin/other"
+        echo '{"sha256": "abc"}' >"$1/conda-meta/tool-1-b.json"
     }
-    let mut script = Command::new(daymark_tests::package().join("../scripts/test-summary.py"));
-    script.arg(dir.path().join("junit.xml")).arg(dir.path()).env("CI", is_gate.to_string());
-    let done = script.output().expect("it runs");
-    (done.status.success(), String::from_utf8_lossy(&done.stdout).into_owned())
+"#;
+
+#[test]
+fn a_package_with_another_checksum_is_not_installed() {
+    let tools = tempfile::tempdir().expect("a directory");
+    let install =
+        |sum: &str| run(&format!("{CONDA} install_conda $1/tool 'take bin/tool' tool=1=b@{sum}"), &[tools.path()]);
+    let refused = install("abd");
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("wrong checksum"));
+    let left: Vec<_> =
+        fs::read_dir(tools.path()).expect("readable").map(|entry| entry.expect("one").file_name()).collect();
+    assert_eq!(left, ["conda.lock"]);
+    assert!(install("abc").status.success());
+    assert!(tools.path().join("tool/bin/tool").exists() && !tools.path().join("tool/bin/other").exists());
 }
 
 #[test]
-fn a_skip_that_is_not_listed_fails_the_gate() {
-    let skip = |line: &str| format!("<system-err>\nskipped: {line}\n</system-err>");
-    let listed = "a_number_of_revisions_is_kept_as_by_etcd: it takes five minutes: set DAYMARK_SLOW_TESTS=1";
-    let ignored = r#"{"rust-suites": {"c": {"testcases": {"lazy": {"ignored": true}, "slow": {"ignored": false}}}}}"#;
-    let check = |inside: &str, notes: &[(&str, &str)], is_listed: bool, passed: u32| {
-        for is_gate in [true, false] {
-            let (is_good, text) = summary(is_gate, inside, notes);
-            assert_eq!(is_good, is_listed || !is_gate, "{text}");
-            assert_eq!(text.contains("!!! SKIPPED"), !is_listed, "{text}");
-            assert!(text.ends_with(&format!("\n{passed} passed, 0 failed, 1 skipped\n")), "{text}");
-        }
+fn without_a_prebuilt_rocksdb_the_scripts_say_so_and_go_on() {
+    for (machine, reason) in [
+        ("conda_create() { return 1; }", "could not be fetched"),
+        ("uname() { echo Linux aarch64; }", "x86-64 only"),
+        ("", "wrong checksum"),
+    ] {
+        let tools = tempfile::tempdir().expect("a directory");
+        let done =
+            run(&format!("{CONDA}{machine}\nuse_prebuilt_rocksdb; echo ${{ROCKSDB_LIB_DIR:-source}}"), &[tools.path()]);
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.success() && done.stdout == b"source\n", "{machine}: {said}");
+        assert!(said.contains(reason) && said.contains("compiling it from source"), "{machine}: {said}");
+    }
+    assert!(!succeeds("DAYMARK_ROCKSDB=sauce use_prebuilt_rocksdb", &[]));
+}
+
+/// Else the tests of a crate, or the first tests after `./run.sh`, compile a library and all above it once more.
+#[test]
+fn every_selection_of_crates_has_the_same_features() {
+    let tree = |selection: &str| {
+        let script =
+            format!("cd \"$scripts_dir\"; cargo tree --locked --offline --prefix none -f '{{p}} {{f}}' {selection}");
+        let done = run(&script, &[]);
+        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        let lines = String::from_utf8(done.stdout).expect("text");
+        lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
     };
-    check(&skip(listed), &[], true, 1);
-    check(&skip("slow: it needs root"), &[], false, 1);
-    check(&skip("a_number_of_revisions_is_kept_as_by_etcd: another reason"), &[], false, 1);
-    check("", &[("output.log", "skipped: slow: it needs root\n")], false, 1);
-    check("", &[("list.json", ignored)], false, 2);
-    check("", &[("doctests.log", "test src/lib.rs - (line 3) ... ignored\n")], false, 2);
-}
-
-#[test]
-fn the_summary_names_retries_and_failures_and_the_slowest_test_first() {
-    let (is_good, text) = summary(true, "<system-err>\nretried: slow: it took 2 s\n</system-err>", &[]);
-    assert!(is_good && text.contains("  slow: it took 2 s\n"), "{text}");
-    assert!(text.contains("The slowest tests:\n     7.5 s  c slow\n"), "{text}");
-    for (inside, stages, passed) in
-        [("<failure/>", "100 tests\n", 1), ("", "0 tests\n1 guard\n", 2), ("", "137 tests\n", 2)]
-    {
-        let (is_good, text) = summary(false, inside, &[("stages.txt", stages)]);
-        assert!(!is_good && text.ends_with(&format!("\n{passed} passed, 1 failed, 0 skipped\n")), "{text}");
-    }
+    let (always, with_tests) = (tree("-p daymark-features -e normal,build"), tree("--workspace"));
+    assert!(always.iter().any(|line| line.starts_with("rocksdb ")), "{always:?}");
+    let is_library = |line: &&String| !line.is_empty() && !line.starts_with("daymark-simulation ");
+    let more: Vec<_> = with_tests.difference(&always).filter(is_library).collect();
+    assert!(more.is_empty(), "tests/features/Cargo.toml does not ask for {more:#?}");
 }

@@ -17,7 +17,7 @@ use daymark_tests::{
     pki::Authority,
     ports,
     process::{Process, Program, http_get},
-    setting, skip,
+    setting,
     wire::runtime,
 };
 use serde_json::{Value, json};
@@ -115,11 +115,7 @@ impl<'a> ApiServer<'a> {
 
 #[test]
 fn api_servers_share_a_cluster_and_see_only_their_own() {
-    let count = setting("DAYMARK_API_SERVERS", 0);
-    if count == 0 {
-        let why = "it takes minutes and gigabytes: set DAYMARK_API_SERVERS=10";
-        return skip::unable("api_servers_share_a_cluster_and_see_only_their_own", why);
-    }
+    let count = setting("DAYMARK_API_SERVERS", 10);
     let (authority, mut members) = (Authority::new(), Members::new(&Program::daymark(), &["--bcrypt-cost=4"]));
     members.extra.extend(tls_flags(&authority));
     let secure = [(); 3].map(|()| free_url("https"));
