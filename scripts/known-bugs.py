@@ -32,6 +32,7 @@ QUICK = {
     "daymark-raft": ("storage/", "raft/"),
     "daymark-state": ("storage/", "server/core/", "server/state/"),
     "daymark-net": ("tls/", "server/core/", "server/net/"),
+    "daymark-diagnostics": ("tls/", "server/core/", "server/diagnostics/"),
     "daymark-member": ("storage/", "raft/", "tls/", "server/"),
     "daymark-simulation": ("storage/", "raft/", "server/"),
 }

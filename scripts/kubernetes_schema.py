@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Writes server/core/src/kubernetes/schema.txt, the names and types of the fields of Kubernetes' built-in kinds. It
-reads Kubernetes' Go modules, and compiles nothing. For a new release of Kubernetes, change VERSION and SUMS.
+"""Writes server/diagnostics/src/kubernetes/schema.txt, the names and types of the fields of Kubernetes' built-in kinds.
+It reads Kubernetes' Go modules, and compiles nothing. For a new release of Kubernetes, change VERSION and SUMS.
 
 The .proto files give the number and type of each field. The tags of the Go types give its name in JSON, and say whether
 JSON leaves out its zero value. schema.rs describes the format."""
@@ -19,7 +19,7 @@ SUMS = {
     "k8s.io/api": "h1:nsUhFkIZbo2sAv1lssWDFpB340LFBkdHbYrkvDBTD50=",
     "k8s.io/apimachinery": "h1:3Rljh1RoRMWTDya7/vk7vK/7zlpatNpppTJxqktk6gs=",
 }
-TARGET = Path(__file__).resolve().parent.parent / "server/core/src/kubernetes/schema.txt"
+TARGET = Path(__file__).resolve().parent.parent / "server/diagnostics/src/kubernetes/schema.txt"
 HEADER = f"""# Written by scripts/kubernetes_schema.py from k8s.io/api and k8s.io/apimachinery {VERSION}.
 # Copyright The Kubernetes Authors. Licensed under the Apache License, Version 2.0.
 """

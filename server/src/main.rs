@@ -17,13 +17,13 @@ use anyhow::Context;
 use tikv_jemallocator::Jemalloc;
 use tokio::signal::unix::{SignalKind, signal};
 
-use daymark_server::bootstrap::discovery;
-use daymark_server::bootstrap::start_error::remedy_of_stop;
-use daymark_server::cli::{self, Invocation};
-use daymark_server::config::{self, Config, flags};
-use daymark_server::logging;
-use daymark_server::member::Member;
-use daymark_server::member::repair::Repair;
+use daymark_member::bootstrap::discovery;
+use daymark_member::bootstrap::start_error::remedy_of_stop;
+use daymark_member::config::{self, Config, flags};
+use daymark_member::logging;
+use daymark_member::member::Member;
+use daymark_member::member::repair::Repair;
+use daymark_tools::cli::{self, Invocation};
 
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;

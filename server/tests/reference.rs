@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use daymark_server::config::flags::{Kind, RawSettings};
-use daymark_server::config::table::{self, Flag, GROUPS, Handling};
-use daymark_server::config::{env, file, gates};
+use daymark_member::config::flags::{Kind, RawSettings};
+use daymark_member::config::table::{self, Flag, GROUPS, Handling};
+use daymark_member::config::{env, file, gates};
 use daymark_tests::process::Program;
 
 const PAGE: &str = "../docs/settings.md";

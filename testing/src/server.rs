@@ -10,7 +10,7 @@ use std::{
 };
 
 use daymark_client::{Client, Error};
-use daymark_server::{
+use daymark_member::{
     config::{
         Config,
         flags::{self, ParseError, Parsed},

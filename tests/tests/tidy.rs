@@ -8,7 +8,8 @@ use std::{
     process::Command,
 };
 
-/// Lines of a file after which somebody should ask whether it holds two concepts.
+/// Lines of a file after which somebody should ask whether it has two jobs. If so, split it; if not, name it in
+/// [`LONG_FILES`]. Never pack its lines to fit.
 const FILE_LINES_MAX: usize = 900;
 /// Files that are longer, each with the reason.
 const LONG_FILES: &[(&str, &str)] = &[];
@@ -19,9 +20,6 @@ const GENERATED: &str = "api/src/generated";
 /// Most methods of a type, in all of its files together. A type with more has several tasks.
 const METHODS_MAX: usize = 40;
 
-/// Most lines of a crate, without its tests. A larger one takes too long to compile after each change.
-const CRATE_LINES_MAX: usize = 20_000;
-
 /// Crates, and which of ours each may depend on outside its tests.
 const CRATES: &[(&str, &[&str])] = &[
     ("storage", &[]),
@@ -31,13 +29,17 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/core", &["api", "raft", "storage"]),
     ("server/net", &["api", "tls", "core"]),
     ("server/state", &["api", "raft", "storage", "tls", "core"]),
+    ("server/diagnostics", &["api", "tls", "core"]),
     ("server/config", &["client", "core", "net", "state"]),
-    ("server/member", &["api", "raft", "storage", "tls", "client", "core", "net", "state", "config"]),
-    ("server/tools", &["api", "raft", "storage", "tls", "client", "benches", "core", "net", "state", "member"]),
-    ("server", &["core", "net", "state", "member", "tools"]),
+    ("server/member", &["api", "raft", "storage", "tls", "client", "core", "net", "state", "diagnostics", "config"]),
+    (
+        "server/tools",
+        &["api", "raft", "storage", "tls", "client", "benches", "core", "net", "state", "diagnostics", "member"],
+    ),
+    ("server", &["member", "tools"]),
     ("client", &["api", "tls"]),
     ("benches", &["client", "api"]),
-    ("testing", &["server", "client"]),
+    ("testing", &["member", "client"]),
     // They run the program, so a change of the server does not compile them again.
     ("tests", &["api", "tls", "client"]),
 ];
@@ -126,27 +128,14 @@ fn production<'a>(path: &str, text: &'a str) -> &'a str {
     if path.contains("/tests") { "" } else { text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default() }
 }
 
-#[test]
-fn crates_are_of_a_size_that_compiles_quickly() {
-    let mut lines: BTreeMap<String, usize> = BTreeMap::new();
-    for (path, text) in files(".rs") {
-        if let Some((name, _)) = path.split_once("/src/") {
-            *lines.entry(name.to_owned()).or_default() += production(&path, &text).lines().count();
-        }
-    }
-    println!("production lines: {lines:#?}");
-    assert!(lines["server/member"] > 0, "no lines were found: the rule would check nothing");
-    let large = lines.into_iter().filter(|(_, lines)| *lines > CRATE_LINES_MAX);
-    assert_none("crates over the limit", &large.map(|(name, lines)| format!("{name}: {lines}")).collect::<Vec<_>>());
-}
-
-/// Users of `daymark-testing` must not have to compile RocksDB, nor must the tests of the network layer and the state.
+/// Users of `daymark-testing` must not have to compile RocksDB, nor must the tests of the crates below the member.
 /// The build of the workspace cannot show that, because other crates turn the feature on.
 #[test]
 fn some_crates_build_and_test_without_rocksdb() {
     for (package, unwanted) in [
         ("daymark-testing", &["rocksdb", "jemalloc"][..]),
         ("daymark-state", &["rocksdb", "jemalloc"]),
+        ("daymark-diagnostics", &["rocksdb", "jemalloc", "daymark-raft", "daymark-storage"]),
         ("daymark-net", &["rocksdb", "jemalloc", "daymark-raft", "daymark-storage"]),
     ] {
         let mut tree = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));

@@ -10,13 +10,13 @@ pub mod budget;
 pub mod command;
 pub mod error;
 pub mod go_duration;
-pub mod kubernetes;
 pub mod limits;
 #[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
 pub mod machine;
 pub mod messages;
 #[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]
 pub mod metrics;
+pub mod object_view;
 #[cfg(feature = "replication")]
 mod replication_errors;
 pub mod request;

@@ -1,5 +1,5 @@
-//! Questions about API messages that need no keyspace: what a transaction contains, and how much memory the pairs of a
-//! response take.
+//! Questions about API messages that need no keyspace: what a transaction contains, how much memory the pairs of a
+//! response take, and what a member is called.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
@@ -48,4 +48,10 @@ const WEIGHED_PAIRS_MAX: usize = 4096;
 pub fn memory_of(kvs: &[mvccpb::KeyValue]) -> usize {
     let step = kvs.len() / WEIGHED_PAIRS_MAX + 1;
     step * kvs.iter().step_by(step).map(|kv| memory(kv.key.len() + kv.value.len())).sum::<usize>()
+}
+
+/// Returns the name of a member. A member that has never started has no name, so the result is then its id in
+/// hexadecimal.
+pub fn member_name(member: &pb::Member) -> String {
+    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }

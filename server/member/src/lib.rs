@@ -12,9 +12,6 @@ pub mod background;
 pub mod bootstrap;
 #[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
 pub mod frontend;
-pub mod health;
-#[allow(clippy::disallowed_methods, reason = "samples are random and have an age")]
-pub mod load;
 #[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]
 pub mod member;
 #[allow(clippy::disallowed_methods, reason = "other members take time to answer")]

@@ -6,10 +6,10 @@ use daymark_api::daymark::v1::{Bookmark, Lag, ListedTenant, Tenant, bookmark::St
 use daymark_api::etcdserverpb as pb;
 use daymark_core::go_duration::parse_nanos;
 use daymark_core::text::is_hidden;
-use daymark_member::health::metrics::Metrics;
-use daymark_member::health::report::Report;
-use daymark_member::health::survey::{Member, Survey};
-use daymark_member::health::{self, Evidence, certificates, consumers, remedies, space, tenants};
+use daymark_diagnostics::health::metrics::Metrics;
+use daymark_diagnostics::health::report::Report;
+use daymark_diagnostics::health::survey::{Member, Survey};
+use daymark_diagnostics::health::{self, Evidence, certificates, consumers, remedies, space, tenants};
 use daymark_member::services::bookmark::LAG_BYTES_DEFAULT;
 use saphyr_parser::{Event, Parser};
 

@@ -11,7 +11,6 @@ mod frontend;
 mod health;
 mod language;
 mod leases;
-mod load;
 mod maintenance;
 mod member;
 mod members;

@@ -1,7 +1,7 @@
 //! The values that Kubernetes stores, as console and commands show them: protobuf, CBOR and JSON. The data of a Secret
 //! stays hidden. The first two parts of an input are two versions of a value, which are also compared.
 
-use daymark_core::kubernetes::{self, HIDDEN, Object, Stored, View};
+use daymark_diagnostics::kubernetes::{self, HIDDEN, Object, Stored, View};
 use prost::encoding::bytes::encode;
 
 use crate::Target;

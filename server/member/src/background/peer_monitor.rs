@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_core::limits::{WAIT_LOG_INTERVAL, WAIT_LOGGED_AFTER};
+use daymark_core::messages::member_name;
 use daymark_core::values::duration_text;
 use daymark_raft::{Handle, Unreachable};
 use daymark_state::published::Published;
-use daymark_state::published::members::name;
 use hashbrown::HashMap;
 use tokio::time::Instant;
 
@@ -106,7 +106,7 @@ impl PeerMonitor {
         let members = self.published.known_members();
         let why = |member: &Unreachable| {
             let known = members.iter().find(|known| known.id == member.member_id)?;
-            Some(format!("{}: {}", name(known), member.why))
+            Some(format!("{}: {}", member_name(known), member.why))
         };
         let why: Vec<_> = unreachable.iter().filter_map(why).collect();
         match self.raft.reachability() {
@@ -151,7 +151,7 @@ impl PeerMonitor {
             let ours =
                 ClusterInfo { cluster_id: self.published.cluster_id, members: members.clone(), ..Default::default() };
             if theirs.cluster_id != ours.cluster_id {
-                let them = format!("{} ({url})", name(member));
+                let them = format!("{} ({url})", member_name(member));
                 // A new member whose initial cluster names only itself serves at once. If it has never served in this
                 // cluster, it is the one that is misconfigured.
                 let serves_alone = theirs.members.len() == 1
@@ -183,7 +183,7 @@ impl PeerMonitor {
                 let member = members.iter().find(|member| member.id == peer.member_id);
                 tracing::warn!(
                     "remote-peer-id" = format!("{:x}", peer.member_id),
-                    name = member.map(name),
+                    name = member.map(member_name),
                     "clock-drift" = duration_text(difference),
                     "is-ahead" = peer.clock_ahead_ms > 0,
                     remedy = "set the clocks of both machines, as by NTP: certificates and tokens depend on them",

@@ -11,6 +11,9 @@ use daymark_core::metrics::CODE_NAMES;
 use daymark_core::request::{Context, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
 use daymark_core::subject::{Client, Subject};
+use daymark_diagnostics::load::Amounts;
+use daymark_diagnostics::load::recorder::{Recorder, Source};
+use daymark_diagnostics::load::report::{SLOW_MAX, ThreadLoad};
 use daymark_net::handler::Served;
 use daymark_state::watch::load::{OnEvents, SlowStream, slow_streams};
 use daymark_storage::mvcc::{KeyRange, RangeEnd};
@@ -19,9 +22,6 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::Frontend;
-use crate::load::Amounts;
-use crate::load::recorder::{Recorder, Source};
-use crate::load::report::{SLOW_MAX, ThreadLoad};
 
 /// The method that events count for.
 const EVENTS: &str = "WatchEvents";

@@ -4,8 +4,8 @@
 use daymark_api::daymark::v1::{ListTenantsRequest, ListedTenant};
 use daymark_core::machine::unix_secs;
 use daymark_core::metrics::exposition::Exposition;
+use daymark_diagnostics::health::tenants::{Rank, Row, Totals};
 
-use crate::health::tenants::{Rank, Row, Totals};
 use crate::tenants::Tenants;
 
 /// This many of the largest, fullest, busiest and most lagging tenants each have series of their own.

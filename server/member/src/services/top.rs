@@ -1,5 +1,6 @@
 //! Daymark's Load service, whose method `Top` tells who and what loads the cluster. The member that is called asks
-//! every member for its [`Report`], removes what the caller may not see, and adds up the rest. See [`crate::load`].
+//! every member for its [`Report`], removes what the caller may not see, and adds up the rest. See
+//! [`daymark_diagnostics::load`].
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,18 +10,19 @@ use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::top_member::State;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
+use daymark_core::messages::member_name;
 use daymark_core::subject::KEY_BYTES_MAX;
+use daymark_diagnostics::load::report::{self, Report, ThreadLoad};
+use daymark_diagnostics::load::summary;
 use daymark_raft::Handle;
 use daymark_state::auth::authorize;
 use daymark_state::auth::table::AuthTable;
-use daymark_state::published::{Published, members};
+use daymark_state::published::Published;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::load::report::{self, Report, ThreadLoad};
-use crate::load::summary;
 use crate::peers::ask_for_load;
 use crate::pool::long_work::LongWork;
 use crate::read::Reader;
@@ -80,12 +82,12 @@ impl Top {
         let _turn = self.shared.calls.acquire().await.map_err(|_| Error::Stopped)?;
         let mut asked = self.published.known_members();
         asked.retain(|member| !request.local || member.id == self.published.member_id);
-        asked.sort_by_key(members::name);
+        asked.sort_by_key(member_name);
         let reports = join_all(asked.iter().map(|member| self.report_of(member.id, &request))).await;
         let (mut all, mut listed) = (Report::default(), Vec::new());
         for (member, report) in asked.iter().zip(reports) {
             let state = report.as_ref().err().copied().unwrap_or(State::Counted).into();
-            listed.push(v1::TopMember { id: member.id, name: members::name(member), state, usage: None });
+            listed.push(v1::TopMember { id: member.id, name: member_name(member), state, usage: None });
             let Report { records, slow_requests, slow_watchers } = report.unwrap_or_default();
             all.records.extend(records);
             all.slow_requests.extend(slow_requests);

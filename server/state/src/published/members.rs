@@ -64,9 +64,3 @@ impl Role {
         }
     }
 }
-
-/// Returns the name of a member. A member that has never started has no name, so the result is then its id in
-/// hexadecimal.
-pub fn name(member: &pb::Member) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
-}

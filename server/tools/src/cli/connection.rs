@@ -11,7 +11,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_client::config::{Config, Tls};
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
-use daymark_state::published::members::name;
+use daymark_core::messages::member_name;
 use futures_util::future::{join_all, select_ok};
 
 use super::output::Form;
@@ -116,7 +116,7 @@ impl Connection {
             let client = self.client(endpoint)?;
             let answer = self.in_time(client.cluster().member_list(before_change)).await?;
             let (cluster_id, mut members) = (answer.header.map(|header| header.cluster_id), answer.members);
-            members.sort_by_key(name);
+            members.sort_by_key(member_name);
             Ok::<_, ClientError>((cluster_id, Contact { endpoint: endpoint.clone(), client, members }))
         };
         let questions = self.endpoints().iter().map(|endpoint| Box::pin(ask(endpoint)));

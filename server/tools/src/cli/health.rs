@@ -9,8 +9,8 @@ use anyhow::{anyhow, bail};
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
+use daymark_core::messages::member_name;
 use daymark_core::text;
-use daymark_state::published::members::name;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ impl HealthArgs {
         self.connection.run(async |connection| {
             let targets: Vec<(Option<String>, Option<String>)> = if self.cluster {
                 let members = connection.members(false).await?.members;
-                members.iter().map(|member| (Some(name(member)), member.client_ur_ls.first().cloned())).collect()
+                members.iter().map(|member| (Some(member_name(member)), member.client_ur_ls.first().cloned())).collect()
             } else {
                 connection.endpoints().iter().map(|endpoint| (None, Some(endpoint.clone()))).collect()
             };

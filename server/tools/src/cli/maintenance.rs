@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
-use daymark_state::published::members::name;
+use daymark_core::messages::member_name;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
@@ -43,7 +43,7 @@ impl AlarmArgs {
                     client.maintenance().alarm_disarm(*alarm).await?;
                 }
                 let (id, kind) = (format!("{:x}", alarm.member_id), alarm.alarm().as_str_name());
-                let member = members.iter().find(|member| member.id == alarm.member_id).map_or(id.clone(), name);
+                let member = members.iter().find(|member| member.id == alarm.member_id).map_or(id.clone(), member_name);
                 let meaning = match alarm.alarm() {
                     pb::AlarmType::Nospace => "the data has reached its quota",
                     pb::AlarmType::Corrupt => "its data differs from that of the other members",
@@ -123,7 +123,7 @@ impl DefragArgs {
                 let member = members
                     .iter()
                     .find(|member| id.map_or(member.client_ur_ls.contains(&endpoint), |id| id == member.id));
-                let member = member.map_or(endpoint.clone(), name);
+                let member = member.map_or(endpoint.clone(), member_name);
                 let line = match outcome {
                     Ok((_, before, after)) => {
                         list.push(json!({ "member": member, "size_bytes_before": before, "size_bytes": after }));

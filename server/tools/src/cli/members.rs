@@ -7,8 +7,9 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
+use daymark_core::messages::member_name;
 use daymark_core::text;
-use daymark_state::published::members::{Role, name};
+use daymark_state::published::members::Role;
 use serde_json::{Value, json};
 
 use super::connection::{Connection, ConnectionArgs, Contact};
@@ -117,13 +118,13 @@ impl Command {
             }
             Self::Promote { member } => {
                 let member = find(&members, member)?;
-                ensure!(member.is_learner, "{} is a voter already", name(member));
+                ensure!(member.is_learner, "{} is a voter already", member_name(member));
                 settled(async || cluster.member_promote(member.id).await).await?;
                 ("Promoted", pb::Member { is_learner: false, ..member.clone() })
             }
             Self::Demote { member } => {
                 let member = find(&members, member)?;
-                ensure!(!replicas.contains(&member.id), "{} is a replica already", name(member));
+                ensure!(!replicas.contains(&member.id), "{} is a replica already", member_name(member));
                 replicas = settled(async || cluster.member_demote(member.id).await).await?.replicas;
                 ("Demoted", pb::Member { is_learner: true, ..member.clone() })
             }
@@ -134,7 +135,7 @@ impl Command {
             }
         };
         form.print(
-            &format!("{done} {} ({:x}).\n", name(&member), member.id),
+            &format!("{done} {} ({:x}).\n", member_name(&member), member.id),
             &json!({ "member": member_json(&member, &replicas) }),
         )
     }
@@ -143,12 +144,13 @@ impl Command {
 /// The member with this name or id.
 fn find<'a>(members: &'a [pb::Member], wanted: &str) -> anyhow::Result<&'a pb::Member> {
     let id = u64::from_str_radix(wanted, 16).ok();
-    let found: Vec<_> = members.iter().filter(|member| name(member) == wanted || Some(member.id) == id).collect();
+    let found: Vec<_> =
+        members.iter().filter(|member| member_name(member) == wanted || Some(member.id) == id).collect();
     match found[..] {
         [member] => Ok(member),
         [] => bail!(
             "there is no member {wanted:?}; the members are {}",
-            members.iter().map(name).collect::<Vec<_>>().join(", ")
+            members.iter().map(member_name).collect::<Vec<_>>().join(", ")
         ),
         _ => bail!("several members are named {wanted:?}: give the id that `daymark member list` shows"),
     }
@@ -166,7 +168,7 @@ fn print_added(
     let others = members.iter().filter(|member| member.id != added.id && !replicas.contains(&member.id));
     let urls = others
         .chain([&added])
-        .flat_map(|member| member.peer_ur_ls.iter().map(move |url| format!("{}={url}", name(member))));
+        .flat_map(|member| member.peer_ur_ls.iter().map(move |url| format!("{}={url}", member_name(member))));
     let settings = [
         ("ETCD_NAME", new_name.to_owned()),
         ("ETCD_INITIAL_CLUSTER", urls.collect::<Vec<_>>().join(",")),

@@ -8,9 +8,9 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::cluster::Cluster;
+use daymark_core::messages::member_name;
 use daymark_core::text;
 use daymark_core::values::parse_url;
-use daymark_state::published::members::name;
 use daymark_storage::disk::RealDisk;
 use daymark_storage::wal::Wal;
 use serde_json::json;
@@ -50,7 +50,7 @@ impl EnsureArgs {
         if let Some(old) =
             members.iter().find(|member| member.peer_ur_ls.iter().any(|url| self.peer_urls.contains(url)))
         {
-            let (id, old_name) = (old.id, text::name(name(old)));
+            let (id, old_name) = (old.id, text::name(member_name(old)));
             ensure!(
                 replicas.contains(&id),
                 "{old_name} ({id:x}) has this peer URL and is no replica: if its data is lost, remove it with `daymark member remove`"
@@ -99,7 +99,7 @@ impl PruneArgs {
         let (mut text, mut removed) = (String::new(), Vec::new());
         for member in members.iter().filter(is_surplus) {
             settled(async || cluster.member_remove(member.id).await).await?;
-            text.push_str(&format!("Removed {} ({:x}).\n", text::name(name(member)), member.id));
+            text.push_str(&format!("Removed {} ({:x}).\n", text::name(member_name(member)), member.id));
             removed.push(format!("{:x}", member.id));
         }
         form.print(

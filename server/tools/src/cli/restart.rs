@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use daymark_core::values::{duration_text, parse_url};
-use daymark_member::health::finding::listing;
-use daymark_member::health::report::{Failure, Report};
-use daymark_member::health::survey::{Member, Survey};
+use daymark_diagnostics::health::finding::listing;
+use daymark_diagnostics::health::report::{Failure, Report};
+use daymark_diagnostics::health::survey::{Member, Survey};
 use serde_json::json;
 
 use super::connection::{Connection, ConnectionArgs};

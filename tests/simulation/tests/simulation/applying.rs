@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use daymark_raft::{Applied, Apply, Committed, Installed};
-use daymark_server::apply::Applier;
-use daymark_server::apply::registry::Registry;
-use daymark_server::published::Published;
+use daymark_state::apply::Applier;
+use daymark_state::apply::registry::Registry;
+use daymark_state::published::Published;
 use daymark_storage::StorageError;
 use daymark_storage::snapshot::Received;
 use tokio::sync::Notify;

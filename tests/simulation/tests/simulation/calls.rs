@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
-use daymark_server::error::Error;
-use daymark_server::request::{Reply, Request};
+use daymark_core::error::Error;
+use daymark_core::request::{Reply, Request};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};

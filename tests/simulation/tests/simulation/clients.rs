@@ -10,8 +10,8 @@ use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_api::etcdserverpb::response_op::Response;
 use daymark_api::mvccpb;
-use daymark_server::error::Error;
-use daymark_server::request::{Reply, Request};
+use daymark_core::error::Error;
+use daymark_core::request::{Reply, Request};
 use daymark_storage::mvcc::KeyValue;
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_server::request::{Reply, Request};
+use daymark_core::request::{Reply, Request};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

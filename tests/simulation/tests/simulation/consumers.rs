@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use daymark_api::daymark::v1 as pb;
 use daymark_api::etcdserverpb::WatchResponse;
-use daymark_server::error::Error;
-use daymark_server::request::{Reply, Request};
+use daymark_core::error::Error;
+use daymark_core::request::{Reply, Request};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use daymark_server::background::expiry::{self, Proposal};
-use daymark_server::command::{Kind, LeaseExpire};
-use daymark_server::frontend::{Frontend, Shared};
-use daymark_server::limits::LEASE_CHECK_INTERVAL;
+use daymark_core::command::{Kind, LeaseExpire};
+use daymark_member::background::LEASE_CHECK_INTERVAL;
+use daymark_member::background::expiry::{self, Proposal};
+use daymark_member::frontend::{Frontend, Shared};
 use tokio::time::sleep;
 
 /// A kind of clients.

@@ -263,7 +263,7 @@ fn simulate(what: &str) {
         machine::begin(seed);
         journal::begin(env::var(SHOW).ok().as_deref());
         // Passwords and long reads take a while, during which rights and leases may change.
-        daymark_server::threads::simulate(|| {
+        daymark_core::threads::simulate(|| {
             Box::pin(tokio::time::sleep(Duration::from_millis(rand::random_range(0..60))))
         });
         let runtime = tokio::runtime::Builder::new_current_thread()

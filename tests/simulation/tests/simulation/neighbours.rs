@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
-use daymark_server::error::Error;
-use daymark_server::request::{Reply, Request};
+use daymark_core::error::Error;
+use daymark_core::request::{Reply, Request};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -95,7 +95,7 @@ pub async fn run(cluster: Rc<Cluster>, mut random: StdRng) -> u64 {
 pub async fn check_equal(all: &[Serving]) {
     let describe = |serving: &Serving| {
         let tenants = serving.registry.all().into_iter().map(|slot| slot.open().unwrap_or_else(|error| fail(error)));
-        let describe = |published: std::sync::Arc<daymark_server::published::Published>| {
+        let describe = |published: std::sync::Arc<daymark_state::published::Published>| {
             let hash = published.keyspace.hash_everything(&|| false).unwrap_or_else(|error| fail(error));
             let tenant = published.tenant.as_ref().map(|tenant| (tenant.record(), published.size.data_bytes()));
             format!("{tenant:?} {hash:x?} {:?}", published.alarms.load())

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_server::error::Error;
-use daymark_server::request::{Reply, Request};
+use daymark_core::error::Error;
+use daymark_core::request::{Reply, Request};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::{JoinHandle, spawn_local};

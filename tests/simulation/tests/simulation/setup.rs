@@ -6,7 +6,7 @@ use std::io::Write;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::time::Duration;
 
-use daymark_server::auth::token::TokenSpec;
+use daymark_state::auth::token::TokenSpec;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -8,26 +8,28 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use daymark_core::command::MemberAttributes;
+use daymark_core::limits;
+use daymark_member::background::disk_space::{Directory, DiskSpaceWatch};
+use daymark_member::background::full_leader;
+use daymark_member::background::lessor::Lessor;
+use daymark_member::background::upkeep::Upkeep;
+use daymark_member::config::requests::Settings;
+use daymark_member::frontend::{Frontend, Shared, SharedWork};
+use daymark_member::member::{APPLIED_BYTES_MAX, DISK_SPACE_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
+use daymark_member::peers;
+use daymark_member::services::snapshot::Snapshots;
+use daymark_member::tenants::router::Router;
+use daymark_member::tenants::upkeep::TenantUpkeep;
+use daymark_member::tenants::{self, Tenants};
 use daymark_raft::{AppliedProgress, Bootstrap, End, Handle, MemberInfo, PeerOptions, RaftOptions};
-use daymark_server::apply::Applier;
-use daymark_server::apply::state::members::MEMBERSHIP;
-use daymark_server::auth::password::Passwords;
-use daymark_server::auth::token::Tokens;
-use daymark_server::background::disk_space::{Directory, DiskSpaceWatch};
-use daymark_server::background::full_leader;
-use daymark_server::background::lessor::Lessor;
-use daymark_server::background::upkeep::Upkeep;
-use daymark_server::command::MemberAttributes;
-use daymark_server::config::requests::Settings;
-use daymark_server::frontend::{Frontend, Shared, SharedWork};
-use daymark_server::published::Published;
-use daymark_server::published::mailbox::Mailbox;
-use daymark_server::services::snapshot::Snapshots;
-use daymark_server::tenants::router::Router;
-use daymark_server::tenants::upkeep::TenantUpkeep;
-use daymark_server::tenants::{self, Tenants};
-use daymark_server::watch::{Options as WatchOptions, catch_up};
-use daymark_server::{limits, peers};
+use daymark_state::apply::Applier;
+use daymark_state::apply::state::members::MEMBERSHIP;
+use daymark_state::auth::password::Passwords;
+use daymark_state::auth::token::Tokens;
+use daymark_state::published::Published;
+use daymark_state::published::mailbox::Mailbox;
+use daymark_state::watch::{Options as WatchOptions, catch_up};
 use daymark_storage::disk::Disk;
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::snapshot::{self, SnapshotStore};
@@ -107,7 +109,7 @@ impl Start {
 
         let place = snapshot::recover(&*disk, Path::new(DIR))?;
         let (keyspace, writer) = Keyspace::open(Rows::open_to_write(&disk, &place.dir)?)?;
-        let mailboxes = vec![Mailbox::new(limits::APPLIED_BYTES_MAX)];
+        let mailboxes = vec![Mailbox::new(APPLIED_BYTES_MAX)];
         let tokens = Tokens::new(setup.tokens.clone(), Duration::ZERO);
         let published = Published::with_tokens(keyspace.clone(), CLUSTER, id, mailboxes, tokens);
         let progress = AppliedProgress::default();
@@ -202,7 +204,7 @@ impl Start {
         let watching = WatchOptions {
             ring_bytes_max: 1 << 20,
             fragment_bytes: 2 << 20,
-            backlog_bytes_max: limits::WATCH_BACKLOG_BYTES_MAX,
+            backlog_bytes_max: WATCH_BACKLOG_BYTES_MAX,
             progress_interval: Duration::from_secs(600),
         };
         let frontend = Frontend::new(Arc::new(shared), 0, watching, Rc::new(SomeTime));
@@ -217,7 +219,7 @@ impl Start {
         frontend.reader.wait_joined().await?;
         let attributes = MemberAttributes { id, name: format!("m{id}"), ..Default::default() };
         while frontend.publish_attributes(&attributes).await.is_err() {
-            sleep(limits::PUBLISH_RETRY_PAUSE).await;
+            sleep(PUBLISH_RETRY_PAUSE).await;
         }
         journal::tell(format_args!("{id} serves, at revision {}", published.keyspace.current_revision()));
         spawn_local(lies::run_lessor(frontend, setup.lie));
@@ -272,7 +274,7 @@ async fn keep_up(mut upkeep: Upkeep, mut of_tenants: TenantUpkeep, raft: Handle,
 /// The thread "disk-space".
 async fn watch_room(mut room: DiskSpaceWatch, on_fatal: StopProcess) {
     loop {
-        sleep(limits::DISK_SPACE_INTERVAL).await;
+        sleep(DISK_SPACE_INTERVAL).await;
         if let Err(error) = room.step() {
             return on_fatal(&error.to_string());
         }

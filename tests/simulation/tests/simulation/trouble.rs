@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
-use daymark_server::request::{Reply, Request};
+use daymark_core::request::{Reply, Request};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

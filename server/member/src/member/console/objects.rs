@@ -1,7 +1,8 @@
-//! Describes Kubernetes objects for the page of a key and for the page Watch. `daymark_core::kubernetes` decodes them.
+//! Describes Kubernetes objects for the page of a key and for the page Watch. `daymark_diagnostics::kubernetes`
+//! decodes them.
 
-use daymark_core::kubernetes::{Change, Differences, Stored, View, decode, differences};
 use daymark_core::text;
+use daymark_diagnostics::kubernetes::{Change, Differences, Stored, View, decode, differences};
 use serde_json::{Value, json};
 
 /// How many changed fields the page Watch names for an event, and how much of each.

@@ -5,13 +5,13 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use daymark_api::daymark::v1::Bookmark;
 use daymark_api::etcdserverpb as pb;
+use daymark_diagnostics::health::certificates::EXPIRY;
+use daymark_diagnostics::health::consumers::{self, LAG_TIME};
+use daymark_diagnostics::health::metrics::Metrics;
+use daymark_diagnostics::health::report::{Failure, Report};
+use daymark_diagnostics::health::survey::{Member, Survey};
 use serde_json::{Value, json};
 
-use crate::health::certificates::EXPIRY;
-use crate::health::consumers::{self, LAG_TIME};
-use crate::health::metrics::Metrics;
-use crate::health::report::{Failure, Report};
-use crate::health::survey::{Member, Survey};
 use crate::member::report::id_text;
 
 /// What asking a member has yielded: its report, or why there is none. `Err(None)`: it was not asked.

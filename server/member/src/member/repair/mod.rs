@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use super::{Member, StopProcess, hand_over};
 use crate::bootstrap::start_error::LOST_PARTS;
 use crate::config::Config;
-use crate::health::repairs::{LAST_REPAIR, REPAIRS_MAX, REPAIRS_PERIOD_SECS};
+use daymark_diagnostics::health::repairs::{LAST_REPAIR, REPAIRS_MAX, REPAIRS_PERIOD_SECS};
 use notes::Notes;
 pub(super) use scrub::{SCRUB_STEP_INTERVAL, Scrub};
 

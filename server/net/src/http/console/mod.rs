@@ -31,7 +31,7 @@ use bytes::Bytes;
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::{Code, Error};
-use daymark_core::kubernetes::View;
+use daymark_core::object_view::View;
 use daymark_core::request::{self, Context, Reply};
 use daymark_core::rpc::Rpc;
 use futures_util::future::LocalBoxFuture;

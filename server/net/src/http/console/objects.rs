@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::{Code, Error};
-use daymark_core::kubernetes::View;
+use daymark_core::object_view::View;
 use daymark_core::request::{Context, Reply, Request};
 use serde_json::{Value, json};
 

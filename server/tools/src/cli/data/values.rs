@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use daymark_core::kubernetes::{self, Stored, View};
 use daymark_core::text;
+use daymark_diagnostics::kubernetes::{self, Stored, View};
 use similar::{Algorithm, ChangeTag};
 
 /// The unchanged lines around each change.

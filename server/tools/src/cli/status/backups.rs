@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use daymark_client::KeyRange;
 use daymark_client::history::Verdict;
-use daymark_member::health::finding::Severity::{Problem, Warning};
-use daymark_member::health::finding::{Finding, span};
-use daymark_member::health::remedies::RUN_BACKUP;
-use daymark_member::health::survey::Survey;
+use daymark_diagnostics::health::finding::Severity::{Problem, Warning};
+use daymark_diagnostics::health::finding::{Finding, span};
+use daymark_diagnostics::health::remedies::RUN_BACKUP;
+use daymark_diagnostics::health::survey::Survey;
 use serde_json::{Value, json};
 
 use crate::backup::NewestBackup;

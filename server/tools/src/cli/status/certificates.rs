@@ -1,9 +1,9 @@
 //! The certificates that only `daymark status` can see: those at the peer URLs of etcd, and the files that the operator
 //! passes as `--cert` and `--cacert`.
 
-use daymark_member::health::certificates::judge;
-use daymark_member::health::finding::Finding;
-use daymark_member::health::survey::Survey;
+use daymark_diagnostics::health::certificates::judge;
+use daymark_diagnostics::health::finding::Finding;
+use daymark_diagnostics::health::survey::Survey;
 use daymark_tls::{Authorities, Certificate};
 use futures_util::future::join_all;
 

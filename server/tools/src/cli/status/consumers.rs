@@ -1,8 +1,8 @@
 //! Fetches the bookmarks of a cluster for `daymark status`, so that the health rules can find consumers that lag.
 
 use daymark_client::bookmark::Bookmark;
-use daymark_member::health::consumers;
-use daymark_member::health::survey::Survey;
+use daymark_diagnostics::health::consumers;
+use daymark_diagnostics::health::survey::Survey;
 
 use crate::cli::connection::Connection;
 

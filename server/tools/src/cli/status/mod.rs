@@ -2,7 +2,7 @@
 //! cause and remedy. The command works with clusters of Daymark and of etcd.
 //!
 //! The module `probe` queries one endpoint and returns a `Report`. The module `survey` collects the reports of all
-//! members. The rules in `daymark_member::health` examine the reports and return `Finding`s. The modules
+//! members. The rules in `daymark_diagnostics::health` examine the reports and return `Finding`s. The modules
 //! `certificates`, `consumers`, `tenants` and `backups` fetch what the reports lack. This file runs these steps and
 //! prints the result.
 
@@ -21,11 +21,11 @@ use clap::Args;
 use daymark_client::bookmark::Bookmark;
 use daymark_core::machine::unix_secs;
 use daymark_core::text;
-use daymark_member::health::finding::{Finding, Severity, count, size};
-use daymark_member::health::report::Report;
-use daymark_member::health::survey::{Member, Survey};
-use daymark_member::health::tenants::Totals;
-use daymark_member::health::{self, Evidence, peers};
+use daymark_diagnostics::health::finding::{Finding, Severity, count, size};
+use daymark_diagnostics::health::report::Report;
+use daymark_diagnostics::health::survey::{Member, Survey};
+use daymark_diagnostics::health::tenants::Totals;
+use daymark_diagnostics::health::{self, Evidence, peers};
 use serde_json::{Value, json};
 
 use super::connection::ConnectionArgs;

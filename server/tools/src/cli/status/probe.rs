@@ -7,8 +7,8 @@ use std::io::ErrorKind;
 
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
-use daymark_member::health::metrics::Metrics;
-use daymark_member::health::report::{Failure, Report};
+use daymark_diagnostics::health::metrics::Metrics;
+use daymark_diagnostics::health::report::{Failure, Report};
 use daymark_net::listen::early::STATUS_MARK;
 use daymark_tls::Time;
 use tokio::time::timeout;

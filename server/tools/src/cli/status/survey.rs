@@ -5,8 +5,8 @@
 //! metrics as far as they could be read, and any failure. The callers decide what the reports mean.
 
 use daymark_api::etcdserverpb as pb;
-use daymark_member::health::report::{Failure, Report};
-use daymark_member::health::survey::{Member, Survey};
+use daymark_diagnostics::health::report::{Failure, Report};
+use daymark_diagnostics::health::survey::{Member, Survey};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
-use daymark_member::health::finding::{count, size};
-use daymark_member::health::report::Report;
-use daymark_member::health::survey::Survey;
-use daymark_member::health::tenants::{Rank, Row, Totals};
+use daymark_diagnostics::health::finding::{count, size};
+use daymark_diagnostics::health::report::Report;
+use daymark_diagnostics::health::survey::Survey;
+use daymark_diagnostics::health::tenants::{Rank, Row, Totals};
 use futures_util::future::join_all;
 use prost::Message;
 use serde_json::{Value, json};

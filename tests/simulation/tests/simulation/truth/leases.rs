@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use daymark_server::apply::state::lease;
-use daymark_server::command::Command;
+use daymark_core::command::Command;
+use daymark_state::apply::state::lease;
 use daymark_storage::mvcc::{Event, EventKind, Keyspace};
 
 use crate::journal::{self, fail};

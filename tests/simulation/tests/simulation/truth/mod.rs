@@ -18,9 +18,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use daymark_core::command::{self, Command};
 use daymark_raft::{Committed, EntryBody};
-use daymark_server::command::{self, Command};
-use daymark_server::published::Published;
+use daymark_state::published::Published;
 use daymark_storage::mvcc::{Event, EventKind, KeyValue, Keyspace};
 
 use self::leases::Leases;

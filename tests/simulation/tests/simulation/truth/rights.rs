@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use daymark_api::authpb::permission::Type;
-use daymark_server::command::{AuthCommand, Command, Identity};
+use daymark_core::command::{AuthCommand, Command, Identity};
 use daymark_storage::mvcc::KeyValue;
 
 use crate::journal::fail;

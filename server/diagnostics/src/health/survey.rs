@@ -2,8 +2,8 @@
 //! members at their client URLs, and the console asks them over the peer connections.
 
 use daymark_api::etcdserverpb as pb;
+use daymark_core::messages::member_name;
 use daymark_core::text;
-use daymark_state::published::members::name;
 use daymark_tls::Time;
 
 use super::report::{Failure, Report};
@@ -37,7 +37,7 @@ pub struct Member {
 impl Member {
     /// The member's name, or its id in hexadecimal if it has no name yet.
     pub fn name(&self) -> String {
-        name(&self.listed)
+        member_name(&self.listed)
     }
 
     /// The name for a text, with hidden characters escaped.

@@ -1,14 +1,16 @@
 //! What `daymark top` is made of: samples whose sums are right, and prefixes at the useful depth.
 
+#![allow(clippy::disallowed_methods, reason = "samples have an age")]
+
 use std::time::Duration;
 
 use daymark_api::daymark::v1::{Origin, SlowRequest, TopRequest};
 use daymark_core::subject::{Client, Subject};
-use daymark_member::load::Amounts;
-use daymark_member::load::recorder::{Recorder, Source};
-use daymark_member::load::report::{Record, Report};
-use daymark_member::load::sampler::{SAMPLES_PER_SECOND, Sampler, thin};
-use daymark_member::load::summary::summarize;
+use daymark_diagnostics::load::Amounts;
+use daymark_diagnostics::load::recorder::{Recorder, Source};
+use daymark_diagnostics::load::report::{Record, Report};
+use daymark_diagnostics::load::sampler::{SAMPLES_PER_SECOND, Sampler, thin};
+use daymark_diagnostics::load::summary::summarize;
 use tokio::time::Instant;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use daymark_core::text;
 use serde_json::Value;
 
 use super::{Object, View, cut, yaml};
-use crate::text;
 
 /// The most changes that are listed. A person reads no more, and each has its own copy of its path.
 const CHANGES_MAX: usize = 1000;

@@ -42,6 +42,7 @@ impl Amounts {
         self.combine(total, |part, total| if total > 0.0 { part / total } else { 0.0 })
     }
 
+    #[inline]
     fn sum(self) -> f64 {
         self.requests + self.bytes + self.seconds
     }

@@ -1,7 +1,7 @@
 //! The health rules: what is wrong with a cluster, why, and what to do about it. `daymark status` and the console
 //! collect a [`Survey`] of the members, each in its own way, and both pass it to [`findings`]. The alert rules in
-//! `monitoring/alerts.yml` state the same rules for Prometheus; `tests/health.rs` checks their thresholds and
-//! [`remedies`].
+//! `monitoring/alerts.yml` state the same rules for Prometheus; `server/member/tests/health.rs` checks their
+//! thresholds and [`remedies`].
 //!
 //! Nothing here makes a call or reads a clock. Names in a finding are escaped, and quoted within a command.
 

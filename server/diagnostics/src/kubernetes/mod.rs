@@ -21,9 +21,10 @@ mod yaml;
 
 use std::fmt;
 
+pub use daymark_core::object_view::View;
+use daymark_core::text;
 use serde_json::{Map, Value};
 
-use crate::text;
 use budget::Budget;
 pub use diff::{Change, Differences, differences};
 
@@ -52,15 +53,6 @@ pub struct Object {
     pub encoding: &'static str,
     /// Why some fields are missing, as a sentence.
     pub damage: Option<&'static str>,
-}
-
-/// Which fields of an object are shown. The default hides both kinds.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct View {
-    /// The data of a Secret, and its copies in annotations.
-    pub shows_secrets: bool,
-    /// `metadata.managedFields`, which `kubectl` also hides.
-    pub shows_managed_fields: bool,
 }
 
 /// Decodes a value. Returns `None` if it is not one of Kubernetes.

@@ -1,8 +1,7 @@
 //! Writes JSON values as YAML in the layout of `kubectl`. The output has no hidden character except line feeds.
 
+use daymark_core::text;
 use serde_json::Value;
-
-use crate::text;
 
 /// The indentation from which on a value stands on one line. Deep indentation would multiply the size of the output.
 const INDENT_MAX: usize = 64;
