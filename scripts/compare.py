@@ -4,8 +4,8 @@
     scripts/compare.py [--size quick] [--rounds N] [--json FILE] [LOAD ...]
 
 The two servers take turns under each load, on fresh data directories. The table shows medians, the ratio of Daymark to etcd, and
-the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build. Installs etcd and etcd's own load
-generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run,
+the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build with its examples. Installs etcd
+and etcd's own load generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run,
 but size tiny leaves out the last six:
 
   updates                1,000 and 5,000 guarded updates a second, as Kubernetes makes them, on one member; and their floor
@@ -70,7 +70,8 @@ KUBE_APISERVER = f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver"
 MANY_CLIENTS = ("--conns", 100, "--clients", 1000)
 READERS = ("--conns", 10, "--clients", 100)
 # Those of the API servers and controllers of a Kubernetes cluster.
-CONTROL_PLANE = ("--conns", 20, "--clients", 200)
+CONTROL_PLANE_CONNS = 20
+CONTROL_PLANE = ("--conns", CONTROL_PLANE_CONNS, "--clients", 200)
 CAPACITY_P99_US_MAX = 50_000
 
 
@@ -143,14 +144,28 @@ class Side:
     def add(self, load: str, values: dict[str, float]) -> None:
         self.results.add(self.name, load, values)
 
+    def example(self, name: str) -> str:
+        """The example program that the build has put beside Daymark."""
+        program = os.path.join(os.path.dirname(self.options.daymark), "examples", name)
+        if not os.path.exists(program):
+            sys.exit(f"{program} is missing: build it with cargo build --release --workspace --bins --examples")
+        return program
+
+    def floor(self, *flags: object) -> Report:
+        """What updates cost without a server."""
+        with tempfile.NamedTemporaryFile(suffix=".json") as out:
+            run([self.example("floor"), *map(str, flags), "--dir", self.root, "--json", out.name])
+            report: Report = json.load(out)
+            return report
+
 
 def updates(side: Side, prefix: str = "updates", members: int = 1, rates: Sequence[int] = (1000, 5000)) -> None:
     with side.cluster(members) as cluster:
         for rate in rates:
-            flags = (*CONTROL_PLANE, "--rate", rate, "--total", rate * side.size.update_seconds)
-            side.add(f"{prefix}-{rate}", side.bench(cluster, "updates", *flags))
+            pace = ("--rate", rate, "--total", rate * side.size.update_seconds)
+            side.add(f"{prefix}-{rate}", side.bench(cluster, "updates", *CONTROL_PLANE, *pace))
             if side.name == "daymark" and side.size.has_floors:
-                floor = bench(side.options, cluster, "floor", *flags, "--members", members, "--dir", side.root)
+                floor = side.floor("--conns", CONTROL_PLANE_CONNS, *pace, "--members", members)
                 side.results.add("floor", f"{prefix}-{rate}", {"cpu_us": floor["cpu_micros_per_op"]})
 
 
@@ -252,7 +267,7 @@ def events(side: Side) -> None:
         seen = watch(1000, 100, "--prefixes", 100, "--rate", 1000, "--clients", 100, "--total", 1000 * size.update_seconds)
         side.add("event-latency", {"p50_us": seen["latency_micros"]["p50"], "p99_us": seen["latency_micros"]["p99"]})
         if side.name == "daymark" and side.size.has_floors:
-            floor = bench(side.options, cluster, "floor", "--rate", 1000, "--total", 1000 * size.update_seconds, "--dir", side.root)
+            floor = side.floor("--rate", 1000, "--total", 1000 * size.update_seconds)
             side.results.add("floor", "event-latency", {"p50_us": floor["event_p50_micros"]})
         seen = watch(size.watchers, size.watchers // 100, "--prefixes", 1, "--total", 1)
         side.add("fan-out", {"seconds": seen["latency_micros"]["max"] / 1e6})
@@ -366,9 +381,7 @@ def soak(side: Side) -> None:
     load_bytes, is_etcd = side.size.soak_mib << 20, side.name == "etcd"
     quota_bytes = 4 * load_bytes if is_etcd else int(side.results.median("soak", "size_mb", "etcd") * 1e6 / 0.8)
     passes = 20 if is_etcd else math.ceil(20 * quota_bytes / load_bytes)
-    load = os.path.join(os.path.dirname(side.options.daymark), "examples", "soak")
-    if not os.path.exists(load):
-        sys.exit(f"{load} is missing: build it with cargo build --release --workspace --bins --examples")
+    load = side.example("soak")
     with side.cluster(3, quota_bytes) as cluster:
         # An alarm would fail a call, and that ends the load.
         report = json.loads(run([load, ",".join(member.address() for member in cluster), str(load_bytes), str(passes)]))

@@ -8,12 +8,8 @@ use clap::{Args, Subcommand};
 use daymark_client::config::Tls;
 use serde::Serialize;
 
-use crate::{
-    floor,
-    loads::{
-        lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency, watch_progress,
-        watch_resume,
-    },
+use crate::loads::{
+    lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency, watch_progress, watch_resume,
 };
 
 /// `daymark bench`: load a server and report throughput, latency and the server's cost per operation.
@@ -51,11 +47,27 @@ enum Command {
     WatchResume(watch_resume::WatchResumeArgs),
     /// Put keys under watched prefixes and time their events.
     Watch(watch::WatchArgs),
-    /// Measure what the syncs, packets and events of `updates` cost this machine without a server, in CPU and latency.
-    Floor(floor::FloorArgs),
+    /// Has no effect. The example `floor` in Daymark's repository measures what updates cost without a server.
+    #[command(hide = true)]
+    Floor(FloorArgs),
     /// Has no effect. Accepted because earlier releases had it.
     #[command(hide = true)]
     Report(ReportArgs),
+}
+
+/// The flags that `bench floor` had.
+#[derive(Args, Clone, Debug)]
+struct FloorArgs {
+    #[command(flatten)]
+    _put: put::PutArgs,
+    #[arg(long = "members", value_name = "MEMBERS")]
+    _members: Option<u8>,
+    #[arg(long = "dir", value_name = "DIR")]
+    _dir: Option<PathBuf>,
+    #[arg(long = "net-threads")]
+    _net_threads: Option<u16>,
+    #[arg(long = "http2-server")]
+    _http2_server: Option<String>,
 }
 
 /// The flags that `bench report` had.
@@ -178,7 +190,13 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
         Command::WatchProgress(args) => watch_progress::run(args),
         Command::WatchResume(args) => watch_resume::run(args),
         Command::Watch(args) => watch::run(args),
-        Command::Floor(args) => floor::run(args),
+        Command::Floor(_) => {
+            eprintln!(
+                "warning: this command has no effect; in a clone of Daymark, run \
+                 `cargo run --release -p daymark-benches --example floor -- --help`"
+            );
+            Ok(())
+        }
         Command::Report(_) => {
             eprintln!("warning: this command has no effect; scripts/compare.py compares Daymark with etcd");
             Ok(())

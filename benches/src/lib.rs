@@ -7,11 +7,10 @@
 
 pub mod cli;
 mod driver;
-mod floor;
 mod grpc;
 mod keys;
 mod loads;
-mod pacing;
+pub mod pacing;
 mod proc;
 mod progress;
 mod recorder;

@@ -1,7 +1,7 @@
-//! `daymark bench floor` measures lower bounds for the CPU time of an update in `bench updates`, and for the time until
-//! watchers have its event. It needs no server. It imitates a cluster inside this process, which does only the
-//! unavoidable work: it syncs a log file, and sends messages of realistic sizes over loopback TCP, without gRPC, Raft or
-//! keys. No server that syncs each update and sends each event at once can be much cheaper or faster.
+//! Measures lower bounds for the CPU time of an update in `daymark bench updates`, and for the time until watchers have
+//! its event. It needs no server. It imitates a cluster inside this process, which does only the unavoidable work: it
+//! syncs a log file, and sends messages of realistic sizes over loopback TCP, without gRPC, Raft or keys. No server
+//! that syncs each update and sends each event at once can be much cheaper or faster.
 //!
 //! Each member is one thread. It reads all messages that have arrived, writes and syncs their entries once, and then
 //! writes to each of its connections once:
@@ -23,7 +23,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use clap::Args;
+use clap::Parser;
+use daymark_benches::pacing::Schedule;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, BufReader},
@@ -33,38 +34,38 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{loads::put::PutArgs, pacing::Schedule};
-
 /// The size of an object, of a reply, and the number of watchers, as in `bench updates`.
 const VALUE_BYTES: usize = 1024;
 const REPLY_BYTES: usize = 64;
 const WATCHERS: usize = 10;
 /// An event has the new and the previous value.
 const EVENT_BYTES: usize = 2 * VALUE_BYTES;
-/// The rate if `--rate` is not given.
-const RATE_DEFAULT: f64 = 1000.0;
 /// The log is a file of zeros of this size. It is overwritten in a circle.
 const LOG_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: usize = 4096;
 
-/// Flags of `bench floor`.
-#[derive(Args, Clone, Debug)]
-pub struct FloorArgs {
-    /// Only --conns, --rate, --total and --json have an effect.
-    #[command(flatten)]
-    put: PutArgs,
+/// Measure what the syncs, packets and events of `daymark bench updates` cost this machine without a server.
+#[derive(Parser)]
+#[command(name = "floor")]
+struct FloorArgs {
+    /// Number of connections of clients.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    conns: u32,
+    /// Updates per second.
+    #[arg(long, default_value_t = 1000.0)]
+    rate: f64,
+    /// Number of updates.
+    #[arg(long, default_value_t = 10_000)]
+    total: u64,
+    /// Also write the report as JSON into this file.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
     /// Members of the cluster.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9))]
     members: u8,
     /// Where the logs are written, on the disk that is measured. By default the directory for temporary files.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Has no effect.
-    #[arg(long = "net-threads")]
-    _net_threads: Option<u16>,
-    /// Has no effect.
-    #[arg(long = "http2-server")]
-    _http2_server: Option<String>,
 }
 
 /// A message to a member. An update and an entry have the number of the client and are followed by a value.
@@ -308,14 +309,16 @@ fn spawn<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'stat
 
 /// Runs the imitated cluster for `--total` updates, and prints the CPU time of its members for each update and the
 /// median time from an update to its event.
-pub fn run(args: &FloorArgs) -> Result<()> {
-    let (common, members) = (&args.put.common, usize::from(args.members));
-    let (rate, total) = (if common.rate > 0.0 { common.rate } else { RATE_DEFAULT }, common.total);
+fn main() -> Result<()> {
+    let args = FloorArgs::parse();
+    let FloorArgs { rate, total, .. } = args;
+    let members = usize::from(args.members);
+    ensure!(rate > 0.0, "--rate must be above 0");
     ensure!(total > 0, "--total must not be 0");
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut sockets: Vec<Sockets> = (0..members).map(|_| Sockets::default()).collect();
     let (mut clients, mut replies, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
-    for client in 0..common.conns as usize {
+    for client in 0..args.conns as usize {
         let [near, far] = connect(&listener)?;
         sockets[client % members].clients.push(far);
         replies.push(near.try_clone()?);
@@ -348,7 +351,7 @@ pub fn run(args: &FloorArgs) -> Result<()> {
     let event_p50_micros = median_latency(&sent, &arrivals).as_secs_f64() * 1e6;
     println!("{total} updates at {rate}/s, {members} members: {cpu_micros_per_op:.1} us of CPU time for each update");
     println!("from update to event: p50 {event_p50_micros:.0} us");
-    if let Some(path) = &common.json {
+    if let Some(path) = &args.json {
         let report = serde_json::json!({ "command": "floor", "cpu_micros_per_op": cpu_micros_per_op, "event_p50_micros": event_p50_micros });
         fs::write(path, report.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
     }
