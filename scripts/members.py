@@ -1,9 +1,10 @@
 """Servers under measurement: starts and stops an etcd or a Daymark on free loopback ports, loads it with `daymark bench`, reads
-its CPU time, memory and disk use, and collects figures. Shared by compare.py, aged.py and guard.py."""
+its CPU time, memory and disk use, and collects figures. Shared by the scripts that measure."""
 import argparse
 import collections
 import contextlib
 import ctypes
+import functools
 import glob
 import json
 import os
@@ -212,6 +213,38 @@ def run(command: Sequence[str]) -> str:
     if done.returncode != 0:
         sys.exit(f"{' '.join(command)} failed:\n{done.stdout}\n{done.stderr}")
     return done.stdout
+
+
+class Cluster:
+    """Running members of Daymark, which `cleanup` kills. `connection` has the flags that commands need to reach them."""
+
+    def __init__(self, members: Sequence[Server], cleanup: contextlib.ExitStack, connection: Sequence[str] = ()) -> None:
+        self.members, self.cleanup, self.connection = members, cleanup, connection
+        for member in members:
+            cleanup.callback(member.kill)
+            member.spawn(members)
+        for member in members:
+            member.wait()
+        self.endpoints = ",".join(member.client_url() for member in members)
+
+    @functools.cached_property
+    def leader(self) -> Server:
+        """The member that led when this was first asked."""
+        [leader] = (member for member in self.members if member.leads())
+        return leader
+
+    def daymark(self, *arguments: str, at: Server | None = None) -> str:
+        """Runs a command at one member, or with the endpoints of all."""
+        endpoints = at.client_url() if at else self.endpoints
+        return run([self.members[0].binary, *arguments, "--endpoints", endpoints, *self.connection])
+
+    def add_replica(self, replica: Server) -> Server:
+        self.daymark("member", "add", replica.name, "--replica", "--peer-urls", replica.advertised_peer_url(), at=self.leader)
+        replica.flags = ["--initial-cluster-state=existing"]
+        self.cleanup.callback(replica.kill)
+        replica.spawn([*self.members, replica])
+        replica.wait()
+        return replica
 
 
 def bench(options: argparse.Namespace, members: Sequence[Server], *load: object) -> Report:

@@ -6,6 +6,7 @@ same load in the same round, on the same cluster."""
 import argparse
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 import statistics
@@ -15,13 +16,13 @@ import threading
 from collections.abc import Sequence
 
 from members import (
+    Cluster,
     Server,
     bench,
     clean_up_at_sigterm,
     default_daymark,
     free_port,
     machine,
-    run,
 )
 from table import number
 
@@ -73,65 +74,45 @@ class DistantServer(Server):
         await (await asyncio.start_server(connect, sock=self.listener)).serve_forever()
 
 
-class Cluster:
-    def __init__(self, options: argparse.Namespace, cleanup: contextlib.ExitStack, root: str) -> None:
-        self.options, self.cleanup = options, cleanup
-        self.voters = [Server("daymark", options.daymark, root, f"m{place}") for place in range(3)]
-        for voter in self.voters:
-            cleanup.callback(voter.kill)
-            voter.spawn(self.voters)
-        for voter in self.voters:
-            voter.wait()
-        [self.leader] = (voter for voter in self.voters if voter.leads())
-
-    def member(self, *arguments: str) -> None:
-        run([self.options.daymark, "member", *arguments, "--endpoints", self.leader.address()])
-
-    def add(self, replica: Server) -> Server:
-        self.member("add", replica.name, "--replica", "--peer-urls", replica.advertised_peer_url())
-        replica.flags = ["--initial-cluster-state=existing"]
-        self.cleanup.callback(replica.kill)
-        replica.spawn([*self.voters, replica])
-        replica.wait()
-        return replica
-
-    def load(self, watched: Sequence[Server], watchers: int = 1) -> dict[str, float]:
-        """Puts through the leader. With many watchers, ten of them get each put."""
-        report = bench(self.options, [self.leader], "watch", "--conns", 20, "--clients", 200, "--val-size", 1024,
-                       "--rate", RATE, "--total", RATE * self.options.seconds,
-                       "--watch-endpoints", ",".join(member.address() for member in watched), "--watchers", watchers,
-                       "--prefixes", WATCHERS // 10, "--streams", max(1, watchers // 100), "--watch-conns", min(12, watchers))
-        if not self.leader.leads():
-            sys.exit("the leader has changed: measure on a machine that does nothing else")
-        return {"cpu_us": report["servers"][0]["cpu_micros_per_op"], "p99_us": report["latency_micros"]["p99"]}
+def measure(options: argparse.Namespace, leader: Server, watched: Sequence[Server], watchers: int = 1) -> dict[str, float]:
+    """Puts through the leader. With many watchers, ten of them get each put."""
+    report = bench(options, [leader], "watch", "--conns", 20, "--clients", 200, "--val-size", 1024,
+                   "--rate", RATE, "--total", RATE * options.seconds,
+                   "--watch-endpoints", ",".join(member.address() for member in watched), "--watchers", watchers,
+                   "--prefixes", WATCHERS // 10, "--streams", max(1, watchers // 100), "--watch-conns", min(12, watchers))
+    if not leader.leads():
+        sys.exit("the leader has changed: measure on a machine that does nothing else")
+    return {"cpu_us": report["servers"][0]["cpu_micros_per_op"], "p99_us": report["latency_micros"]["p99"]}
 
 
 def one_round(options: argparse.Namespace) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="daymark-replicas-") as root, contextlib.ExitStack() as cleanup:
-        cluster = Cluster(options, cleanup, root)
+        voters = [Server("daymark", options.daymark, root, f"m{place}") for place in range(3)]
+        cluster = Cluster(voters, cleanup)
+        load = functools.partial(measure, options, cluster.leader)
         # `bench watch` needs at least one watcher. At a follower, it costs the leader nothing.
-        follower = [voter for voter in cluster.voters if voter is not cluster.leader][:1]
-        cluster.load(follower)
-        alone = cluster.load(follower)
+        follower = [voter for voter in voters if voter is not cluster.leader][:1]
+        load(follower)
+        alone = load(follower)
 
         # It would not share the voters' disk, either.
         memory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="daymark-replicas-", dir="/dev/shm"))
         distant = DistantServer(options.daymark, memory, "distant")
-        cluster.add(distant)
+        cluster.add_replica(distant)
         distant.delay_seconds = DISTANCE_SECONDS
-        with_distant = cluster.load(follower)
+        with_distant = load(follower)
         distant.running().send_signal(signal.SIGSTOP)
-        with_frozen = cluster.load(follower)
-        cluster.member("remove", distant.name)
+        with_frozen = load(follower)
+        cluster.daymark("member", "remove", distant.name, at=cluster.leader)
         distant.kill()
 
-        replicas = [cluster.add(Server("daymark", options.daymark, root, f"r{place}")) for place in range(REPLICAS)]
-        unwatched = cluster.load(follower)
+        replicas = [cluster.add_replica(Server("daymark", options.daymark, root, f"r{place}")) for place in range(REPLICAS)]
+        unwatched = load(follower)
         return {
             "leader's CPU for a write without replicas, us": alone["cpu_us"],
             f"more with each of {REPLICAS} replicas, %": (unwatched["cpu_us"] / alone["cpu_us"] - 1) * 100 / REPLICAS,
-            f"with {WATCHERS:,} watchers at the voters, times that without": cluster.load(cluster.voters, WATCHERS)["cpu_us"] / unwatched["cpu_us"],
-            "with them at the replicas instead": cluster.load(replicas, WATCHERS)["cpu_us"] / unwatched["cpu_us"],
+            f"with {WATCHERS:,} watchers at the voters, times that without": load(voters, WATCHERS)["cpu_us"] / unwatched["cpu_us"],
+            "with them at the replicas instead": load(replicas, WATCHERS)["cpu_us"] / unwatched["cpu_us"],
             "p99 of writes without replicas, us": alone["p99_us"],
             "with a replica 100 ms away, times that": with_distant["p99_us"] / alone["p99_us"],
             "with a frozen replica, times that": with_frozen["p99_us"] / alone["p99_us"],

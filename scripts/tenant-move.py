@@ -30,7 +30,7 @@ from apiserver import (
     metric,
     request,
 )
-from members import Server, clean_up_at_sigterm, default_daymark, machine, run
+from members import Cluster, Server, clean_up_at_sigterm, default_daymark, machine
 
 KUBE_APISERVER = os.path.expanduser("~/.cache/daymark-tools/kube-apiserver-1.34.3/kube-apiserver")
 WRITERS = 5
@@ -40,36 +40,27 @@ WAIT_SECONDS_MAX = 120
 LISTS = "apiserver_watch_cache_initializations_total"
 
 
-class Cluster:
-    """Members with TLS and authentication. The certificate `client` is root."""
+def start_cluster(options: argparse.Namespace, name: str, certificates: Certificates, cleanup: contextlib.ExitStack) -> Cluster:
+    """Starts members with TLS and authentication. The certificate `client` is root."""
+    members = [TlsMember("daymark", options.daymark, certificates.directory, f"{name}{number}", certificates)
+               for number in range(options.members)]
+    connection = ["--cacert", certificates.cert("ca"), "--cert", certificates.cert("client"), "--key", certificates.key("client")]
+    cluster = Cluster(members, cleanup, connection)
+    cluster.daymark("role", "add", "root")
+    for user in ("root", "client"):
+        cluster.daymark("user", "add", user, "--no-password")
+        cluster.daymark("user", "grant-role", user, "root")
+    cluster.daymark("auth", "enable")
+    return cluster
 
-    def __init__(self, options: argparse.Namespace, name: str, certificates: Certificates, cleanup: contextlib.ExitStack) -> None:
-        self.binary, self.certificates = options.daymark, certificates
-        self.members = [TlsMember("daymark", self.binary, certificates.directory, f"{name}{number}", certificates)
-                        for number in range(options.members)]
-        for member in self.members:
-            cleanup.callback(member.kill)
-            member.spawn(self.members)
-        for member in self.members:
-            member.wait()
-        self.endpoints = ",".join(member.client_url() for member in self.members)
-        self.daymark("role", "add", "root")
-        for user in ("root", "client"):
-            self.daymark("user", "add", user, "--no-password")
-            self.daymark("user", "grant-role", user, "root")
-        self.daymark("auth", "enable")
 
-    def daymark(self, *arguments: str, at: Server | None = None) -> str:
-        endpoints = at.client_url() if at else self.endpoints
-        return run([self.binary, *arguments, "--endpoints", endpoints, "--cacert", self.certificates.cert("ca"),
-                    "--cert", self.certificates.cert("client"), "--key", self.certificates.key("client")])
+def usage(cluster: Cluster, at: Server | None = None) -> dict[str, Any]:
+    shown: dict[str, Any] = json.loads(cluster.daymark("tenant", "show", "blue", "-w", "json", at=at))["usage"]
+    return shown
 
-    def usage(self, at: Server | None = None) -> dict[str, Any]:
-        usage: dict[str, Any] = json.loads(self.daymark("tenant", "show", "blue", "-w", "json", at=at))["usage"]
-        return usage
 
-    def watchers(self) -> float:
-        return sum(self.usage(member)["watchers"] for member in self.members)
+def count_watchers(cluster: Cluster) -> float:
+    return sum(usage(cluster, member)["watchers"] for member in cluster.members)
 
 
 class Relay(Server):
@@ -167,23 +158,23 @@ def wait_until(what: str, holds: Callable[[], bool]) -> None:
 def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster, relays: Sequence[Relay]) -> bool:
     load = Load(api, options.rate)
     load.wait_for_writes(options.objects)
-    lists, watchers, began = metric(api.metrics(), LISTS), old.watchers(), time.monotonic()
+    lists, watchers, began = metric(api.metrics(), LISTS), count_watchers(old), time.monotonic()
     if watchers == 0:
         sys.exit("the tenant reports no watchers, so their return cannot be awaited")
     print(old.daymark("tenant", "move", "blue", "--to", new.endpoints, "--switch"), end="")
     switched = time.monotonic()
     for relay, member in zip(relays, new.members, strict=True):
         relay.lead_to(member)
-    last = old.usage()["revision"]
+    last = usage(old)["revision"]
     old.daymark("tenant", "delete", "blue")
-    wait_until(f"{watchers:.0f} watchers in the new cluster", lambda: new.watchers() >= watchers)
+    wait_until(f"{watchers:.0f} watchers in the new cluster", lambda: count_watchers(new) >= watchers)
     # A cache whose watch has failed lists again after a second.
     load.wait_for_writes(int(5 * options.rate))
     load.end()
     relists = metric(api.metrics(), LISTS) - lists
     times = [began, *sorted(at for at, _ in load.written if at > began)]
     pause, resumed = max((later - earlier, later) for earlier, later in itertools.pairwise(times))
-    print(f"{machine()}\n{new.usage()['keys']} keys, {watchers:.0f} watchers, moved at revision {last}; "
+    print(f"{machine()}\n{usage(new)['keys']} keys, {watchers:.0f} watchers, moved at revision {last}; "
           f"{len(load.written)} writes, all watched, and {len(load.refused)} refused ones\n"
           f"longest time without a write: {pause:.2f} s, until {resumed - switched:+.2f} s from the relays' change\n"
           f"relists: {relists:.0f}")
@@ -201,7 +192,7 @@ def main() -> None:
     clean_up_at_sigterm()
     with contextlib.ExitStack() as cleanup:
         certificates = Certificates(cleanup.enter_context(tempfile.TemporaryDirectory()))
-        old, new = (Cluster(options, name, certificates, cleanup) for name in ("old", "new"))
+        old, new = (start_cluster(options, name, certificates, cleanup) for name in ("old", "new"))
         old.daymark("tenant", "create", "blue", "--client-name", "api-server")
         loop = asyncio.new_event_loop()
         threading.Thread(target=loop.run_forever, daemon=True).start()
