@@ -45,6 +45,7 @@ mod shell;
 mod snapshots;
 mod startup;
 mod tenant_backup;
+mod tenant_host;
 mod tenant_kamaji;
 mod tenant_operation;
 mod tenant_tools;

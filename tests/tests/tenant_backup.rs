@@ -2,6 +2,7 @@
 //! lacks.
 
 use std::fs;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -18,13 +19,11 @@ use tempfile::TempDir;
 
 use crate::restore::running::{Running, client, daymark, events, keys, revision, run};
 use crate::restore::store_servers::{Minio, SECRET, tool};
+use crate::tenant_host::{FLAGS, Host, enable_auth};
 
-const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
-
-/// A member with authentication, and a place for its backups.
-struct Host {
-    server: Server,
-    root: Client,
+/// A host, and a place for its backups.
+struct BackedUpHost {
+    host: Host,
     dir: TempDir,
     place: String,
     variables: Vec<(&'static str, String)>,
@@ -33,38 +32,43 @@ struct Host {
 /// A tenant's record, its revision, and the number and the digest of its keys.
 type Contents = (Tenant, i64, (usize, Vec<u8>));
 
-impl Host {
+impl Deref for BackedUpHost {
+    type Target = Host;
+
+    fn deref(&self) -> &Host {
+        &self.host
+    }
+}
+
+impl DerefMut for BackedUpHost {
+    fn deref_mut(&mut self) -> &mut Host {
+        &mut self.host
+    }
+}
+
+impl BackedUpHost {
     async fn start(tenants: &[&str]) -> Self {
-        let (server, dir) = (Server::start(&Program::daymark(), &FLAGS), tempfile::tempdir().expect("a directory"));
-        enable_auth(&client(&server), "secret").await;
+        let host = Host::start(&Program::daymark(), "secret").await;
+        let dir = tempfile::tempdir().expect("a directory");
         let place = text(&dir.path().join("backups"));
-        let host = Self { root: root(&server), server, dir, place, variables: Vec::new() };
+        let host = Self { host, dir, place, variables: Vec::new() };
         host.root.kv().put("outside", "the tenants").await.expect("put");
         for name in tenants {
-            host.create(name).await;
+            host.create_with_keys(name).await;
         }
         host
     }
 
     /// Creates a tenant with a few keys.
-    async fn create(&self, name: &str) -> Client {
+    async fn create_with_keys(&self, name: &str) -> Client {
         let settings = TenantSettings { client_names: vec![format!("{name}-client")], ..TenantSettings::default() };
         self.root.tenants().create(name, settings).await.expect("created");
         change(&self.tenant(name), name).await;
         self.tenant(name)
     }
 
-    fn tenant(&self, name: &str) -> Client {
-        self.root.in_tenant(name).expect("a name")
-    }
-
     fn file(&self, name: &str) -> String {
         text(&self.dir.path().join(name))
-    }
-
-    fn connected(&self, mut command: Command) -> Command {
-        command.args(["--endpoints", &self.server.endpoint(), "--user", "root:secret"]);
-        command
     }
 
     fn backup(&self, args: &[&str]) -> Command {
@@ -146,13 +150,6 @@ fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-async fn enable_auth(client: &Client, password: &str) {
-    client.auth().user_add("root", password).await.expect("added");
-    client.auth().role_add("root").await.expect("added");
-    client.auth().user_grant_role("root", "root").await.expect("granted");
-    client.auth().enable().await.expect("enabled");
-}
-
 /// Puts and deletes keys, one with a new lease and one with a large value. Returns the last revision.
 async fn change(client: &Client, value: &str) -> i64 {
     let lease = client.lease().grant(5_000, 0).await.expect("granted").id;
@@ -196,11 +193,11 @@ async fn assert_raised(server: &Server, expected: &[Contents]) {
 #[test]
 fn a_snapshot_of_the_cluster_restores_every_tenant() {
     block_on(async || {
-        let host = Host::start(&[]).await;
+        let host = BackedUpHost::start(&[]).await;
         let plain = fs::read(host.save().await.0).expect("a file");
         assert!(!plain.windows(15).any(|bytes| bytes == b"daymark.tenants"));
-        let (blue, green) = (host.create("blue").await, host.create("green").await);
-        host.create("deleted").await;
+        let (blue, green) = (host.create_with_keys("blue").await, host.create_with_keys("green").await);
+        host.create_with_keys("deleted").await;
         host.root.tenants().delete("deleted").await.expect("deleted");
         host.root.tenants().create("empty", TenantSettings::default()).await.expect("created");
         let filling = CreateTenantRequest { name: "filling".into(), fill: true, ..Default::default() };
@@ -247,7 +244,7 @@ fn a_snapshot_of_the_cluster_restores_every_tenant() {
 fn etcd_starts_on_a_snapshot_that_has_tenants() {
     let Some(oracle) = etcd::oracle_or_skip("etcd_starts_on_a_snapshot_that_has_tenants") else { return };
     block_on(async || {
-        let host = Host::start(&["blue"]).await;
+        let host = BackedUpHost::start(&["blue"]).await;
         let ((file, said), data_dir) = (host.save().await, host.file("etcd"));
         assert!(said.contains("etcdutl") && said.contains("would leave them out"), "{said}");
         let mut restore = Command::new(etcd::tool("etcdutl"));
@@ -260,7 +257,7 @@ fn etcd_starts_on_a_snapshot_that_has_tenants() {
 #[test]
 fn a_backup_follows_creation_rename_and_deletion() {
     block_on(async || {
-        let mut host = Host::start(&["blue", "green", "idle", "red"]).await;
+        let mut host = BackedUpHost::start(&["blue", "green", "idle", "red"]).await;
         let mut recorder = Running::start(&mut host.backup(&["run", "--every", "200ms"]));
         recorder.says("saved the full backup", 5).await;
         change(&host.tenant("blue"), "early").await;
@@ -274,7 +271,7 @@ fn a_backup_follows_creation_rename_and_deletion() {
             host.root.tenants().rename(name, new_name).await.expect("renamed");
         }
         host.root.tenants().delete("red").await.expect("deleted");
-        change(&host.create("red").await, "the second of its name").await;
+        change(&host.create_with_keys("red").await, "the second of its name").await;
         change(&host.tenant("green"), "late").await;
         host.server.kill();
         host.server.restart();
@@ -286,7 +283,7 @@ fn a_backup_follows_creation_rename_and_deletion() {
         // What has happened since the last file is saved at the end.
         host.tenant("green").auth().user_add("last", "secret").await.expect("added");
         host.root.tenants().update("blue", |settings| settings.suspended = true).await.expect("suspended");
-        host.create("yellow").await;
+        host.create_with_keys("yellow").await;
         change(&host.tenant("green"), "last").await;
         recorder.terminate();
         assert!(recorder.end().await.success());
@@ -322,10 +319,10 @@ fn a_backup_follows_creation_rename_and_deletion() {
 #[test]
 fn a_restore_names_each_tenant_that_lacks_something() {
     block_on(async || {
-        let host = Host::start(&["damaged", "lost", "short", "whole"]).await;
+        let host = BackedUpHost::start(&["damaged", "lost", "short", "whole"]).await;
         host.once(&[]).await;
         let first = contents(&host.root).await;
-        host.create("new").await;
+        host.create_with_keys("new").await;
         for name in ["damaged", "lost", "short", "whole"] {
             change(&host.tenant(name), "second").await;
         }
@@ -362,7 +359,7 @@ fn a_restore_names_each_tenant_that_lacks_something() {
 #[test]
 fn tenants_are_left_out_of_a_copy_only_on_request() {
     block_on(async || {
-        let host = Host::start(&["blue"]).await;
+        let host = BackedUpHost::start(&["blue"]).await;
         host.root.auth().user_add("reader", "secret").await.expect("added");
         host.root.auth().role_add("reader").await.expect("added");
         let read = daymark_client::auth::Access::Read;
@@ -394,7 +391,7 @@ fn tenants_are_left_out_of_a_copy_only_on_request() {
 #[test]
 fn one_tenant_is_backed_up_like_an_etcd() {
     block_on(async || {
-        let host = Host::start(&["blue", "green"]).await;
+        let host = BackedUpHost::start(&["blue", "green"]).await;
         let blue = host.tenant("blue");
         host.once(&["--tenant", "blue"]).await;
         let last = change(&blue, "second").await;
@@ -413,7 +410,7 @@ fn one_tenant_is_backed_up_like_an_etcd() {
 #[test]
 fn files_of_a_deleted_tenant_stay_for_the_kept_time() {
     block_on(async || {
-        let host = Host::start(&["blue", "green"]).await;
+        let host = BackedUpHost::start(&["blue", "green"]).await;
         let (place, expected) = (host.place_of("blue").await, keys(&host.tenant("blue"), 0).await);
         host.once(&[]).await;
         host.root.tenants().delete("blue").await.expect("deleted");
@@ -436,7 +433,7 @@ fn many_tenants_go_encrypted_to_an_object_store() {
     block_on(async || {
         // More than the steps that run at once.
         let names: Vec<_> = (0..40).map(|number| format!("tenant-{number:02}")).collect();
-        let mut host = Host::start(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        let mut host = BackedUpHost::start(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
         let (keygen, identity) = (age.with_file_name("age-keygen"), host.file("key"));
         run(Command::new(&keygen).args(["-o", &identity])).await.expect("a key");
         let public = run(Command::new(&keygen).args(["-y", &identity])).await.expect("a key");

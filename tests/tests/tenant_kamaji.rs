@@ -6,7 +6,7 @@ use daymark_client::watch::Update;
 use daymark_client::{Client, KeyRange};
 
 use crate::commands::fleet::runtime;
-use crate::tenant_operation::{Host, create, list};
+use crate::tenant_operation::{SecureFleet, create, list};
 
 const FLAG: &str = "--daymark-kamaji";
 
@@ -75,7 +75,7 @@ async fn put(client: &Client, key: &'static str) -> i64 {
 
 #[test]
 fn each_control_plane_of_kamaji_gets_a_tenant() {
-    let host = Host::start(3, &[FLAG]);
+    let host = SecureFleet::start(3, &[FLAG]);
     runtime().block_on(async {
         const UID: &str = "5b0c1f0e-7c55-4d0a-9a53-0d1c6f1b2e77";
         let kamaji = Kamaji(host.client(0, "root"));
@@ -111,7 +111,7 @@ fn each_control_plane_of_kamaji_gets_a_tenant() {
 
 #[test]
 fn kamaji_migrates_into_a_tenant_and_out_of_it() {
-    let (plain, host) = (Host::start(1, &[]), Host::start(1, &[FLAG]));
+    let (plain, host) = (SecureFleet::start(1, &[]), SecureFleet::start(1, &[FLAG]));
     runtime().block_on(async {
         let (source, target) = (Kamaji(plain.client(0, "root")), Kamaji(host.client(0, "root")));
         source.set_up("u", "x").await;
@@ -139,7 +139,7 @@ fn kamaji_migrates_into_a_tenant_and_out_of_it() {
 
 #[test]
 fn the_kamaji_mode_takes_over_nothing_that_exists() {
-    let mut host = Host::start(1, &[]);
+    let mut host = SecureFleet::start(1, &[]);
     runtime().block_on(async {
         let kamaji = Kamaji(host.client(0, "root"));
         kamaji.set_up("old", "old").await;

@@ -17,12 +17,12 @@ use serde_json::json;
 use crate::commands::fleet::{Fleet, Outcome, daymark, runtime};
 
 /// Members that identify clients by their certificates. The commands of `fleet` run as root.
-pub struct Host {
+pub struct SecureFleet {
     pub fleet: Fleet,
     authority: Authority,
 }
 
-impl Host {
+impl SecureFleet {
     /// Starts members with authentication. `flags` are for all of them.
     pub fn start(size: usize, flags: &[&str]) -> Self {
         let authority = Authority::new();
@@ -87,7 +87,7 @@ fn of_tenants(page: &str) -> Vec<&str> {
 #[test]
 fn metrics_name_few_tenants_and_only_to_the_operator() {
     let port = ports::free();
-    let host = Host::start(1, &[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+    let host = SecureFleet::start(1, &[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
     let scrape = || http_get(port, "/metrics").expect("it answers").1;
     assert_eq!(of_tenants(&scrape()), ["daymark_tenants 0"]);
 
@@ -122,7 +122,7 @@ fn metrics_name_few_tenants_and_only_to_the_operator() {
 
 #[test]
 fn status_shows_tenants_and_warns_of_their_quotas() {
-    let (host, runtime) = (Host::start(3, &[]), runtime());
+    let (host, runtime) = (SecureFleet::start(3, &[]), runtime());
     let fleet = &host.fleet;
     assert!(!fleet.ask(0, "status").expect(0, &[]).stdout.to_lowercase().contains("tenant"));
     assert_eq!(fleet.ask(0, "status -w json").json()["tenants"], json!({ "count": 0 }));

@@ -9,75 +9,13 @@ use daymark_client::kv::PutOptions;
 use daymark_client::tenant::{TenantSettings, is_unknown};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::watch::Update;
-use daymark_client::{Client, Config, KeyRange};
+use daymark_client::{Client, KeyRange};
 use daymark_tests::process::{Program, Server};
 use daymark_tests::{etcd, wire::runtime};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::restore::running::{Running, client, daymark, events, keys, revision, run};
-
-/// A member with authentication, and a client of its root.
-struct Host {
-    server: Server,
-    password: &'static str,
-    root: Client,
-}
-
-impl Host {
-    async fn start(program: &Program, password: &'static str) -> Self {
-        let server = Server::start(program, &["--bcrypt-cost=4"]);
-        enable_auth(&client(&server), password).await;
-        let root = Client::new(Config::new([server.endpoint()]).with_user("root", password)).expect("a client");
-        Self { server, password, root }
-    }
-
-    fn command(&self, line: &str) -> std::process::Command {
-        let mut command = daymark(&line.split(' ').collect::<Vec<_>>());
-        command.args(["--endpoints", &self.server.endpoint(), &format!("--user=root:{}", self.password)]);
-        command
-    }
-
-    async fn run(&self, line: &str) -> String {
-        run(&mut self.command(line)).await.unwrap_or_else(|said| panic!("{line}: {said}"))
-    }
-
-    /// Checks that the command fails with these words.
-    async fn refuses(&self, line: &str, words: &str) {
-        let said = run(&mut self.command(line)).await.expect_err(line);
-        assert!(said.contains(words), "{line}: {said}");
-    }
-
-    async fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.run(&format!("{line} -w json")).await).expect("JSON")
-    }
-
-    async fn names(&self) -> Vec<String> {
-        let listed = self.root.tenants().list().await.expect("listed");
-        listed.into_iter().map(|listed| listed.tenant.expect("a tenant").name).collect()
-    }
-
-    fn tenant(&self, name: &str) -> Client {
-        self.root.in_tenant(name).expect("a name")
-    }
-
-    fn log_in(&self, tenant: &str, user: &str, password: &str) -> Client {
-        let config = Config::new([self.server.endpoint()]).with_user(user, password);
-        Client::builder(config).tenant(tenant).build().expect("a client")
-    }
-
-    /// The flags that lead a move here.
-    fn as_target(&self) -> String {
-        format!("--to {} --to-user=root:{}", self.server.endpoint(), self.password)
-    }
-}
-
-async fn enable_auth(client: &Client, password: &str) {
-    let auth = client.auth();
-    auth.user_add("root", password).await.expect("added");
-    auth.role_add("root").await.expect("added");
-    auth.user_grant_role("root", "root").await.expect("granted");
-    auth.enable().await.expect("enabled");
-}
+use crate::tenant_host::{Host, enable_auth};
 
 /// Writes more than fits into one part of a restore, a lease and a reader, and compacts a part. Returns the compact
 /// revision.

@@ -17,61 +17,20 @@ use daymark_api::{
 use daymark_tests::{
     caller::{Caller, Refusal, get, put},
     cluster::WAIT_MAX,
-    pki::Authority,
     process::{Program, Server},
 };
 use tonic::Code;
 
-const DOMAIN: &str = "store.example.org";
+use crate::tenant_host::{DOMAIN, FLAGS, Host, tls_flags};
+
 const NO_TENANT: (Code, &str) = (Code::PermissionDenied, "daymark: no such tenant, or the caller may not use it");
 const BAD_TOKEN: (Code, &str) = (Code::Unauthenticated, "etcdserver: invalid auth token");
 const COMPACTED: (Code, &str) = (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
 const NO_SPACE: (Code, &str) = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
 
-/// One member that serves with and without TLS on one port, and has authentication enabled outside the tenants.
-struct Host {
-    server: Server,
-    authority: Authority,
-    /// Has neither a certificate nor a token.
-    anybody: Caller,
-    /// The cluster's root, by a token.
-    root: Caller,
-}
-
-impl Host {
-    async fn start(extra: &[&str]) -> Self {
-        let authority = Authority::new();
-        let mut flags = tls_flags(&authority);
-        flags.extend(["--bcrypt-cost=4".into(), format!("--daymark-tenant-domain=other.example.org,{DOMAIN}")]);
-        let flags: Vec<_> = flags.iter().map(String::as_str).chain(extra.iter().copied()).collect();
-        let server = Server::start_secure_too(&Program::daymark(), &flags);
-        let anybody = Caller::connect(&server.endpoint()).await;
-        enable_auth(&anybody, "of the cluster").await;
-        let root = anybody.token(&login(&anybody, "root", "of the cluster").await);
-        Self { server, authority, anybody, root }
-    }
-
-    /// Creates a tenant, and returns the cluster's root in it.
-    async fn create(&self, name: &str, settings: TenantSettings) -> Caller {
-        self.root.ok(creation(name, settings)).await;
-        self.root.tenant(name)
-    }
-
-    async fn certificate(&self, name: &str) -> Caller {
-        Caller::with_certificate(&self.server.endpoint(), &self.authority, name).await
-    }
-}
-
-fn tls_flags(authority: &Authority) -> Vec<String> {
-    authority.issue("server", "server");
-    let files = [("cert-file", "server.pem"), ("key-file", "server.key"), ("trusted-ca-file", "ca.pem")];
-    let flags = files.map(|(flag, file)| format!("--{flag}={}", authority.file(file)));
-    flags.into_iter().chain(["--client-cert-auth".into()]).collect()
-}
-
 /// A member without authentication, and a caller in each of its new tenants.
 async fn start<const N: usize>(flags: &[&str], names: [&str; N]) -> (Server, Caller, [Caller; N]) {
-    let server = Server::start(&Program::daymark(), &[&["--bcrypt-cost=4"], flags].concat());
+    let server = Server::start(&Program::daymark(), &[&FLAGS, flags].concat());
     let root = Caller::connect(&server.endpoint()).await;
     for name in names {
         root.create_tenant(name, closed()).await;

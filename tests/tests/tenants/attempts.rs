@@ -172,7 +172,7 @@ impl Means {
                 tokens.push((name, login(&host.anybody.tenant(name), "root", "own").await));
             }
         }
-        host.root.ok(deletion("gone")).await;
+        host.root_caller.ok(deletion("gone")).await;
         let mut connections = vec![("no certificate", host.anybody.clone())];
         // The last one has the name of a user of the targets.
         for name in ["mine", "gone", "stranger", "member"] {
@@ -213,9 +213,9 @@ impl Means {
 async fn none_succeeds(flags: &[&str]) {
     let (seed, count) = (seed(), setting("DAYMARK_TENANT_ATTEMPTS", 100_000) / 2);
     println!("DAYMARK_SEED={seed} repeats this");
-    let mut host = Host::start(&[flags, &["--auth-token-ttl=3600"]].concat()).await;
-    hide_secrets(&host.root).await;
-    host.root = host.anybody.token(&login(&host.anybody, "root", "of the cluster").await);
+    let mut host = Host::start_secure_too(&[flags, &["--auth-token-ttl=3600"]].concat()).await;
+    hide_secrets(&host.root_caller).await;
+    host.root_caller = host.anybody.token(&login(&host.anybody, "root", "of the cluster").await);
     for (name, settings) in TARGETS.into_iter().zip([bound_to("theirs"), closed(), open()]) {
         let owner = host.create(name, settings).await;
         hide_secrets(&owner).await;
@@ -223,11 +223,12 @@ async fn none_succeeds(flags: &[&str]) {
             enable_auth(&owner, "theirs").await;
         }
     }
-    let public = host.root.tenant("public");
+    let public = host.root_caller.tenant("public");
     public.ok(pb::AuthUserAddRequest { name: "member".into(), password: "theirs".into(), ..Default::default() }).await;
     public.ok(pb::AuthUserGrantRoleRequest { user: "member".into(), role: "root".into() }).await;
     let means = Means::new(&host).await;
-    let owners: Vec<_> = TARGETS.iter().map(|name| host.root.tenant(name)).chain([host.root.clone()]).collect();
+    let owners: Vec<_> =
+        TARGETS.iter().map(|name| host.root_caller.tenant(name)).chain([host.root_caller.clone()]).collect();
     let foreign = join_all(owners.iter().map(async |owner| owner.header().await.cluster_id)).await;
 
     // The control: each read shows a secret to the owner.
@@ -238,7 +239,7 @@ async fn none_succeeds(flags: &[&str]) {
     }
 
     let before = join_all(owners.iter().map(fingerprint)).await;
-    let tenants = super::names(&host.root).await;
+    let tenants = super::names(&host.root_caller).await;
     let mut watchers = Vec::new();
     for name in OWN {
         let mut watcher = host.certificate("root").await.tenant(name).watch(0).await;
@@ -291,13 +292,13 @@ async fn none_succeeds(flags: &[&str]) {
     assert!(succeeded.is_empty(), "{:#?}", &succeeded[..succeeded.len().min(30)]);
     assert!(answered > count / 50, "too few attempts have reached any tenant");
     assert_eq!(join_all(owners.iter().map(fingerprint)).await, before);
-    assert_eq!(super::names(&host.root).await, tenants);
+    assert_eq!(super::names(&host.root_caller).await, tenants);
 
     for owner in &owners {
         owner.put("key", SECRET).await;
     }
     for (name, watcher) in OWN.iter().zip(watchers) {
-        host.root.tenant(name).put("last", "").await;
+        host.root_caller.tenant(name).put("last", "").await;
         watcher.await.expect("it has seen no secret");
     }
 }

@@ -77,11 +77,11 @@ async fn a_change_of_access_ends_the_streams_of_that_tenant() {
 #[tokio::test]
 async fn a_suspended_tenant_refuses_and_its_leases_stand_still() {
     const SUSPENDED: (Code, &str) = (Code::Unavailable, "daymark: the tenant is suspended");
-    let host = Host::start(&[]).await;
+    let host = Host::start_secure_too(&[]).await;
     let (as_root, clock) = (host.create("blue", bound_to("client")).await, host.create("clock", closed()).await);
     let client = host.certificate("client").await;
     put_leased(&client, "key", 7, 3).await;
-    host.root.ok(update("blue", TenantSettings { suspended: true, ..bound_to("client") })).await;
+    host.root_caller.ok(update("blue", TenantSettings { suspended: true, ..bound_to("client") })).await;
     assert_eq!(told(&client.refused(get("key")).await), SUSPENDED);
     assert_eq!(told(&client.refused(put("key", "")).await), SUSPENDED);
     assert_eq!(told(&as_root.refused(put("key", "")).await), SUSPENDED);
@@ -90,7 +90,7 @@ async fn a_suspended_tenant_refuses_and_its_leases_stand_still() {
     put_leased(&clock, "key", 7, 4).await;
     wait_until("a later lease expires", async || clock.value("key").await.is_none()).await;
     assert!(as_root.value("key").await.is_some());
-    host.root.ok(update("blue", bound_to("client"))).await;
+    host.root_caller.ok(update("blue", bound_to("client"))).await;
     assert!(client.value("key").await.is_some());
     wait_until("the lease goes on", async || client.value("key").await.is_none()).await;
 }
@@ -118,8 +118,9 @@ async fn data_follows_a_rename_and_goes_with_a_delete() {
 
 #[tokio::test]
 async fn a_branch_is_an_independent_copy_of_a_revision() {
-    let host = Host::start(&[]).await;
-    let (root, blue) = (&host.root, host.create("blue", TenantSettings { max_leases: 9, ..bound_to("client") }).await);
+    let host = Host::start_secure_too(&[]).await;
+    let (root, blue) =
+        (&host.root_caller, host.create("blue", TenantSettings { max_leases: 9, ..bound_to("client") }).await);
     // More than one part of a copy holds.
     for number in 0..30 {
         blue.put(&format!("large {}", number % 25), &number.to_string().repeat(20_000)).await;
@@ -247,10 +248,10 @@ async fn a_replaced_tenant_serves_until_the_fill_is_finished() {
 
 #[tokio::test]
 async fn the_log_names_who_has_changed_a_tenant() {
-    let host = Host::start(&[]).await;
+    let host = Host::start_secure_too(&[]).await;
     let user = pb::AuthUserAddRequest { name: "olga".into(), password: "secret".into(), ..Default::default() };
-    host.root.ok(user).await;
-    host.root.ok(pb::AuthUserGrantRoleRequest { user: "olga".into(), role: "root".into() }).await;
+    host.root_caller.ok(user).await;
+    host.root_caller.ok(pb::AuthUserGrantRoleRequest { user: "olga".into(), role: "root".into() }).await;
     let olga = host.certificate("olga").await;
     let lines =
         |name: &str| host.server.log().lines().filter(|line| line.contains("olga") && line.contains(name)).count();

@@ -18,8 +18,8 @@ use super::{
 
 /// In each tenant, and outside them, the key `name` says where it is.
 async fn colours(extra: &[&str]) -> Host {
-    let host = Host::start(extra).await;
-    host.root.put("name", "outside").await;
+    let host = Host::start_secure_too(extra).await;
+    host.root_caller.put("name", "outside").await;
     let all =
         [("blue", bound_to("blue-client")), ("azure", bound_to("blue-client")), ("green", bound_to("green-client"))];
     for (name, settings) in all.into_iter().chain([("play", open())]) {
@@ -52,7 +52,7 @@ async fn a_certificate_reaches_its_own_tenants() {
     assert_eq!(reached(&root.tenant("green")).await, "green");
 
     // A connection that is open follows the settings.
-    host.root.ok(update("blue", closed())).await;
+    host.root_caller.ok(update("blue", closed())).await;
     assert_eq!(reached(&blue).await, "azure");
     assert_eq!(told(&blue.tenant("blue").refused(get("name")).await), NO_TENANT);
 }
@@ -65,12 +65,12 @@ async fn a_header_or_a_host_name_selects() {
         assert_eq!(reached(&host.anybody.host(&name)).await, "play", "{name}");
     }
     for name in [DOMAIN.into(), format!("play{DOMAIN}"), "play.example.org".into(), "localhost:2379".into()] {
-        assert_eq!(reached(&host.root.host(&name)).await, "outside", "{name}");
+        assert_eq!(reached(&host.root_caller.host(&name)).await, "outside", "{name}");
     }
     // One connection serves several tenants.
     for name in ["blue", "green", "blue", "play"] {
-        assert_eq!(reached(&host.root.tenant(name)).await, name);
-        assert_eq!(reached(&host.root).await, "outside");
+        assert_eq!(reached(&host.root_caller.tenant(name)).await, name);
+        assert_eq!(reached(&host.root_caller).await, "outside");
     }
 }
 
@@ -89,7 +89,7 @@ async fn under_the_root_domain_the_whole_host_name_selects() {
 #[tokio::test]
 async fn unknown_foreign_and_filling_tenants_look_alike() {
     let host = colours(&[]).await;
-    host.root.ok(v1::CreateTenantRequest { fill: true, ..creation("filling", open()) }).await;
+    host.root_caller.ok(v1::CreateTenantRequest { fill: true, ..creation("filling", open()) }).await;
     host.create("suspended", v1::TenantSettings { suspended: true, ..closed() }).await;
     enable_auth(&host.create("guarded", closed()).await, "right").await;
     let green = host.certificate("green-client").await;
@@ -121,7 +121,7 @@ async fn unknown_foreign_and_filling_tenants_look_alike() {
         }
     }
     for name in ["unknown", "filling"] {
-        assert_eq!(told(&host.root.tenant(name).refused(get("name")).await), NO_TENANT);
+        assert_eq!(told(&host.root_caller.tenant(name).refused(get("name")).await), NO_TENANT);
     }
 }
 
@@ -189,7 +189,7 @@ async fn json_selects_in_the_same_way() {
 }
 
 async fn users_stay_in_their_tenant(flags: &[&str]) {
-    let host = Host::start(flags).await;
+    let host = Host::start_secure_too(flags).await;
     // The same steps as outside, so that names, passwords and the revisions of the users are equal everywhere.
     for (name, settings) in [("blue", closed()), ("green", closed()), ("play", open())] {
         let tenant = host.create(name, settings).await;
@@ -203,10 +203,10 @@ async fn users_stay_in_their_tenant(flags: &[&str]) {
     assert_eq!(code(&play.token(&token).refused(get("name")).await), Code::Unauthenticated);
     assert_eq!(code(&host.anybody.token(&token).refused(get("name")).await), Code::Unauthenticated);
     assert_eq!(told(&play.refused(get("name")).await), (Code::InvalidArgument, "etcdserver: user name is empty"));
-    assert_eq!(reached(&host.root.tenant("green")).await, "green", "the cluster's root is root everywhere");
+    assert_eq!(reached(&host.root_caller.tenant("green")).await, "green", "the cluster's root is root everywhere");
 
     // A tenant's user has the rights that the tenant gives it.
-    let owner = host.root.tenant("blue");
+    let owner = host.root_caller.tenant("blue");
     add_user(&owner, "alice", "in blue", "reader").await;
     let perm = Some(authpb::Permission { key: "name".into(), ..Default::default() });
     owner.ok(pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm }).await;
@@ -215,10 +215,10 @@ async fn users_stay_in_their_tenant(flags: &[&str]) {
     assert_eq!(told(&alice.refused(put("name", "")).await), (Code::PermissionDenied, "etcdserver: permission denied"));
     green.refused(authentication("alice", "in blue")).await;
     host.anybody.refused(authentication("alice", "in blue")).await;
-    assert_eq!(host.root.ok(pb::AuthUserListRequest {}).await.users, ["root"]);
+    assert_eq!(host.root_caller.ok(pb::AuthUserListRequest {}).await.users, ["root"]);
 
     // Other users of the cluster are nobody in a tenant, even if it has a user of their name.
-    add_user(&host.root, "alice", "outside", "reader").await;
+    add_user(&host.root_caller, "alice", "outside", "reader").await;
     let outside = login(&host.anybody, "alice", "outside").await;
     assert_eq!(told(&blue.token(&outside).refused(get("name")).await), NO_TENANT);
 
@@ -245,9 +245,9 @@ async fn signed_tokens_count_in_one_tenant() {
 #[tokio::test]
 async fn only_the_root_of_the_cluster_governs_it() {
     let host = colours(&[]).await;
-    add_user(&host.root, "alice", "secret", "nothing").await;
+    add_user(&host.root_caller, "alice", "secret", "nothing").await;
     let alice = host.anybody.token(&login(&host.anybody, "alice", "secret").await);
-    let inside = [host.certificate("blue-client").await, host.anybody.tenant("play"), host.root.tenant("blue")];
+    let inside = [host.certificate("blue-client").await, host.anybody.tenant("play"), host.root_caller.tenant("blue")];
     for caller in inside.iter().chain([&alice]) {
         let refusals = [
             caller.refused(creation("new", open())).await,
@@ -259,7 +259,7 @@ async fn only_the_root_of_the_cluster_governs_it() {
         ];
         assert!(refusals.iter().all(|refusal| code(refusal) == Code::PermissionDenied), "{refusals:#?}");
     }
-    let id = host.root.header().await.member_id;
+    let id = host.root_caller.header().await.member_id;
     let urls = || vec![format!("http://{}", host.server.peer_endpoint())];
     for caller in &inside {
         let top = async { caller.send::<()>("/daymark.v1.Load/Top", &[], true).await?.next().await };
@@ -278,16 +278,16 @@ async fn only_the_root_of_the_cluster_governs_it() {
         assert!(refusals.iter().all(|refusal| code(refusal) == Code::PermissionDenied), "{refusals:#?}");
         assert_eq!(caller.ok(pb::MemberListRequest::default()).await.members.len(), 1);
     }
-    assert_eq!(names(&host.root).await, ["azure", "blue", "green", "play"]);
+    assert_eq!(names(&host.root_caller).await, ["azure", "blue", "green", "play"]);
 }
 
 #[tokio::test]
 async fn tenants_need_authentication_unless_that_is_waived() {
-    let host = Host::start(&[]).await;
+    let host = Host::start_secure_too(&[]).await;
     host.create("blue", closed()).await;
-    assert_eq!(code(&host.root.refused(pb::AuthDisableRequest {}).await), Code::FailedPrecondition);
-    host.root.ok(deletion("blue")).await;
-    host.root.ok(pb::AuthDisableRequest {}).await;
+    assert_eq!(code(&host.root_caller.refused(pb::AuthDisableRequest {}).await), Code::FailedPrecondition);
+    host.root_caller.ok(deletion("blue")).await;
+    host.root_caller.ok(pb::AuthDisableRequest {}).await;
 
     let anybody = &host.anybody;
     assert_eq!(code(&anybody.refused(creation("blue", closed())).await), Code::FailedPrecondition);
@@ -306,16 +306,16 @@ async fn tenants_need_authentication_unless_that_is_waived() {
 async fn the_client_of_a_deleted_tenant_stays_refused() {
     let host = colours(&[]).await;
     let green = host.certificate("green-client").await;
-    host.root.ok(deletion("green")).await;
+    host.root_caller.ok(deletion("green")).await;
     assert_eq!(told(&green.refused(put("name", "lost")).await), NO_TENANT);
-    add_user(&host.root, "green-client", "secret", "nothing").await;
+    add_user(&host.root_caller, "green-client", "secret", "nothing").await;
     assert_eq!(green.refused(get("name")).await.message, "etcdserver: permission denied", "it is a user outside now");
     for user in ["root", "green-client"] {
-        host.root.refused(creation("new", bound_to(user))).await;
-        host.root.refused(update("blue", bound_to(user))).await;
+        host.root_caller.refused(creation("new", bound_to(user))).await;
+        host.root_caller.refused(update("blue", bound_to(user))).await;
     }
     let user = pb::AuthUserAddRequest { name: "blue-client".into(), password: "secret".into(), ..Default::default() };
-    host.root.refused(user).await;
+    host.root_caller.refused(user).await;
 }
 
 #[tokio::test]
