@@ -128,12 +128,13 @@ fn production<'a>(path: &str, text: &'a str) -> &'a str {
     if path.contains("/tests") { "" } else { text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default() }
 }
 
-/// Users of `daymark-testing` must not have to compile RocksDB, nor must the tests of the crates below the member.
-/// The build of the workspace cannot show that, because other crates turn the feature on.
+/// Users of `daymark-testing` must not have to compile RocksDB, nor must the fuzzers and the tests of the crates below
+/// the member. The build of the workspace cannot show that, because other crates turn the feature on.
 #[test]
 fn some_crates_build_and_test_without_rocksdb() {
     for (package, unwanted) in [
         ("daymark-testing", &["rocksdb", "jemalloc"][..]),
+        ("daymark-fuzz", &["rocksdb", "jemalloc"]),
         ("daymark-state", &["rocksdb", "jemalloc"]),
         ("daymark-diagnostics", &["rocksdb", "jemalloc", "daymark-raft", "daymark-storage"]),
         ("daymark-net", &["rocksdb", "jemalloc", "daymark-raft", "daymark-storage"]),

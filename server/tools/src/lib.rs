@@ -1,5 +1,7 @@
 //! The operator's tools, which are the sub-commands of the program `daymark`: status and maintenance ([`cli`]),
 //! [`backup`], etcd's snapshot files ([`etcd_snapshot`]) and the live migration ([`migrate`]).
+//!
+//! The modules that parse backups and snapshots are public only for the fuzzers, and hidden from these pages.
 
 #![deny(clippy::unwrap_used)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

@@ -9,13 +9,12 @@ use daymark_api::daymark::v1::Tenant;
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::history::Fingerprint;
 use daymark_state::snapshot_writer::Lease;
+use daymark_tools::backup::catalog::{Catalog, Content, Entry, SeriesNumber, Time};
+use daymark_tools::backup::changes::{Changes, Mark, Position, unpack};
+use daymark_tools::backup::roster::{Roster, TenantKey, TenantRecord};
 use prost::Message;
 
 use crate::input::tagged;
-use crate::tools::catalog::{Catalog, Content, Entry, SeriesNumber, Time};
-use crate::tools::changes::{Changes, Mark, Position, unpack};
-use crate::tools::place::Place;
-use crate::tools::roster::{Roster, TenantKey, TenantRecord};
 use crate::{Target, grpc};
 
 pub const TARGET: Target = Target { name: "backup", harness, seeds, memory_mib_max: 64 };
@@ -42,18 +41,20 @@ fn harness(input: &[u8]) -> bool {
 }
 
 fn check_names(names: Vec<String>) -> bool {
-    let place = Place { names, content: Vec::new() };
-    let catalog = Catalog::read(&place).expect("a list");
+    let files: Vec<_> = names.iter().map(|name| (name.clone(), 0)).collect();
+    let catalog = Catalog::of_files(&files);
     let expired = catalog.expired(Duration::from_secs(3600));
-    assert!(expired.iter().all(|name| place.names.contains(name)), "an expired file does not exist");
-    assert!(catalog.entries().iter().all(|entry| place.names.contains(&entry.name())));
+    assert!(expired.iter().all(|name| names.contains(name)), "an expired file does not exist");
+    assert!(catalog.entries().iter().all(|entry| names.contains(&entry.name())));
     assert!(catalog.spans().iter().all(|span| span.from_revision <= span.to_revision));
-    TenantKey::all_in(&place).expect("a list");
+    for name in &names {
+        TenantKey::parse(name);
+    }
     catalog.newest(None).is_ok_and(|span| span.is_some())
 }
 
 fn check_file(content: Vec<u8>) -> bool {
-    let read = |content| Changes::read(&Place { names: Vec::new(), content }, &ENTRY);
+    let read = |content: Vec<u8>| Changes::from_packed(&content, &ENTRY);
     let Ok(unpacked) = unpack(&content, UNPACKED_BYTES_MAX) else { return false };
     assert!(unpacked.is_empty() || unpack(&content, unpacked.len() as u64 - 1).is_err(), "the bound does not hold");
     let Ok(changes) = read(content) else { return false };

@@ -8,11 +8,11 @@ use std::path::Path;
 use daymark_api::{authpb, etcdserverpb as pb, mvccpb};
 use daymark_state::snapshot_writer::Lease;
 use daymark_storage::bbolt::{BboltWriter, PAGE_BYTES};
+use daymark_tools::etcd_snapshot::reader::{Checksum, EtcdFile};
 use prost::Message;
 
 use crate::Target;
 use crate::input::{join, padded, parts, trimmed, with_file};
-use crate::tools::reader::{Checksum, EtcdFile};
 
 pub const TARGET: Target = Target { name: "bbolt", harness, seeds, memory_mib_max: 8 };
 

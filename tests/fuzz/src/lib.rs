@@ -19,9 +19,6 @@ pub mod peer;
 mod samples;
 mod server;
 mod socket;
-mod tools;
-
-use tools::source;
 
 /// One parser under test.
 pub struct Target {

@@ -192,13 +192,18 @@ impl Catalog {
     /// Lists the files in `place` and parses their names.
     pub fn read(place: &Place) -> anyhow::Result<Self> {
         let files = place.list().with_context(|| format!("could not list {place}"))?;
+        Ok(Self::of_files(&files))
+    }
+
+    /// Parses the names of files, each of which comes with its size in bytes.
+    pub fn of_files(files: &[(String, u64)]) -> Self {
         let mut entries: Vec<_> = files.iter().filter_map(|(name, bytes)| Entry::parse(name, *bytes)).collect();
         entries.sort_unstable();
         let partial =
             |(name, _): &(String, u64)| Some((name.clone(), Entry::parse(name.strip_suffix(".part")?, 0)?.time));
         let numbers = files.iter().filter_map(|(name, _)| SeriesNumber::parse(name)).collect();
         let deletions = files.iter().filter_map(|(name, _)| Time::from_name(name.strip_suffix(".deleted")?)).collect();
-        Ok(Self { now: Time::now(), entries, numbers, partial: files.iter().filter_map(partial).collect(), deletions })
+        Self { now: Time::now(), entries, numbers, partial: files.iter().filter_map(partial).collect(), deletions }
     }
 
     /// The name of the file which says that a tenant did not exist any more at `time`.

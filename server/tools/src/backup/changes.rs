@@ -157,16 +157,21 @@ impl Changes {
         let read = || {
             let mut packed = Vec::new();
             place.read(&entry.name(), &mut |piece| packed.write_all(piece))?;
-            // A file has whole revisions, so it has no fixed bound. Its events need its size once more when decoded.
-            static BYTES_MAX: LazyLock<u64> = LazyLock::new(|| machine::memory_bytes() / 2);
-            let bytes = unpack(&packed, *BYTES_MAX)?;
-            let changes = Self::decode(bytes::Bytes::from(bytes)).context("it is damaged")?;
-            let is_known = matches!(changes.format, FORMAT | FORMAT_TENANTS);
-            ensure!(is_known, "it has format {}: use a later version of Daymark", changes.format);
-            ensure!(changes.position.revision == entry.revision(), "it ends at revision {}", changes.position.revision);
-            Ok(changes)
+            Self::from_packed(&packed, entry)
         };
         read().with_context(|| format!("could not read {} in {place}", entry.name()))
+    }
+
+    /// Decodes the content of the file `entry`, as [`Changes::read`] does.
+    pub fn from_packed(packed: &[u8], entry: &Entry) -> anyhow::Result<Self> {
+        // A file has whole revisions, so it has no fixed bound. Its events need its size once more when decoded.
+        static BYTES_MAX: LazyLock<u64> = LazyLock::new(|| machine::memory_bytes() / 2);
+        let bytes = unpack(packed, *BYTES_MAX)?;
+        let changes = Self::decode(bytes::Bytes::from(bytes)).context("it is damaged")?;
+        let is_known = matches!(changes.format, FORMAT | FORMAT_TENANTS);
+        ensure!(is_known, "it has format {}: use a later version of Daymark", changes.format);
+        ensure!(changes.position.revision == entry.revision(), "it ends at revision {}", changes.position.revision);
+        Ok(changes)
     }
 }
 

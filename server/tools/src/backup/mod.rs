@@ -15,8 +15,10 @@
 
 mod answer;
 mod bucket;
-mod catalog;
-mod changes;
+#[doc(hidden)]
+pub mod catalog;
+#[doc(hidden)]
+pub mod changes;
 mod choice;
 mod clouds;
 mod compare;
@@ -30,7 +32,8 @@ mod place;
 mod recorder;
 mod replay;
 mod restore;
-mod roster;
+#[doc(hidden)]
+pub mod roster;
 mod s3;
 mod scratch;
 mod tenant_restore;

@@ -30,16 +30,18 @@ impl TenantKey {
         Self { id: tenant.id, created_unix_secs: tenant.created_unix_seconds }
     }
 
+    /// The tenant whose place has this name.
+    pub fn parse(name: &str) -> Option<Self> {
+        let (id, created) = name.split_once('-')?;
+        let key = Self { id: id.parse().ok()?, created_unix_secs: created.parse().ok()? };
+        (key.name() == name).then_some(key)
+    }
+
     /// The tenants that have a place inside `cluster`, by their ids.
     pub fn all_in(cluster: &Place) -> anyhow::Result<Vec<Self>> {
-        let parse = |name: &String| {
-            let (id, created) = name.split_once('-')?;
-            let key = Self { id: id.parse().ok()?, created_unix_secs: created.parse().ok()? };
-            (key.name() == *name).then_some(key)
-        };
         let names =
             cluster.inner(TENANTS).places().with_context(|| format!("could not list the tenants in {cluster}"))?;
-        let mut keys: Vec<_> = names.iter().filter_map(parse).collect();
+        let mut keys: Vec<_> = names.iter().filter_map(|name| Self::parse(name)).collect();
         keys.sort_unstable();
         Ok(keys)
     }

@@ -17,6 +17,7 @@ use daymark_raft::MemberInfo;
 use daymark_state::apply::state::{alarms, auth, lease, members};
 use daymark_state::published::leases::LeaseRecord;
 use daymark_storage::LogId;
+#[cfg(feature = "rocksdb")]
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{self, Backend, Family, Span};
 use daymark_storage::bbolt::{Sorted, Sorter};
@@ -101,9 +102,16 @@ pub fn import(
 }
 
 /// Opens or creates the database of a restore.
+#[cfg(feature = "rocksdb")]
 pub fn open(dir: &Path) -> anyhow::Result<Arc<dyn Backend>> {
     let options = RocksOptions { waits_for_space: false, compresses_flushes: true, ..RocksOptions::new(dir) };
     Ok(RocksBackend::open(options)?)
+}
+
+/// Fails, because a data directory needs RocksDB.
+#[cfg(not(feature = "rocksdb"))]
+pub fn open(_dir: &Path) -> anyhow::Result<Arc<dyn Backend>> {
+    anyhow::bail!("a restore needs the feature rocksdb of daymark-tools")
 }
 
 /// Fills the empty `backend`, and returns the revision at which it continues. `member` has the last applied entry and
@@ -298,6 +306,7 @@ fn import_leases(leases: Vec<Lease>, import: &mut Import) -> anyhow::Result<()> 
     Ok(())
 }
 
+#[cfg(feature = "rocksdb")]
 #[cfg(test)]
 mod tests {
     use daymark_api::mvccpb;

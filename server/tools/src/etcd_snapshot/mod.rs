@@ -16,7 +16,8 @@ pub(crate) mod import;
 pub(crate) mod input;
 pub(crate) mod output;
 pub(crate) mod progress;
-pub(crate) mod reader;
+#[doc(hidden)]
+pub mod reader;
 pub(crate) mod restore;
 pub(crate) mod save;
 pub(crate) mod status;
