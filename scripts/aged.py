@@ -148,7 +148,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds into this file")
     options = parser.parse_args()
     if not os.path.exists(options.daymark):
-        parser.error(f"{options.daymark} is missing: build it with cargo build --release, or name another with --daymark")
+        parser.error(f"{options.daymark} is missing: build it with ./run.sh --version, or name another with --daymark")
     free = shutil.disk_usage(options.dir or tempfile.gettempdir()).free
     if free < 2.2 * options.size + 2e9:
         parser.error(f"needs {2.2 * options.size / 1e9 + 2:.0f} GB of disk, {free / 1e9:.0f} GB are free; see --dir")

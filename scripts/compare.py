@@ -148,7 +148,7 @@ class Side:
         """The example program that the build has put beside Daymark."""
         program = os.path.join(os.path.dirname(self.options.daymark), "examples", name)
         if not os.path.exists(program):
-            sys.exit(f"{program} is missing: build it with cargo build --release --workspace --bins --examples")
+            sys.exit(f"{program} is missing: build it with scripts/cargo build --release --workspace --bins --examples")
         return program
 
     def floor(self, *flags: object) -> Report:
@@ -455,7 +455,7 @@ def parse_arguments() -> argparse.Namespace:
     if unknown := set(options.loads) - set(LOADS):
         parser.error(f"unknown load {', '.join(sorted(unknown))}; choose from {', '.join(LOADS)}")
     if not os.path.exists(options.daymark):
-        parser.error(f"{options.daymark} is missing: build it with cargo build --release, or name another with --daymark")
+        parser.error(f"{options.daymark} is missing: build it with ./run.sh --version, or name another with --daymark")
     return options
 
 

@@ -55,7 +55,7 @@ impl Program {
     /// When it has not been built.
     pub fn daymark() -> Self {
         let binary = std::env::var_os("DAYMARK_BIN").map_or_else(beside_the_tests, PathBuf::from);
-        let remedy = "run ./test.sh, or cargo build --release --workspace, or set DAYMARK_BIN";
+        let remedy = "run ./test.sh, or scripts/cargo build --release --workspace, or set DAYMARK_BIN";
         assert!(binary.is_file(), "no server binary at {}: {remedy}", binary.display());
         let dialect = match std::env::var("DAYMARK_DIALECT").as_deref() {
             Err(_) | Ok("daymark") => Dialect::Daymark,
