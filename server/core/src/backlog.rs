@@ -20,7 +20,7 @@ thread_local! {
 /// The client of a unary call.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// When it gives up, if it has said so.
+    /// When it probably gives up, if it has a timeout. This may refuse work that has not begun, and must not end any.
     pub deadline: Option<Instant>,
 }
 

@@ -52,7 +52,11 @@ pub(crate) struct Call<D: Handler> {
     rpc: Rpc,
     context: Rc<Context>,
     started: Instant,
+    /// The caller has certainly given up by then. Nothing else ends a call that has begun: etcd's Go client repeats a
+    /// call that ends with `DeadlineExceeded` while its own time runs, and would so write twice.
     deadline: Option<Instant>,
+    /// The estimated wait of the request in the sockets. It may be too long, so it only refuses work that has not begun.
+    lag: Duration,
     /// The metrics have already counted the end of the call.
     is_counted: bool,
     /// The call is a transaction that only reads.
@@ -103,6 +107,7 @@ impl<D: Handler> Call<D> {
             context,
             started,
             deadline: timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| started + timeout),
+            lag: Duration::ZERO,
             is_counted: false,
             is_read_only_txn: false,
             waits_for_others: false,
@@ -162,9 +167,19 @@ impl<D: Handler> Call<D> {
         self.thread.counters.sent_bytes.add(bytes as u64);
     }
 
-    /// Whether the deadline has passed. This reads the clock, because timers are too coarse.
+    /// Notes how long the request has probably waited in the sockets.
+    pub fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
+    }
+
+    /// When the caller probably gives up.
+    fn expected_deadline(&self) -> Option<Instant> {
+        self.deadline.map(|deadline| deadline.checked_sub(self.lag).unwrap_or(self.started))
+    }
+
+    /// Whether it is too late to begin. This reads the clock, because timers are too coarse.
     fn is_late(&self) -> bool {
-        self.deadline.is_some_and(|deadline| deadline <= Instant::now())
+        self.expected_deadline().is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Whether the call is a Range, or a transaction that only reads. For a transaction, this is false until
@@ -188,12 +203,12 @@ impl<D: Handler> Call<D> {
         message: impl Future<Output = Result<Received, Error>>,
     ) -> impl Future<Output = Result<Bytes, Status>> {
         async move {
-            let deadline = self.deadline;
+            let (deadline, caller) = (self.deadline, Caller { deadline: self.expected_deadline() });
             let result = {
                 let timeline = self.timeline();
                 let mut answer = pin!(self.answer(message));
                 let answer = poll_fn(move |cx| {
-                    let _current = (timeline.as_ref().map(Timeline::enter), Caller { deadline }.enter());
+                    let _current = (timeline.as_ref().map(Timeline::enter), caller.enter());
                     answer.as_mut().poll(cx)
                 });
                 match deadline {

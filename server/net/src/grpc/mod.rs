@@ -47,7 +47,7 @@ const REFLECTION_REQUEST_BYTES_MAX: usize = 1024;
 type UnaryMessage = Either<Ready<Result<Received, Error>>, LocalBoxFuture<'static, Result<Received, Error>>>;
 
 /// Begins the gRPC call that a new HTTP/2 stream carries. `head` is what its headers say. The call's timeout starts
-/// at `received_at`, less its wait in the sockets. `fields` are the headers themselves.
+/// at `received_at`. `fields` are the headers themselves.
 ///
 /// For a unary call, returns the future of the response, which the connection polls. Returns `None` if the connection
 /// has nothing to poll: the request was refused, or it is a streaming call, which runs as a task of its own.
@@ -67,9 +67,9 @@ pub(crate) fn begin<D: Handler>(
     };
     let header = |name: &str| fields.fields().find(|field| field.0 == name.as_bytes()).map(|field| field.1);
     let trace = thread.options.tracer.as_ref().and_then(|tracer| tracer.sample(header));
-    let timeout = timeout.map(|timeout| timeout.saturating_sub(body.lag));
-    let call = Call::open(thread, rpc, context, timeout, received_at, trace);
-    if let Err(error) = thread.handler.admit(rpc, timeout) {
+    let mut call = Call::open(thread, rpc, context, timeout, received_at, trace);
+    call.set_lag(body.lag);
+    if let Err(error) = thread.handler.admit(rpc, timeout.map(|timeout| timeout.saturating_sub(body.lag))) {
         body.refuse(&call.refuse(error).head());
         return None;
     }

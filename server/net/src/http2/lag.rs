@@ -4,7 +4,8 @@
 //!
 //! A connection that cannot keep up with its socket sends PINGs. The client answers each behind what it has already
 //! sent. So a request that is read before the answer was sent before the client saw the PING, and is at least as old as
-//! the PING, less the way there. The response will need that way, too.
+//! the PING, less the way there. The response will need that way, too. If the PING was held up, the result is too long,
+//! so it may refuse a call that has not begun, but never end one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -58,7 +59,7 @@ impl Lag {
         true
     }
 
-    /// The least time that a request has waited which is read `now`.
+    /// How long a request that is read `now` has probably waited.
     #[inline]
     pub fn at(&self, now: Instant) -> Duration {
         self.unanswered.front().map_or(Duration::ZERO, |sent| now.saturating_duration_since(*sent))

@@ -61,7 +61,7 @@ pub(crate) struct Body<'a> {
     pub(super) received: Bytes,
     /// Whether `received` is the whole body.
     pub(super) is_complete: bool,
-    /// The least time for which the request has waited in the sockets.
+    /// How long the request has probably waited in the sockets.
     pub lag: Duration,
 }
 

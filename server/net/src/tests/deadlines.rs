@@ -94,3 +94,29 @@ fn a_deadline_that_is_over_begins_nothing() {
         assert_eq!(server.seen.ended.load(Ordering::SeqCst), 0, "no watch has begun either");
     });
 }
+
+/// The member is behind with the connection, and its PINGs get no answer, so it takes a new call for an old one.
+#[test]
+fn an_estimated_wait_does_not_end_a_call_that_has_begun() {
+    const BUSY_CALLS: u32 = 900;
+    let server = Server::start();
+    let mut socket = StdTcpStream::connect(server.address).expect("connect");
+    socket.set_read_timeout(Some(Duration::from_secs(60))).expect("timeout");
+    let put = |number: u32, key, more_headers: &[u8]| {
+        let (stream, headers) = (2 * number + 1, [&h2_put_headers()[..], more_headers].concat());
+        [h2_frame(1, 4, stream, &headers), h2_frame(0, 1, stream, &frame(&put_request(key)))].concat()
+    };
+    let mut bytes = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &h2_frame(4, 0, 0, &[])].concat();
+    bytes.extend((0..BUSY_CALLS).flat_map(|number| put(number, "busy", &[])));
+    socket.write_all(&bytes).expect("written");
+    await_headers(&mut socket, BUSY_CALLS + 1);
+
+    let sent = Instant::now();
+    socket.write_all(&put(BUSY_CALLS, "never", b"\0\x0cgrpc-timeout\x023S")).expect("written");
+    await_headers(&mut socket, 2 * BUSY_CALLS + 1);
+    let (took, has_begun) = (sent.elapsed(), server.seen.calls.load(Ordering::SeqCst) > BUSY_CALLS as usize);
+    // On a machine that pauses, the estimate may use up the whole timeout. Then nothing was begun.
+    assert!(took >= Duration::from_secs(3) || !has_begun, "it was ended after {took:?} of its 3 s");
+    drop(socket);
+    assert!(server.threads.stop());
+}
