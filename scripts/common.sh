@@ -1,7 +1,8 @@
 # What run.sh and test.sh share: installing what is missing, and where the build goes. Sourced, not run.
 # shellcheck shell=bash
 
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}"
+CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}")
+export CARGO_TARGET_DIR
 export PATH="$HOME/.cargo/bin:$PATH"
 tools_dir=$(realpath -m "${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}")
 scripts_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

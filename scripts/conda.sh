@@ -3,15 +3,15 @@
 
 # install_rattler: the conda client for machines without micromamba, in $rattler_dir.
 install_rattler() {
-    local version=0.30.0 work
+    local version=0.30.0 staging
     rattler_dir=$tools_dir/py-rattler-$version
     [ -d "$rattler_dir" ] && return 0
     python3 -m pip --version >/dev/null 2>&1 || install_packages ca-certificates python3-pip
     say "there is no micromamba: fetching py-rattler $version into $rattler_dir"
-    work=$(mktemp -d "$rattler_dir.XXXXXX")
+    staging=$(mktemp -d "$rattler_dir.XXXXXX")
     PIP_ROOT_USER_ACTION=ignore python3 -m pip install -q --no-deps --only-binary=:all: --disable-pip-version-check \
-        --target "$work" "py-rattler==$version" </dev/null >&2 && mv -T "$work" "$rattler_dir" && return 0
-    rm -rf "$work"
+        --target "$staging" "py-rattler==$version" </dev/null >&2 && mv -T "$staging" "$rattler_dir" && return 0
+    rm -rf "$staging"
     fail "py-rattler could not be installed"
 }
 
@@ -36,7 +36,7 @@ conda_create() {
 # install_conda DIR FILL NAME=VERSION=BUILD@SHA256...: makes DIR of these packages, unless it is there. FILL is a command
 # that gets the directory with the packages' files and the future DIR. A failure leaves no DIR.
 install_conda() {
-    local dir=$1 fill=$2 pin package work
+    local dir=$1 fill=$2 pin package staging
     shift 2
     [ -d "$dir" ] && return 0
     [ "$(uname -sm)" = "Linux x86_64" ] || fail "${1%@*} is pinned for Linux on x86-64 only"
@@ -47,15 +47,15 @@ install_conda() {
         [ ! -d "$dir" ] || exit 0
         say "fetching ${*%@*} into $dir"
         # Beside its place, so that it is moved there at once.
-        work=$(mktemp -d "$dir.XXXXXX") || fail "$dir cannot be made"
-        trap 'rm -rf "$work"' EXIT
-        conda_create "$work/packages" "${@%@*}" || fail "${*%@*} could not be fetched from conda-forge"
+        staging=$(mktemp -d "$dir.XXXXXX") || fail "$dir cannot be made"
+        trap 'rm -rf "$staging"' EXIT
+        conda_create "$staging/packages" "${@%@*}" || fail "${*%@*} could not be fetched from conda-forge"
         for pin; do
             # The client has compared the file with the checksum that it records here.
             package=${pin%@*}
-            grep -qF "\"${pin#*@}\"" "$work/packages/conda-meta/${package//=/-}.json" || fail "$package has a wrong checksum"
+            grep -qF "\"${pin#*@}\"" "$staging/packages/conda-meta/${package//=/-}.json" || fail "$package has a wrong checksum"
         done
-        mkdir "$work/files" && $fill "$work/packages" "$work/files" && mv -T "$work/files" "$dir" ||
+        mkdir "$staging/files" && $fill "$staging/packages" "$staging/files" && mv -T "$staging/files" "$dir" ||
             fail "${*%@*} could not be unpacked"
     ) 9>"$tools_dir/conda.lock" || exit
 }

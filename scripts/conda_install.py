@@ -44,7 +44,7 @@ if __name__ == "__main__":
     status = 0
     try:
         asyncio.run(main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:]))
-    except Exception as error:  # The library's errors have no common class.
+    except Exception as error:  # noqa: BLE001 (the errors of the library have no common class)
         print(f"py-rattler: {error}", file=sys.stderr, flush=True)
         status = 1
     # The library's threads may crash an interpreter that shuts down beneath them.

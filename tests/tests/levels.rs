@@ -89,6 +89,7 @@ impl Checkout {
     fn new() -> Self {
         let checkout = Self(tempfile::tempdir().expect("a directory"));
         let script = r#"git init -q && cp -r "$OURS/scripts" "$OURS/test.sh" . && mkdir -p tests/long src pages
+            echo 'install_packages() { :; }' >>scripts/common.sh
             touch src/a pages/a && git add src/a"#;
         assert!(checkout.run(script).0);
         fs::write(checkout.0.path().join("tests/long/suites.toml"), SUITES).expect("written");
