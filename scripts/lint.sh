@@ -85,8 +85,9 @@ check_suites() { python3 -B scripts/long.py --check; }
 check_rust() {
     prepare_build
     cargo clippy --release --locked --workspace --all-targets -- -D warnings
-    # The workspace turns all features on. Users of the libraries have fewer, and no RocksDB.
+    # The workspace turns all features on. Users of the libraries and the fuzzers have fewer, and no RocksDB.
     cargo clippy --release --locked -p daymark-testing -- -D warnings
+    cargo clippy --release --locked -p daymark-fuzz -- -D warnings
     cargo clippy --release --locked -p daymark-client --no-default-features -- -D warnings
 }
 
