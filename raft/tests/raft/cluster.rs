@@ -9,7 +9,7 @@ mod traffic;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, RwLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,13 +19,11 @@ use daymark_raft::{
 };
 use daymark_storage::LogId;
 use daymark_storage::codec::u64_at;
-use daymark_storage::disk::{Disk, RealDisk};
+use daymark_storage::disk::Disk;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{Identity, Wal, WalOptions};
 
-use crate::faults::HeldDisk;
 use crate::net::Net;
-use crate::retry;
 use crate::support::{Client, Contents, ELECTION, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log};
 
 const CLUSTER: u64 = 0xc1;
@@ -205,24 +203,6 @@ impl Cluster {
         }
     }
 
-    /// Writes one batch in this term. None if that fails or another leader was elected: this member may be cut off from
-    /// the new leader and get no answer.
-    fn write_in_term(&mut self, id: u64, term: u64) -> Option<u64> {
-        let (number, give_up) = (self.propose(id), Instant::now() + WAIT_TIMEOUT);
-        while self.members.values().all(|member| member.handle.term() == term) {
-            match self.members[&id].told.recv_timeout(HEARTBEAT) {
-                Ok((told, outcome)) if told == number => return is_served(&outcome).then_some(number),
-                _ => assert!(Instant::now() < give_up, "nobody is told on member {id}"),
-            }
-        }
-        None
-    }
-
-    /// Whether all three members follow this leader, and it was elected in that term.
-    fn has_kept(&self, leader: u64, term: u64) -> bool {
-        self.leader_of(&[1, 2, 3]) == leader && self.members.values().all(|member| member.handle.term() == term)
-    }
-
     fn read(&self, id: u64) -> Result<u64, ProposeError> {
         let handle = &self.members[&id].handle;
         self.runtime
@@ -266,28 +246,6 @@ impl Cluster {
     }
 }
 
-/// Whether a transfer that cannot succeed has timed out. The only other right answer is that the member leads no more.
-fn is_timed_out(outcome: Result<u64, TransferError>) -> bool {
-    assert!(matches!(outcome, Err(TransferError::TimedOut | TransferError::NotLeader)), "{outcome:?}");
-    outcome == Err(TransferError::TimedOut)
-}
-
-/// Whether a request has succeeded. It may fail only as it does when a leader runs out of time.
-fn is_served<T>(outcome: &Result<T, ProposeError>) -> bool {
-    use ProposeError::{ConnectionLost, LeaderChanged, LeaderLost, NoLeader, TimedOut};
-    match outcome {
-        Ok(_) => true,
-        Err(NoLeader | LeaderChanged | LeaderLost | TimedOut | ConnectionLost) => false,
-        Err(error) => panic!("a request failed: {error}"),
-    }
-}
-
-/// At least one of three clusters, each with its own seed, must keep its leader. A long pause of the machine may still
-/// cost a leader its leadership.
-fn one_of_three_keeps_its_leader(seed: u64, keeps: impl Fn(u64) -> bool) {
-    retry::in_time(3, "a time-out has cost the leader its leadership", |n| keeps(seed + n));
-}
-
 #[test]
 fn three_members_elect_replicate_and_all_take_requests() {
     let mut cluster = Cluster::start(1);
@@ -328,26 +286,6 @@ fn three_members_elect_replicate_and_all_take_requests() {
     let wal = &cluster.members[&leader].wal;
     assert!(wal.is_in_memory(wal.last().unwrap().index), "for those who may not have it yet");
     cluster.stop();
-}
-
-#[test]
-fn large_batches_do_not_delay_heartbeats() {
-    one_of_three_keeps_its_leader(2, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let term = cluster.members[&leader].handle.term();
-        let follower = cluster.others(leader)[0];
-        let numbers: Vec<u64> = (0..60).map(|n| cluster.propose_bytes([leader, follower][n % 2], 500_000)).collect();
-        let mut acknowledged = Vec::new();
-        for id in [leader, follower] {
-            let told = (0..30).map(|_| cluster.next_told(id));
-            acknowledged.extend(told.filter(|(_, outcome)| is_served(outcome)).map(|(number, _)| number));
-        }
-        cluster.expect_same(&acknowledged);
-        let keeps = acknowledged.len() == numbers.len() && cluster.members[&leader].handle.term() == term;
-        cluster.stop();
-        keeps
-    });
 }
 
 /// A member checks only its own disk before it forwards a batch. An append that finds no space would stop the leader.
@@ -530,29 +468,6 @@ fn a_write_that_outlives_its_leader_is_answered() {
 }
 
 #[test]
-fn a_follower_that_was_cut_off_comes_back_without_an_election() {
-    one_of_three_keeps_its_leader(5, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let [away, stays] = cluster.others(leader);
-        let mut acknowledged = vec![cluster.write(away).0];
-        let term = cluster.members[&leader].handle.term();
-        cluster.net.cut_both(away, leader);
-        cluster.net.cut_both(away, stays);
-        eventually("it gives the leader up", || cluster.members[&away].handle.status().leader.is_none());
-        // Long enough for an election or two.
-        std::thread::sleep(2 * ELECTION);
-        acknowledged.extend([cluster.write(leader).0, cluster.write(stays).0]);
-        cluster.net.heal();
-        acknowledged.push(cluster.write(away).0);
-        cluster.expect_same(&acknowledged);
-        let keeps = cluster.has_kept(leader, term);
-        cluster.stop();
-        keeps
-    });
-}
-
-#[test]
 fn a_leader_that_is_lost_and_comes_back_counts_as_a_change() {
     let mut cluster = Cluster::start(19);
     let leader = cluster.leader_of(&[1, 2, 3]);
@@ -570,62 +485,6 @@ fn a_leader_that_is_lost_and_comes_back_counts_as_a_change() {
     }
     assert_eq!(status(&cluster).leader_changes_seen, seen + 2);
     cluster.stop();
-}
-
-#[test]
-fn a_follower_without_contact_does_not_disturb_the_others() {
-    one_of_three_keeps_its_leader(6, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let [deaf, other] = cluster.others(leader);
-        let mut acknowledged = vec![cluster.write(deaf).0];
-        let term = cluster.members[&leader].handle.term();
-        // It reaches the other follower, which refuses its pre-vote, because it has a leader.
-        cluster.net.cut(leader, deaf);
-        eventually("it gives the leader up", || cluster.members[&deaf].handle.status().leader != Some(leader));
-        let (mut is_quiet, until) = (true, Instant::now() + 2 * ELECTION);
-        while is_quiet && Instant::now() < until {
-            let written = [leader, other].map(|id| cluster.write_in_term(id, term));
-            is_quiet = written.iter().all(Option::is_some);
-            acknowledged.extend(written.into_iter().flatten());
-            std::thread::sleep(HEARTBEAT);
-        }
-        is_quiet &= cluster.members[&leader].handle.status().leader == Some(leader);
-        cluster.net.heal();
-        acknowledged.push(cluster.write(deaf).0);
-        cluster.expect_same(&acknowledged);
-        let keeps = is_quiet && cluster.has_kept(leader, term);
-        cluster.stop();
-        keeps
-    });
-}
-
-/// Without writes, only the answers to heartbeats confirm a leader.
-#[test]
-fn distant_members_keep_their_leader_while_nobody_writes() {
-    one_of_three_keeps_its_leader(18, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let mut acknowledged = vec![cluster.write(leader).0];
-        cluster.expect_same(&acknowledged);
-        let term = cluster.members[&leader].handle.term();
-        // A round trip takes two heartbeat intervals.
-        cluster.net.delay(HEARTBEAT);
-        let idle = 5 * ELECTION;
-        std::thread::sleep(idle);
-        let had_it_all_the_time = |member: &Member| {
-            let status = member.handle.status();
-            (status.leader, status.term) == (Some(leader), term) && status.leader_for >= Some(idle)
-        };
-        let keeps = cluster.members.values().all(had_it_all_the_time);
-        let number = cluster.propose(leader);
-        let (told, outcome) = cluster.next_told(leader);
-        assert_eq!(told, number);
-        acknowledged.extend(outcome.is_ok().then_some(number));
-        cluster.expect_same(&acknowledged);
-        cluster.stop();
-        is_served(&outcome) && keeps
-    });
 }
 
 /// The round trips are too long for a leader, although the connections work.
@@ -646,42 +505,6 @@ fn late_answers_count_as_round_trips_not_as_failures() {
     }
     cluster.net.delay(Duration::ZERO);
     cluster.stop();
-}
-
-/// More appends than the connections and the window hold get stuck on the way to one member. Small messages pass, so it
-/// still receives heartbeats and still votes.
-#[test]
-fn votes_and_heartbeats_pass_a_link_that_is_full_of_appends() {
-    one_of_three_keeps_its_leader(16, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let [clogged, next] = cluster.others(leader);
-        let mut acknowledged = vec![cluster.write(clogged).0];
-        cluster.net.clog(clogged);
-        let numbers: Vec<u64> = (0..60).map(|_| cluster.propose_bytes(leader, 500_000)).collect();
-        // Two of three members are enough.
-        let are_taken = numbers.iter().filter(|_| is_served(&cluster.next_told(leader).1)).count() == numbers.len();
-        let term = cluster.members[&leader].handle.term();
-        std::thread::sleep(2 * ELECTION);
-        // It still receives heartbeats.
-        if !are_taken || !cluster.has_kept(leader, term) {
-            cluster.net.heal();
-            cluster.stop();
-            return false;
-        }
-        acknowledged.extend(numbers);
-        assert!(cluster.numbers(clogged).len() < acknowledged.len(), "it did not get all of it");
-
-        // The other two are cut off from each other, so the next leader needs its vote.
-        cluster.net.cut_both(leader, next);
-        cluster.net.cut_both(leader, clogged);
-        assert_eq!(cluster.leader_of(&[next, clogged]), next, "the one that has everything, by the vote of the other");
-        cluster.net.heal();
-        acknowledged.push(cluster.write(clogged).0);
-        cluster.expect_same(&acknowledged);
-        cluster.stop();
-        true
-    });
 }
 
 #[test]
@@ -764,31 +587,6 @@ fn writes_continue_after_a_leader_transfer() {
 }
 
 #[test]
-fn leadership_goes_to_the_member_that_was_named_or_stays() {
-    let mut cluster = Cluster::start(42);
-    let old = cluster.leader_of(&[1, 2, 3]);
-    let [gone, other] = cluster.others(old);
-    cluster.write(other);
-    cluster.stop_member(gone);
-    let transfer =
-        |cluster: &Cluster, id: u64| cluster.runtime.block_on(cluster.members[&id].handle.transfer_leader(Some(gone)));
-    // It has just answered, so the transfer may begin. But another member gets the leadership.
-    let refused = transfer(&cluster, old);
-    assert!(matches!(refused, Err(TransferError::TimedOut | TransferError::NotLeader)), "{refused:?}");
-    cluster.write(other);
-    let stays = || {
-        let leader = cluster.leader_of(&[old, other]);
-        let handle = &cluster.members[&leader].handle;
-        eventually("its silence is noticed", || handle.answering_for(gone).is_none());
-        let term = handle.term();
-        is_timed_out(transfer(&cluster, leader)) && (cluster.leader_of(&[old, other]), handle.term()) == (leader, term)
-    };
-    // A pause of the machine may end a leadership at any time.
-    retry::in_time(3, "a time-out has cost the leader its leadership", |_| stays());
-    cluster.stop();
-}
-
-#[test]
 fn a_dead_member_is_dialed_with_pauses_and_found_again() {
     let mut cluster = Cluster::start(13);
     let leader = cluster.leader_of(&[1, 2, 3]);
@@ -812,38 +610,6 @@ fn a_dead_member_is_dialed_with_pauses_and_found_again() {
     assert!(of_dead.open > 0 && of_dead.losses >= 1 && of_dead.sent_failures > 0 && of_dead.sent_bytes > 0);
     eventually("a ping is answered", || traffic().round_trips.iter().sum::<u64>() > 0);
     cluster.stop();
-}
-
-#[test]
-fn a_leader_whose_disk_hangs_transfers_leadership_in_time() {
-    // A pause of the machine may take as long as a timeout, but not in every attempt.
-    retry::in_time(3, "nobody led sooner than by a time-out", |n| hands_over_before_a_time_out(60 + n));
-}
-
-fn hands_over_before_a_time_out(seed: u64) -> bool {
-    let mut cluster = Cluster::stopped(seed);
-    let (dir, held) = (tempfile::tempdir().unwrap(), Arc::new(RwLock::new(Duration::ZERO)));
-    let disk = HeldDisk { disk: Arc::new(RealDisk::new()), held: held.clone() };
-    cluster.start_member_on(Arc::new(disk), dir.path(), 1, State::default());
-    [2, 3].into_iter().for_each(|id| cluster.start_member(id, State::default()));
-    let mut acknowledged = vec![cluster.write(1).0];
-    cluster.hand_office_to(1);
-    acknowledged.push(cluster.write(2).0);
-
-    let hold = held.write().unwrap();
-    let begun = Instant::now();
-    let written = cluster.propose(3);
-    let new = cluster.leader_of(&[2, 3]);
-    println!("{new} leads {:?} after the disk hung", begun.elapsed());
-    let is_early = begun.elapsed() < 5 * ELECTION / 4;
-    acknowledged.extend([cluster.write(2).0, cluster.write(3).0]);
-    drop(hold);
-    acknowledged.push(cluster.write(1).0);
-    let told: Vec<u64> = cluster.members[&3].told.try_iter().map(|(number, _)| number).collect();
-    assert!(!told.contains(&written), "its outcome was told while others were waited for");
-    cluster.expect_same(&acknowledged);
-    cluster.stop();
-    is_early
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn frame(tag: u8, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_le_bytes()[..], &sum.to_le_bytes(), &[tag], payload].concat()
 }
 
-pub fn hello(protocol: u16, kind: u8, cluster: u64, sender: u64, target: u64) -> Vec<u8> {
+fn hello(protocol: u16, kind: u8, cluster: u64, sender: u64, target: u64) -> Vec<u8> {
     let ids: Vec<u8> = [cluster, sender, target].iter().flat_map(|id| id.to_le_bytes()).collect();
     frame(1, &[b"DAYMARKP", &protocol.to_le_bytes()[..], &[kind], &ids, &[1, b'x']].concat())
 }

@@ -10,9 +10,6 @@ mod faults;
 mod hostile;
 mod net;
 mod one_voter;
-#[allow(dead_code, reason = "shared with the tests of other crates")]
-#[path = "../../../tests/src/retry.rs"]
-mod retry;
 mod snapshots;
 mod speed;
 mod support;

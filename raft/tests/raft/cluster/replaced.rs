@@ -2,67 +2,6 @@
 
 use super::*;
 
-#[test]
-fn a_leader_whose_process_ends_is_replaced_at_once() {
-    let mut cluster = Cluster::start(13);
-    let (mut acknowledged, mut quick) = (Vec::new(), 0);
-    // If both followers campaign at the same moment, only the election timeout helps.
-    for _ in 0..6 {
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let others = cluster.others(leader);
-        acknowledged.push(cluster.write(others[0]).0);
-        cluster.expect_same(&acknowledged);
-        let begun = Instant::now();
-        let state = cluster.stop_member(leader);
-        let stopped = begun.elapsed();
-        let next = cluster.leader_of(&others);
-        acknowledged.push(cluster.write(next).0);
-        let took = begun.elapsed();
-        println!("stopped after {stopped:?}, written after {took:?}");
-        // No follower replaces a silent leader so early.
-        if took < ELECTION * 13 / 20 {
-            quick += 1;
-        } else {
-            retry::report(&retry::this_test(), &format!("the next leader wrote only after {took:?}"));
-        }
-        cluster.start_member(leader, state);
-        acknowledged.push(cluster.write(leader).0);
-        if quick == 3 {
-            break;
-        }
-    }
-    assert_eq!(quick, 3, "so many of six were replaced before a time-out");
-    cluster.expect_same(&acknowledged);
-    cluster.stop();
-}
-
-#[test]
-fn a_leader_that_one_member_takes_for_dead_stays() {
-    one_of_three_keeps_its_leader(14, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let others = cluster.others(leader);
-        let mut acknowledged = vec![cluster.write(others[0]).0];
-        let term = cluster.members[&leader].handle.term();
-        let dialed = cluster.net.dialed();
-        cluster.net.break_between(leader, others[0]);
-        let (mut leads, give_up) = (true, Instant::now() + 3 * ELECTION);
-        while leads && Instant::now() < give_up {
-            let written = [leader, others[1]].map(|id| cluster.write_in_term(id, term));
-            leads = written.iter().all(Option::is_some);
-            acknowledged.extend(written.into_iter().flatten());
-            std::thread::sleep(ELECTION / 20);
-        }
-        assert!(!leads || cluster.net.dialed() > dialed, "somebody tried to reach the other");
-        cluster.net.heal();
-        acknowledged.push(cluster.write(others[0]).0);
-        cluster.expect_same(&acknowledged);
-        let keeps = leads && cluster.has_kept(leader, term);
-        cluster.stop();
-        keeps
-    });
-}
-
 /// Its heartbeats arrive and prevent an election, but it cannot commit.
 #[test]
 fn a_leader_that_receives_nothing_is_replaced() {
@@ -102,28 +41,6 @@ fn a_leader_that_reaches_too_few_lets_them_go() {
     acknowledged.push(cluster.write(old).0);
     cluster.expect_same(&acknowledged);
     cluster.stop();
-}
-
-/// One heartbeat is enough before the election timeout.
-#[test]
-fn a_leader_that_was_held_up_for_a_moment_stays() {
-    // A busy machine may take longer.
-    retry::in_time(5, "the leader was held up until it was replaced", |n| stays_after_a_moment(44 + n));
-}
-
-fn stays_after_a_moment(seed: u64) -> bool {
-    let mut cluster = Cluster::start(seed);
-    let leader = cluster.leader_of(&[1, 2, 3]);
-    let acknowledged = vec![cluster.write(leader).0];
-    cluster.expect_same(&acknowledged);
-    let term = cluster.members[&leader].handle.term();
-    // Longer than a leader lease.
-    let held_up = Box::pin(async { std::thread::sleep(ELECTION * 68 / 100) });
-    cluster.members[&leader].handle.spawn_io(held_up);
-    std::thread::sleep(3 * ELECTION);
-    let stays = cluster.has_kept(leader, term);
-    cluster.stop();
-    stays
 }
 
 /// Its heartbeats arrive and are answered, but all requests to it fail.
@@ -168,30 +85,6 @@ fn an_unreachable_busy_leader_is_replaced() {
     println!("replaced after {:?}", begun.elapsed());
     cluster.net.heal();
     cluster.stop();
-}
-
-/// A member that has doubted the leader for a moment protects it again after the next contact.
-#[test]
-fn a_short_doubt_costs_the_leader_nothing_later() {
-    one_of_three_keeps_its_leader(23, |seed| {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.leader_of(&[1, 2, 3]);
-        let [doubter, deaf] = cluster.others(leader);
-        let acknowledged = vec![cluster.write(deaf).0];
-        let term = cluster.members[&leader].handle.term();
-        cluster.net.break_between(leader, doubter);
-        std::thread::sleep(ELECTION);
-        cluster.net.heal();
-        let is_back = cluster.leader_of(&[1, 2, 3]) == leader;
-        cluster.expect_same(&acknowledged);
-        cluster.net.cut(leader, deaf);
-        std::thread::sleep(4 * ELECTION);
-        // A single member without contact replaces no leader.
-        let keeps = is_back && cluster.members[&doubter].handle.term() == term;
-        cluster.net.heal();
-        cluster.stop();
-        keeps
-    });
 }
 
 /// Before a member is removed, the server has to know whether it is down.
@@ -271,51 +164,6 @@ fn a_full_disk_of_a_member_that_leads_no_more_refuses_nothing() {
     assert_ne!(told, (forwarded, Err(ProposeError::DiskFull)));
     cluster.expect_same(&[before]);
     cluster.stop();
-}
-
-/// It would refuse, and there would be no leader until the next election.
-#[test]
-fn leadership_is_not_handed_to_a_member_that_is_behind() {
-    // A pause of the machine may end a leadership at any time.
-    retry::in_time(3, "a time-out has cost the leader its leadership", |n| stays_until_the_next_has_caught_up(50 + n));
-}
-
-fn stays_until_the_next_has_caught_up(seed: u64) -> bool {
-    let mut cluster = Cluster::start(seed);
-    let leader = cluster.leader_of(&[1, 2, 3]);
-    let [behind, other] = cluster.others(leader);
-    cluster.write(behind);
-    cluster.net.clog(behind);
-    cluster.write(leader);
-    let handle = cluster.members[&leader].handle.clone();
-    let transfer = || cluster.runtime.block_on(handle.transfer_leader(Some(behind)));
-    let term = handle.term();
-    let stays = is_timed_out(transfer()) && (cluster.leader_of(&[leader, other]), handle.term()) == (leader, term);
-    cluster.net.heal();
-    let goes = transfer() == Ok(behind);
-    cluster.stop();
-    stays && goes
-}
-
-#[test]
-fn a_transfer_ends_at_once_when_another_member_is_elected() {
-    // A long pause of the machine may still cause a timeout.
-    retry::in_time(3, "the transfer timed out", |n| says_that_another_one_leads(60 + n));
-}
-
-fn says_that_another_one_leads(seed: u64) -> bool {
-    let mut cluster = Cluster::start(seed);
-    let leader = cluster.leader_of(&[1, 2, 3]);
-    let [behind, other] = cluster.others(leader);
-    cluster.write(behind);
-    cluster.net.clog(behind);
-    cluster.write(leader);
-    let handle = cluster.members[&leader].handle.clone();
-    let transfers = async { tokio::join!(handle.transfer_leader(Some(behind)), handle.transfer_leader(Some(other))) };
-    let (waited, handed_over) = cluster.runtime.block_on(transfers);
-    cluster.net.heal();
-    cluster.stop();
-    !is_timed_out(waited) && handed_over == Ok(other)
 }
 
 /// Stops the leader `old`. Votes and heartbeats pass, but the first entry of the next leader does not. Returns the read

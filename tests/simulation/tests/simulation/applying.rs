@@ -16,10 +16,10 @@ use daymark_storage::snapshot::Received;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::machine;
 use super::process::StopProcess;
 use super::serving::state_of;
 use super::truth::Truth;
+use super::{machine, proposals};
 
 /// On the way to apply.
 enum Work {
@@ -67,8 +67,9 @@ impl Apply for Entrance {
         Ok(self.applied.clone())
     }
 
-    fn submit(&mut self, entries: Vec<Committed>) -> Result<(), StorageError> {
+    fn submit(&mut self, mut entries: Vec<Committed>) -> Result<(), StorageError> {
         self.truth.lock().expect("not held over a panic").note_entries(self.member, &entries);
+        entries.iter_mut().for_each(proposals::acknowledge);
         self.push(Work::Entries(entries));
         Ok(())
     }

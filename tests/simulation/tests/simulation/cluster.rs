@@ -304,7 +304,7 @@ pub async fn run(seed: u64, lie: Option<Lie>) -> String {
         neighbours::check_equal(&cluster.wait_all_served().await).await;
         place = format!(" in a tenant beside {writes} writes");
     }
-    let revision = check_equal(&cluster).await;
+    let revision = check_equal(&cluster, &cluster.wait_all_served().await).await;
     let tokens = match (setup.has_auth, setup.has_simple_tokens()) {
         (false, _) => "without authentication",
         (true, true) => "with simple tokens",
@@ -329,9 +329,8 @@ async fn check_leases_end(cluster: Rc<Cluster>) {
     }
 }
 
-/// All members have to come to the same state, and that of the clients' answers.
-async fn check_equal(cluster: &Cluster) -> i64 {
-    let all = cluster.wait_all_served().await;
+/// These members have to come to the same state, and that of the clients' answers. Returns its revision.
+pub async fn check_equal(cluster: &Cluster, all: &[Serving]) -> i64 {
     let last = cluster.truth().last();
     // The ticks of bookmarks change the state without a revision.
     let is_behind = |serving: &Serving| {
@@ -357,8 +356,8 @@ async fn check_equal(cluster: &Cluster) -> i64 {
     if hashes.iter().any(|hash| *hash != hashes[0]) {
         fail(format_args!("the members' states differ at revision {last}: {hashes:x?}"));
     }
-    for (serving, node) in all.iter().zip(cluster.nodes()) {
-        cluster.truth().note_history(node.id, &serving.checked().keyspace, 1);
+    for serving in all {
+        cluster.truth().note_history(serving.published.member_id, &serving.checked().keyspace, 1);
     }
     last
 }

@@ -12,6 +12,7 @@ mod cluster;
 mod consumers;
 mod elections;
 mod journal;
+mod leaders;
 mod lies;
 mod lockers;
 mod machine;
@@ -19,6 +20,7 @@ mod neighbours;
 mod net;
 mod node;
 mod process;
+mod proposals;
 mod rows;
 mod serving;
 mod sessions;
@@ -132,8 +134,8 @@ struct Results {
 
 #[test]
 fn clusters_keep_their_promises_whatever_happens() {
-    if let Ok(seed) = env::var(INSIDE) {
-        return simulate(&seed);
+    if let Some((seed, scenario)) = inside() {
+        return simulate(seed, async move || Scenario::named(&scenario).run(seed).await);
     }
     let hours = env::var(HOURS).ok().map(|text| match text.parse::<f64>() {
         Ok(hours) if hours > 0.0 => hours,
@@ -191,13 +193,7 @@ fn clusters_keep_their_promises_whatever_happens() {
 
 #[test]
 fn slow_disks_do_not_keep_a_leader_from_being_elected() {
-    let first = setting("DAYMARK_SIM_SEED", 1);
-    let seeds = Mutex::new(first..first + setting("DAYMARK_SIM_SEEDS", ELECTION_SEEDS));
-    let next = || seeds.lock().expect("no holder panics").next();
-    on_all_cores(next, |seed| match run(seed, Scenario::Elections) {
-        Ok((told, _)) => println!("{told}"),
-        Err(told) => panic!("{told}\nseed {seed} has failed"),
-    });
+    expect_all_pass(ELECTION_SEEDS, |seed| run(seed, Scenario::Elections));
 }
 
 #[test]
@@ -226,6 +222,17 @@ fn each_check_notices_what_is_wrong_on_purpose() {
     });
 }
 
+/// Runs so many seeds, unless the environment names others. Each has to pass.
+fn expect_all_pass(count: u64, run: impl Fn(u64) -> Outcome + Sync) {
+    let first = setting("DAYMARK_SIM_SEED", 1);
+    let seeds = Mutex::new(first..first + setting("DAYMARK_SIM_SEEDS", count));
+    let next = || seeds.lock().expect("no holder panics").next();
+    on_all_cores(next, |seed| match run(seed) {
+        Ok((told, _)) => println!("{told}"),
+        Err(told) => panic!("{told}\nseed {seed} has failed; DAYMARK_SIM_SEED={seed} DAYMARK_SIM_SEEDS=1 repeats it"),
+    });
+}
+
 /// Does `work` for each item that `next` returns.
 fn on_all_cores<T>(next: impl Fn() -> Option<T> + Sync, work: impl Fn(T) + Sync) {
     thread::scope(|scope| {
@@ -235,12 +242,17 @@ fn on_all_cores<T>(next: impl Fn() -> Option<T> + Sync, work: impl Fn(T) + Sync)
     });
 }
 
-/// Runs a seed in a process of its own. What it says in the end and its counts, or all it has said if it fails.
-fn run(seed: u64, scenario: Scenario) -> Result<(String, String), String> {
+/// What a run says in the end and its counts, or all it has said if it fails.
+type Outcome = Result<(String, String), String>;
+
+fn run(seed: u64, scenario: Scenario) -> Outcome {
+    run_test("clusters_keep_their_promises_whatever_happens", seed, &scenario.name())
+}
+
+/// Runs a seed in a process of its own, in which `test` finds seed and scenario with [`inside`].
+fn run_test(test: &str, seed: u64, scenario: &str) -> Outcome {
     let mut command = Command::new(env::current_exe().expect("it runs"));
-    let test = "clusters_keep_their_promises_whatever_happens";
-    let inside = format!("{seed} {}", scenario.name());
-    command.args(["--exact", test, "--nocapture", "--test-threads=1"]).env(INSIDE, inside);
+    command.args(["--exact", test, "--nocapture", "--test-threads=1"]).env(INSIDE, format!("{seed} {scenario}"));
     let output = command.stdin(Stdio::null()).output().expect("this binary can be run");
     let (said, shown) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if env::var_os(SHOW).is_some() {
@@ -253,11 +265,15 @@ fn run(seed: u64, scenario: Scenario) -> Result<(String, String), String> {
     }
 }
 
-/// Runs a seed here, says what it was, and ends the process.
-fn simulate(what: &str) {
+/// The seed and the scenario, if this is the process of one seed.
+fn inside() -> Option<(u64, String)> {
+    let what = env::var(INSIDE).ok()?;
     let (seed, scenario) = what.split_once(' ').expect("a seed and a scenario");
-    let seed: u64 = seed.parse().expect("it was a number");
-    let scenario = Scenario::named(scenario);
+    Some((seed.parse().expect("it was a number"), scenario.into()))
+}
+
+/// Runs a seed here, says what it was, and ends the process.
+fn simulate(seed: u64, scenario: impl AsyncFnOnce() -> String + Send + 'static) {
     // A new thread has drawn nothing random yet.
     let simulating = thread::Builder::new().name("simulation".into()).stack_size(16 << 20).spawn(move || {
         machine::begin(seed);
@@ -271,7 +287,7 @@ fn simulate(what: &str) {
             .enable_io()
             .on_thread_start(|| journal::fail("something runs on a real thread, for which the clock does not wait"))
             .build();
-        let told = LocalSet::new().block_on(&runtime.expect("a runtime"), scenario.run(seed));
+        let told = LocalSet::new().block_on(&runtime.expect("a runtime"), scenario());
         println!("seed {seed}: {told}, {:?} long, digest {:016x}", machine::elapsed(), journal::digest());
         println!("{COUNTS}{}", tally::line());
         // Nothing that is left has to end in order.

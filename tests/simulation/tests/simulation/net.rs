@@ -21,6 +21,10 @@ use super::journal;
 /// What the buffers of a connection hold in one direction.
 const WAY_BYTES: usize = 256 << 10;
 
+/// Where a hello has the kind of its connection, and the kind for appends; see `docs/formats/peer.md`.
+const KIND_AT: usize = 19;
+const APPENDS: u8 = 1;
+
 /// The network. Clones are the same one.
 #[derive(Clone)]
 pub struct Net(Arc<Mutex<Inner>>);
@@ -34,6 +38,13 @@ struct Inner {
     disks: BTreeMap<u64, SimDisk>,
     /// From and to: nothing arrives.
     cut: BTreeSet<(u64, u64)>,
+    /// From and to: connections are refused.
+    refused: BTreeSet<(u64, u64)>,
+    /// Members at which nothing arrives on the connections for appends.
+    clogged: BTreeSet<u64>,
+    loses_packets: bool,
+    /// Attempts to connect.
+    dialed: u64,
     /// What each way takes longer.
     detour: BTreeMap<(u64, u64), Duration>,
     connections: BTreeMap<u64, Connection>,
@@ -53,6 +64,8 @@ enum Host {
 struct Connection {
     /// Who has opened it, and to whom.
     ends: [u64; 2],
+    /// Known once its hello is written.
+    kind: Option<u8>,
     /// What each end sends.
     ways: [Way; 2],
     closed: [bool; 2],
@@ -88,6 +101,10 @@ impl Net {
             known: BTreeSet::new(),
             disks: BTreeMap::new(),
             cut: BTreeSet::new(),
+            refused: BTreeSet::new(),
+            clogged: BTreeSet::new(),
+            loses_packets: true,
+            dialed: 0,
             detour: BTreeMap::new(),
             connections: BTreeMap::new(),
             next: 0,
@@ -158,10 +175,33 @@ impl Net {
         self.change(|inner| inner.break_all(|ends| ends.contains(&one) && ends.contains(&other)));
     }
 
-    /// No cuts and no delays any more.
+    /// All connections between two members are lost and new ones are refused, as if the other's process had ended.
+    pub fn refuse_between(&self, one: u64, other: u64) {
+        self.change(|inner| inner.refused.extend([(one, other), (other, one)]));
+        self.break_between(one, other);
+    }
+
+    /// Appends to this member get stuck. All other messages pass.
+    pub fn clog(&self, to: u64) {
+        self.change(|inner| inner.clogged.insert(to));
+    }
+
+    /// From now on no message is late by chance.
+    pub fn lose_no_packets(&self) {
+        self.lock().loses_packets = false;
+    }
+
+    /// How often members have tried to connect.
+    pub fn dialed(&self) -> u64 {
+        self.lock().dialed
+    }
+
+    /// No cuts, refusals, clogs and delays any more.
     pub fn mend(&self) {
         self.change(|inner| {
             inner.cut.clear();
+            inner.refused.clear();
+            inner.clogged.clear();
             inner.detour.clear();
         });
     }
@@ -186,7 +226,7 @@ impl Inner {
     fn latency(&mut self, from: u64, to: u64) -> Duration {
         // Mostly near each other; now and then something is lost and sent again.
         let usual = match self.random.random_range(0..200) {
-            0 => 20_000..200_000,
+            0 if self.loses_packets => 20_000..200_000,
             _ => 100..2_000,
         };
         let detour = self.detour.get(&(from, to)).copied().unwrap_or_default();
@@ -197,6 +237,7 @@ impl Inner {
     fn reach(&mut self, from: u64, to: u64, context: &Context<'_>) -> Poll<io::Result<Handle>> {
         let is_cut = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
         match self.hosts.get(&to) {
+            _ if self.refused.contains(&(from, to)) => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
             Some(Host::Up(handle)) if !is_cut => Poll::Ready(Ok(handle.clone())),
             Some(Host::Refuses) if !is_cut => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
             None if !is_cut => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
@@ -211,7 +252,8 @@ impl Inner {
         let connection = self.connections.get_mut(&number).expect("it is there as long as it has an end");
         let (from, to) = (connection.ends[1 - side], connection.ends[side]);
         let way = &mut connection.ways[1 - side];
-        if self.cut.contains(&(from, to)) {
+        let is_clogged = connection.kind == Some(APPENDS) && self.clogged.contains(&to);
+        if is_clogged || self.cut.contains(&(from, to)) {
             way.reader = Some(context.waker().clone());
             return Read::Waits;
         }
@@ -255,6 +297,7 @@ impl Inner {
         if is_heard && (connection.is_broken || connection.closed[1 - side]) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+        connection.kind = connection.kind.or(bytes.get(KIND_AT).copied());
         let way = &mut connection.ways[side];
         let room = WAY_BYTES.saturating_sub(way.bytes).min(bytes.len());
         if room == 0 && !bytes.is_empty() {
@@ -280,6 +323,7 @@ struct Port {
 impl Dialer for Port {
     fn dial(&self, to: u64) -> BoxFuture<io::Result<PeerStream>> {
         let (net, from) = (self.net.clone(), self.own);
+        net.lock().dialed += 1;
         Box::pin(async move {
             let latency = net.lock().latency(from, to);
             sleep(latency).await;
@@ -288,8 +332,13 @@ impl Dialer for Port {
                 let mut inner = net.lock();
                 inner.next += 1;
                 let (number, ends) = (inner.next, [from, to]);
-                let connection =
-                    Connection { ends, ways: Default::default(), closed: Default::default(), is_broken: false };
+                let connection = Connection {
+                    ends,
+                    kind: None,
+                    ways: Default::default(),
+                    closed: Default::default(),
+                    is_broken: false,
+                };
                 inner.connections.insert(number, connection);
                 number
             };

@@ -17,6 +17,8 @@ use super::neighbours;
 pub const BCRYPT_COST: u32 = 4;
 /// Seeds that are a multiple of this run in a tenant.
 const SEEDS_A_TENANT: u64 = 3;
+/// Small, so that there are many.
+const SEGMENT_BYTES: u64 = 64 << 10;
 
 pub struct Setup {
     /// The tenant whose answers are checked. `None` is the store outside the tenants.
@@ -26,6 +28,8 @@ pub struct Setup {
     pub tokens: TokenSpec,
     /// The interval of lease checkpoints. It is shorter than the TTLs, so that there are some.
     pub checkpoints: Option<Duration>,
+    /// The size of a segment of the log. Each entry has to fit into one.
+    pub segment_bytes: u64,
     pub lie: Option<Lie>,
 }
 
@@ -36,6 +40,7 @@ impl Setup {
             has_auth: !seed.is_multiple_of(2),
             tokens: if random.random_ratio(1, 3) { signed_tokens() } else { TokenSpec::Simple },
             checkpoints: random.random_ratio(1, 3).then(|| Duration::from_millis(random.random_range(500..2_500))),
+            segment_bytes: SEGMENT_BYTES,
             lie,
         }
     }

@@ -51,9 +51,7 @@ use super::{journal, lies, machine};
 
 const CLUSTER: u64 = 0xc1;
 pub const DIR: &str = "/member";
-const HEARTBEAT: Duration = Duration::from_millis(100);
-/// Small, so that there are many.
-const SEGMENT_BYTES: u64 = 64 << 10;
+pub const HEARTBEAT: Duration = Duration::from_millis(100);
 const LOG_KEPT_BYTES: u64 = 64 << 10;
 /// Of the disks, for what is kept in reserve.
 const VOLUME_BYTES: u64 = 1 << 30;
@@ -99,7 +97,7 @@ impl Start {
         let on_fatal: StopProcess = Arc::new(move |facts: &str| fault.end(facts));
 
         let options = WalOptions {
-            segment_bytes: SEGMENT_BYTES,
+            segment_bytes: setup.segment_bytes,
             salt: random.random(),
             ..WalOptions::new(Path::new(DIR).join("wal"), identity)
         };
