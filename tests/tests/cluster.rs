@@ -853,15 +853,9 @@ fn a_joiner_that_is_started_again_without_its_flags_founds_no_cluster() {
 /// Until they have a leader, those that are left know only what their states hold on the disk.
 #[test]
 fn a_founder_that_has_lost_its_directory_is_refused_after_all_were_killed() {
-    // Who has started is on the disks a moment later, and later still if they are slow.
-    let is_refused = |pause| is_refused_after_all_were_killed(Duration::from_secs(pause));
-    assert!([3, 6, 12].into_iter().any(is_refused), "it takes part without what it has promised");
-}
-
-/// Whether a founder without its directory is refused after all were killed so long after their start.
-fn is_refused_after_all_were_killed(pause: Duration) -> bool {
     let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-    thread::sleep(pause);
+    // Who has started is on the disks a moment later, and later still if they are slow. No member reports when.
+    thread::sleep(Duration::from_secs(12));
     (0..3).for_each(|number| cluster.kill(number));
     cluster.wipe(0);
     cluster.spawn(1);
@@ -873,7 +867,7 @@ fn is_refused_after_all_were_killed(pause: Duration) -> bool {
         is_refused = log.contains("has already been bootstrapped");
         is_refused || log.matches("serving peer traffic").count() == 2
     });
-    is_refused
+    assert!(is_refused, "it takes part without what it has promised");
 }
 
 /// It would say that there are none.

@@ -9,7 +9,7 @@ use daymark_api::etcdserverpb::{
     lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
 use daymark_client::{Client, Config, KeyRange};
-use daymark_tests::{cluster::Cluster, links::Cut, process::Program, process::resident_bytes, retry};
+use daymark_tests::{cluster::Cluster, links::Cut, pace::Pace, process::Program, process::resident_bytes, retry};
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 use tonic::{
@@ -208,8 +208,9 @@ async fn fill(endpoint: &str, pid: u32) -> u64 {
     most
 }
 
-/// Stops a follower, writes, and lets it catch up. An error says that heartbeats came too late.
+/// Stops a follower, writes, and lets it catch up. An error says that a pause of the machine delayed heartbeats.
 async fn write_beside_a_stopped_member(cluster: &mut Cluster) -> Result<(), String> {
+    let (pace, started) = (Pace::of(&std::env::temp_dir()), Instant::now());
     let leader = cluster.wait_leader().await;
     let away = (leader + 1) % 3;
     let (endpoint, pid) = (cluster.endpoint(leader), cluster.pid(leader).expect("it runs"));
@@ -226,8 +227,12 @@ async fn write_beside_a_stopped_member(cluster: &mut Cluster) -> Result<(), Stri
     let status = cluster.wait_status(leader).await;
     println!("{} MiB with everybody there, {} MiB while one is stopped", before >> 20, during >> 20);
     assert!(during <= before + GROWTH_BYTES_MAX, "{before} bytes became {during}");
-    let has_stayed = (status.leader, status.term) == (status.id, term);
-    if has_stayed { Ok(()) } else { Err(format!("somebody was elected meanwhile: {status:?} after term {term}")) }
+    if (status.leader, status.term) == (status.id, term) {
+        return Ok(());
+    }
+    let why = format!("somebody was elected meanwhile: {status:?} after term {term}");
+    assert!(pace.was_held_up_since(started), "{why}");
+    Err(why)
 }
 
 /// 200 MB that a stopped member does not take wait on the leader's disk, not in its memory; then they are sent while

@@ -302,8 +302,11 @@ fn segments_left() -> usize {
     server.restart();
     put_megabytes(&server, 20);
     assert_eq!(segments(&server), 2, "or the test shows nothing");
+    let begun = Instant::now();
     assert!(server.terminate().signal() == Some(15));
-    let left = segments(&server);
+    let (took, left) = (begun.elapsed(), segments(&server));
+    // A stopping member waits this long for the release of its log.
+    assert!(left == 1 || took >= Duration::from_millis(250), "{left} segments are left after only {took:?}");
     server.restart();
     runtime().block_on(put(&server, "goes on"));
     assert_eq!(runtime().block_on(value(&server)), "goes on");
