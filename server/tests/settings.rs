@@ -3,14 +3,14 @@
 
 use std::ffi::OsString;
 
-use daymark_server::config::table::{self, Flag, Handling};
-use daymark_server::config::{self, env::environment_name, file, flags};
+use daymark_member::config::table::{self, Flag, Handling};
+use daymark_member::config::{self, env::environment_name, file, flags};
 use daymark_tests::{changing::Cluster, process::Program};
 
 /// The file of this name from each release.
-fn fixtures(name: &str) -> [String; 2] {
+fn fixtures(name: &str) -> [String; 3] {
     let read = |release| std::fs::read_to_string(format!("../tests/fixtures/released/{release}/{name}"));
-    ["0.1.0", "0.2.0"].map(|release| read(release).expect("a fixture"))
+    ["0.1.0", "0.2.0", "0.3.0"].map(|release| read(release).expect("a fixture"))
 }
 
 /// Lines of a fixture, without comments.

@@ -104,13 +104,9 @@ impl Registers {
         Self::start_with(tenant, endpoints, registers, connect_all).await
     }
 
-    /// The same with clients as applications have them: they know all members, and repeat what can be repeated.
-    pub async fn start_as_applications(endpoints: &[String], registers: usize) -> Self {
-        let connect = |endpoints: &[String]| vec![Client::new(Config::new(endpoints)).expect("valid endpoints")];
-        Self::start_with(None, endpoints, registers, connect).await
-    }
-
-    async fn start_with(
+    /// The same with the clients that `connect_all` makes for each writer and reader, such as one that knows all
+    /// members and repeats what can be repeated. They have to select `tenant`.
+    pub async fn start_with(
         tenant: Option<&'static str>,
         endpoints: &[String],
         registers: usize,

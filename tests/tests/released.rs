@@ -5,14 +5,15 @@
 pub mod bookmarks;
 mod client_0_1_0;
 mod client_0_2_0;
+mod client_0_3_0;
 pub mod contents;
 pub mod fixtures;
 
-use std::{collections::BTreeSet, process::Command};
+use std::{collections::BTreeSet, path::Path, process::Command};
 
 use self::{
-    contents::contents,
-    fixtures::{FixedPorts, RELEASES, Release, V0_1_0, V0_2_0},
+    contents::{contents, without_bookmarks},
+    fixtures::{FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0},
 };
 use daymark_client::{Client, Config, config::Tls};
 use daymark_tests::{
@@ -22,6 +23,8 @@ use daymark_tests::{
     process::{Program, Server, http_get},
     wire::runtime,
 };
+
+use crate::commands::fleet::daymark;
 
 /// Lines of a fixture, without comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
@@ -85,6 +88,19 @@ fn data_directories_of_the_released_state_hold_the_same() {
     }
 }
 
+/// A member in format 3, with large values and bookmarks.
+#[test]
+fn a_lone_member_of_0_3_0_holds_the_same() {
+    let (_directory, data_dir) = V0_3_0.unpack("lone");
+    let mut server = Server::start_on(&Program::daymark(), &data_dir, &[]);
+    let (access, expected) = (Config::new([server.endpoint()]), V0_3_0.fixture("lone.txt"));
+    assert_holds(&access, &expected, "at its first start");
+    server.kill();
+    server.restart();
+    assert_holds(&access, &expected, "after a crash");
+    assert_eq!(put(&access), 62);
+}
+
 /// After use: those with labels appear with their first value.
 fn has_all_metrics(server: &Server) {
     let missing = missing_metrics(&V0_1_0, &[server.client_port()]);
@@ -102,28 +118,38 @@ fn missing_metrics(release: &Release, ports: &[u16]) -> Vec<String> {
     lines(&release.fixture("metrics.txt")).filter(|metric| !there.contains(*metric)).map(str::to_owned).collect()
 }
 
-/// Some metrics need bookmarks, peers, a peer that does not answer, or a certificate.
-#[test]
-fn metrics_of_0_2_0_are_there() {
+/// Some metrics need bookmarks, tenants, a replica, peers, a peer that does not answer, or a certificate.
+fn recorded_cluster_has_metrics(release: &Release) {
     let reserved = FixedPorts::reserve();
-    let mut cluster = V0_2_0.cluster(&reserved, &Program::daymark(), &["--metrics=extensive"]);
+    let mut cluster = release.cluster(&reserved, &Program::daymark(), &["--metrics=extensive"]);
     cluster.start_all();
     let access = Config::new([cluster.endpoint(0)]);
-    assert_holds(&access, &V0_2_0.fixture("cluster.txt"), "member 0");
+    assert_holds(&access, &release.fixture("cluster.txt"), "member 0");
     put(&access);
     cluster.terminate(2);
     let secure = Server::start_secure_too(&Program::daymark(), &["--auto-tls"]);
-    let ports = [cluster.client_port(0), cluster.client_port(1), secure.client_port()];
+    let running = (0..cluster.size()).filter(|number| cluster.is_started(*number));
+    let ports: Vec<_> = running.map(|number| cluster.client_port(number)).chain([secure.client_port()]).collect();
     // The members take a moment to miss the stopped one.
     let mut told = Vec::new();
     eventually("each metric is there with its type", || {
-        let missing = missing_metrics(&V0_2_0, &ports);
+        let missing = missing_metrics(release, &ports);
         if missing != told {
             println!("missing: {missing:?}");
             told = missing;
         }
         told.is_empty()
     });
+}
+
+#[test]
+fn metrics_of_0_2_0_are_there() {
+    recorded_cluster_has_metrics(&V0_2_0);
+}
+
+#[test]
+fn metrics_of_0_3_0_are_there() {
+    recorded_cluster_has_metrics(&V0_3_0);
 }
 
 /// Each is there for POST only, which a GET is told without having done anything.
@@ -138,39 +164,64 @@ fn routes_of_the_releases_are_there() {
     }
 }
 
+/// Runs a sub-command that has to succeed, and returns what it prints.
+fn run(arguments: &[&str]) -> String {
+    daymark(arguments, &[]).expect(0, &[]).stdout
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("UTF-8")
+}
+
+/// Runs a restore into `data_dir`, and starts a member there, which has to hold `expected`.
+fn assert_restores(restore: &[&str], data_dir: &Path, expected: &str) -> Server {
+    run(&[restore, &["--data-dir", text(data_dir)]].concat());
+    let server = Server::start_on(&Program::daymark(), data_dir, &[]);
+    assert_holds(&Config::new([server.endpoint()]), expected, &restore.join(" "));
+    server
+}
+
 #[test]
 fn a_snapshot_of_the_released_state_is_restored() {
     let (directory, file) = V0_1_0.unpack("cluster.db");
-    let data_dir = directory.path().join("data");
-    let mut restore = Command::new(Program::daymark().binary);
-    restore.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(&data_dir);
-    let output = restore.output().expect("it runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let server = Server::start_on(&Program::daymark(), &data_dir, &[]);
-    assert_holds(&Config::new([server.endpoint()]), &V0_1_0.fixture("cluster.txt"), "the restored member");
+    let restore = ["snapshot", "restore", text(&file)];
+    assert_restores(&restore, &directory.path().join("data"), &V0_1_0.fixture("cluster.txt"));
 }
 
 #[test]
 fn backups_of_0_2_0_are_restored() {
     let (directory, place) = V0_2_0.unpack("backup");
-    let data_dir = directory.path().join("data");
-    let mut restore = Command::new(Program::daymark().binary);
-    restore.args(["backup", "restore", "--keep-revision", "--from"]).arg(&place).arg("--data-dir").arg(&data_dir);
-    let output = restore.output().expect("it runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let server = Server::start_on(&Program::daymark(), &data_dir, &[]);
-    assert_holds(&Config::new([server.endpoint()]), &V0_2_0.fixture("cluster.txt"), "the restored member");
+    let restore = ["backup", "restore", "--keep-revision", "--from", text(&place)];
+    let server = assert_restores(&restore, &directory.path().join("data"), &V0_2_0.fixture("cluster.txt"));
 
-    let backup = |args: &[&str]| {
-        let output = Command::new(Program::daymark().binary).arg("backup").args(args).arg(&place).output();
-        let output = output.expect("it runs");
-        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    };
+    let backup = |args: &[&str]| run(&[&["backup"], args, &[text(&place)]].concat());
     assert!(backup(&["verify", "--from"]).contains("of series 555728b9 restores; the backup has no hash"));
     backup(&["run", "--once", "--keep=1000000h", "--endpoints", &server.endpoint(), "--to"]);
     assert!(backup(&["verify", "--from"]).contains("the hash that the cluster had"));
     assert!(backup(&["list", "--from"]).contains("555728b9"), "the old series stays");
+}
+
+#[test]
+fn a_snapshot_of_0_3_0_is_restored_with_its_tenants() {
+    let (directory, file) = V0_3_0.unpack("backups/snapshot.db");
+    let expected = without_bookmarks(&V0_3_0.fixture("cluster.txt"));
+    assert_restores(&["snapshot", "restore", text(&file)], &directory.path().join("data"), &expected);
+}
+
+/// Between the two series of each backup, one tenant was branched, one renamed and one deleted.
+#[test]
+fn backups_of_0_3_0_are_restored_with_their_tenants() {
+    let (directory, backups) = V0_3_0.unpack("backups");
+    let expected = without_bookmarks(&V0_3_0.fixture("cluster.txt"));
+    let identity = backups.join("identity.txt");
+    for (name, key) in [("plain", &[][..]), ("encrypted", &["--identity", text(&identity)])] {
+        let place = backups.join(name);
+        let from = [&["--from", text(&place)], key].concat();
+        let restore = [&["backup", "restore", "--keep-revision"], &from[..]].concat();
+        assert_restores(&restore, &directory.path().join(name), &expected);
+        let verified = run(&[&["backup", "verify"], &from[..]].concat());
+        assert!(verified.contains("the hash that the cluster had"), "{verified}");
+    }
 }
 
 /// Starts the recorded cluster of a release, again after an end in order, and again after a crash. Each time, every
@@ -181,14 +232,14 @@ fn cluster_goes_on(release: &Release, next_revision: i64, check: fn(&str)) {
     let expected = release.fixture("cluster.txt");
     for start in ["first", "second", "third"] {
         cluster.start_all();
-        for number in 0..3 {
+        for number in 0..cluster.size() {
             let access = Config::new([cluster.endpoint(number)]);
             assert_holds(&access, &expected, &format!("member {number} at its {start} start"));
             check(&cluster.endpoint(number));
         }
         match start {
-            "first" => (0..3).for_each(|number| _ = cluster.terminate(number)),
-            "second" => (0..3).for_each(|number| cluster.kill(number)),
+            "first" => (0..cluster.size()).for_each(|number| _ = cluster.terminate(number)),
+            "second" => (0..cluster.size()).for_each(|number| cluster.kill(number)),
             _ => assert_eq!(put(&Config::new([cluster.endpoint(0)])), next_revision),
         }
     }
@@ -204,6 +255,17 @@ fn a_cluster_of_0_2_0_goes_on_with_its_bookmarks() {
     cluster_goes_on(&V0_2_0, 60, |endpoint| {
         bookmarks::assert_lists_recorded(endpoint);
         bookmarks::assert_delivers_recorded(endpoint);
+    });
+}
+
+#[test]
+fn a_cluster_of_0_3_0_goes_on_with_tenants_and_its_replica() {
+    cluster_goes_on(&V0_3_0, 62, |endpoint| {
+        let listed = daymark(&["member", "list", "-w", "json", "--endpoints", endpoint], &[]).expect(0, &[]).json();
+        let members = listed["members"].as_array().expect("members");
+        let mut roles: Vec<_> = members.iter().map(|member| member["role"].as_str().expect("a role")).collect();
+        roles.sort_unstable();
+        assert_eq!(roles, ["replica", "voter", "voter", "voter"]);
     });
 }
 

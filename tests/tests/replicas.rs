@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::commands::fleet::{Outcome, daymark};
 use crate::partitions::{expect_streams_end, patient, watch};
-use crate::upgrade::released_or_skip;
+use crate::released::fixtures::V0_2_0;
 
 fn ask(members: &Members, place: usize, line: &str) -> Outcome {
     let endpoints = format!("--endpoints={}", members.endpoint(place));
@@ -232,7 +232,7 @@ async fn the_client_reads_and_watches_at_replicas_while_they_answer() {
 
 #[test]
 fn a_cluster_with_members_of_0_2_0_refuses_a_replica() {
-    let Some(released) = released_or_skip("a_cluster_with_members_of_0_2_0_refuses_a_replica") else { return };
+    let Some(released) = V0_2_0.program_or_skip("a_cluster_with_members_of_0_2_0_refuses_a_replica") else { return };
     let mut cluster = changing::Cluster::prepare(&released, 2, &[]);
     cluster.spawn(0);
     cluster.set_program(&Program::daymark());

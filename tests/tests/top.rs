@@ -22,6 +22,8 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use crate::released::fixtures::V0_2_0;
+
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const FLOODED: &str = "/app/617/";
 
@@ -291,8 +293,8 @@ fn a_caller_sees_only_what_it_may_read() {
 }
 
 #[test]
-fn members_that_are_old_or_down_are_named() {
-    let Some(released) = crate::upgrade::released_or_skip("members_that_are_old_or_down_are_named") else { return };
+fn members_that_run_0_2_0_or_are_down_are_named() {
+    let Some(released) = V0_2_0.program_or_skip("members_that_run_0_2_0_or_are_down_are_named") else { return };
     let mut cluster = Cluster::start(&released, 3, &[]);
     let (old, new) = (cluster.endpoint(0), cluster.endpoint(1));
     assert!(top(&old, &[]).expect_err("no member has the call").contains("upgrade one"));

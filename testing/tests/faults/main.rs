@@ -2,6 +2,7 @@
 
 mod library;
 mod links;
+mod released;
 mod servers;
 
 use std::time::Duration;

@@ -1,25 +1,39 @@
 //! All that a store holds as text, in the form of the files in `fixtures/released`: keys now and in the past, leases,
-//! users, roles.
+//! users, roles, bookmarks and tenants.
 
-use std::fmt::Write;
+use std::{fmt::Write, time::Duration};
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use daymark_client::{
     Client, KeyRange,
     api::{authpb::permission::Type, mvccpb::KeyValue},
+    bookmark::State,
     kv::GetOptions,
 };
 use sha2::{Digest, Sha256};
+use tokio::time::timeout;
 
-/// What the store behind this client holds, its keys also at the revisions that `expected` names.
-pub async fn contents(client: &Client, expected: &str) -> String {
-    let mut text = String::new();
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// What the store behind `root` holds, in the sections that `expected` has. Those after `== in tenant NAME` describe
+/// that tenant.
+pub async fn contents(root: &Client, expected: &str) -> String {
+    let (mut text, mut selected) = (String::new(), root.clone());
     for line in expected.lines().filter(|line| line.starts_with("== ")) {
         writeln!(text, "{line}").expect("memory");
+        if let Some(name) = line.strip_prefix("== in tenant ") {
+            selected = root.in_tenant(name).expect("a name");
+            continue;
+        }
+        let client = &selected;
         let rows = match line {
+            "== tenants" => tenants(client).await,
             "== now" => keys(client, 0).await,
             "== leases" => leases(client).await,
             "== users" => users(client).await,
             "== roles" => roles(client).await,
+            "== bookmarks" => bookmarks(client).await,
+            "== bookmark events" => bookmark_events(client).await,
             _ => {
                 let revision = line.strip_prefix("== at ").and_then(|revision| revision.parse().ok());
                 keys(client, revision.unwrap_or_else(|| panic!("what is {line:?}?"))).await
@@ -30,13 +44,45 @@ pub async fn contents(client: &Client, expected: &str) -> String {
     text
 }
 
+/// What a restore makes of `recorded`. Backups and snapshots have no bookmarks.
+pub fn without_bookmarks(recorded: &str) -> String {
+    let section = |section: &str| match section.split_once('\n') {
+        Some(("bookmarks", _)) => "== bookmarks\n".to_owned(),
+        Some(("bookmark events", _)) | None => String::new(),
+        Some(_) => format!("== {section}"),
+    };
+    recorded.split("== ").map(section).collect()
+}
+
+fn short_hash(bytes: impl AsRef<[u8]>) -> String {
+    Sha256::digest(bytes).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}
+
+async fn tenants(client: &Client) -> Vec<String> {
+    let mut rows = Vec::new();
+    for listed in client.tenants().list().await.expect("listed") {
+        let tenant = listed.tenant.expect("a tenant");
+        let settings = tenant.settings.expect("its settings");
+        rows.push(format!(
+            "{}: client names [{}] open {} quota {} rate {} weight {}",
+            tenant.name,
+            settings.client_names.join(" "),
+            settings.open,
+            settings.quota_bytes,
+            settings.requests_per_second,
+            settings.weight
+        ));
+    }
+    rows.sort();
+    rows
+}
+
 async fn keys(client: &Client, revision: i64) -> Vec<String> {
     let options = GetOptions { revision, ..GetOptions::default() };
     let answer = client.kv().get_with(KeyRange::All, options).await.expect("read");
     let revision = answer.header.expect("a header").revision;
     let row = |kv: &KeyValue| {
-        let (key, digest) = (kv.key.escape_ascii(), Sha256::digest(&kv.value));
-        let hash: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        let (key, hash) = (kv.key.escape_ascii(), short_hash(&kv.value));
         format!(
             "{key} create {} mod {} version {} lease {:x} value {hash} {}",
             kv.create_revision,
@@ -77,6 +123,34 @@ async fn roles(client: &Client) -> Vec<String> {
             let (key, end) = (permission.key.escape_ascii(), permission.range_end.escape_ascii());
             let access = Type::try_from(permission.perm_type).expect("a known one").as_str_name();
             rows.push(format!("{name}: {access} [{key}, {end})"));
+        }
+    }
+    rows
+}
+
+async fn bookmarks(client: &Client) -> Vec<String> {
+    let mut rows = Vec::new();
+    for bookmark in client.bookmarks().list().await.expect("listed") {
+        let lag = match bookmark.state() {
+            State::Lost => "lost".to_owned(),
+            _ => format!("behind {}", bookmark.lag.expect("its lag").revisions),
+        };
+        let (key, end) = (bookmark.key.escape_ascii(), bookmark.range_end.escape_ascii());
+        rows.push(format!("{}: [{key}, {end}) revision {} {lag}", bookmark.name, bookmark.revision));
+    }
+    rows
+}
+
+/// The events that the bookmark `behind` delivers. Values were recorded as the JSON gateway sends them, so the hash is
+/// that of their base64.
+async fn bookmark_events(client: &Client) -> Vec<String> {
+    let mut peek = client.bookmarks().peek(&client.bookmarks().get("behind").await.expect("it is there"));
+    let mut rows = Vec::new();
+    while let Some(events) = timeout(WAIT_MAX, peek.next()).await.expect("in time").expect("events") {
+        for event in events {
+            let kv = event.kv.as_ref().expect("each event has a key");
+            let (key, hash) = (kv.key.escape_ascii(), short_hash(STANDARD.encode(&kv.value)));
+            rows.push(format!("{} {key} mod {} value {hash}", event.r#type().as_str_name(), kv.mod_revision));
         }
     }
     rows

@@ -1,4 +1,4 @@
-//! The files in `fixtures/released`, which the released programs have written.
+//! The released programs, and the files in `fixtures/released` that they have written.
 
 use std::{
     env,
@@ -7,25 +7,54 @@ use std::{
     process::Command,
 };
 
-use daymark_tests::{changing::Cluster, package, process::Program};
+use daymark_tests::{
+    changing::Cluster,
+    etcd, package,
+    process::{Dialect, Program},
+    skip,
+};
 use tempfile::TempDir;
 
 /// What was recorded of one release.
 pub struct Release {
     /// Also the name of its folder.
     pub version: &'static str,
-    /// Client and peer port of each member of the recorded cluster, whose log names them. [`daymark_tests::ports`]
-    /// leaves them free.
-    cluster_ports: [(u16, u16); 3],
+    /// As short as `scripts/install-test-tools.sh` has it in the name of the program's directory.
+    commit: &'static str,
+    /// Client and peer port of each member of the recorded cluster, whose log names them: three voters, and then its
+    /// replica if it has one. [`daymark_tests::ports`] leaves them free.
+    cluster_ports: &'static [(u16, u16)],
 }
 
 pub const V0_1_0: Release =
-    Release { version: "0.1.0", cluster_ports: [(22010, 22011), (22020, 22021), (22030, 22031)] };
+    Release { version: "0.1.0", commit: "8353608", cluster_ports: &[(22010, 22011), (22020, 22021), (22030, 22031)] };
 pub const V0_2_0: Release =
-    Release { version: "0.2.0", cluster_ports: [(22010, 25011), (22020, 25021), (22030, 25031)] };
-pub const RELEASES: [Release; 2] = [V0_1_0, V0_2_0];
+    Release { version: "0.2.0", commit: "b8c4fd5", cluster_ports: &[(22010, 25011), (22020, 25021), (22030, 25031)] };
+pub const V0_3_0: Release = Release {
+    version: "0.3.0",
+    commit: "1eadf87",
+    cluster_ports: &[(22010, 25011), (22020, 25021), (22030, 25031), (22040, 25041)],
+};
+pub const RELEASES: [Release; 3] = [V0_1_0, V0_2_0, V0_3_0];
 
 impl Release {
+    /// Where `scripts/install-test-tools.sh` puts the program.
+    pub fn binary(&self) -> PathBuf {
+        etcd::tools_directory().join(format!("daymark-{}/daymark", self.commit))
+    }
+
+    /// The gate has only the program of the newest release. A test that needs an earlier one has that version in its
+    /// name or module, as in `0_2_0`, which selects it for the long level.
+    pub fn program_or_skip(&self, test: &str) -> Option<Program> {
+        let binary = self.binary();
+        if !binary.is_file() {
+            let remedy = "run ./test.sh in a clone that has that commit; `git fetch --unshallow` gets it";
+            skip::missing_tool(test, &binary.display().to_string(), remedy);
+            return None;
+        }
+        Some(Program { binary, dialect: Dialect::Daymark, resolv_conf: None })
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         package().join("fixtures/released").join(self.version).join(name)
     }
@@ -46,12 +75,12 @@ impl Release {
         (directory, path)
     }
 
-    /// Three members on the recorded data directories, not started. Their ports are fixed, so only one such cluster can
+    /// The members on the recorded data directories, not started. Their ports are fixed, so only one such cluster can
     /// run at a time.
     pub fn cluster(&self, _reserved: &FixedPorts, program: &Program, extra: &[&str]) -> Cluster {
         let (_directory, recorded) = self.unpack("cluster");
-        let mut cluster = Cluster::prepare_on(program, &self.cluster_ports, extra);
-        for (number, name) in ["a", "b", "c"].into_iter().enumerate() {
+        let mut cluster = Cluster::prepare_on(program, self.cluster_ports, extra);
+        for (number, name) in ["a", "b", "c", "r"].into_iter().take(cluster.size()).enumerate() {
             fs::rename(recorded.join(name), cluster.data_dir(number)).expect("on the same file system");
             cluster.forget_founding(number);
         }

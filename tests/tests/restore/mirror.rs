@@ -94,7 +94,7 @@ fn a_compacted_source_needs_one_of_the_old_keys() {
 }
 
 #[test]
-fn a_position_of_0_2_0_is_checked_against_the_copy() {
+fn a_position_without_a_fingerprint_is_checked_by_the_copy() {
     let [source, target] = [(); 2].map(|()| Server::start(&Program::daymark(), &[]));
     runtime().block_on(async {
         let (original, copy) = (client(&source), client(&target));
