@@ -48,7 +48,8 @@ impl Release {
     pub fn program_or_skip(&self, test: &str) -> Option<Program> {
         let binary = self.binary();
         if !binary.is_file() {
-            let remedy = "run ./test.sh in a clone that has that commit; `git fetch --unshallow` gets it";
+            let remedy = "run ./test.sh, for an earlier release with --long, in a clone that has that commit; \
+                          `git fetch --unshallow` gets it";
             skip::missing_tool(test, &binary.display().to_string(), remedy);
             return None;
         }
