@@ -19,7 +19,7 @@ END
 command -v python3 >/dev/null || install_packages python3
 [ "${1:-}" != --long ] || exec python3 -B scripts/long.py "${@:2}"
 
-crates=() selection=() arguments=() profile=default lints='' suite='' is_captured=yes
+crates=() selection=() arguments=() profile=gate lints='' suite='' is_captured=yes
 while [ $# -gt 0 ]; do
     case $1 in
     -p | --package)
@@ -126,8 +126,8 @@ trap clean_up EXIT
 # For what several tests need and only the first one has to make.
 export DAYMARK_SHARED_DIR=$work
 level=${suite:-$(python3 -B scripts/long.py --gate-filter)}
-# Without a store, nextest writes its report into the checkout.
-printf "[store]\ndir = '%s'\n[profile.default]\ndefault-filter = '''%s'''\n" "$work" "$level" >"$work/level.toml"
+# Without a store, nextest writes its report into the checkout. It ignores a filter that is given here to its default profile.
+printf "[store]\ndir = '%s'\n[profile.%s]\ndefault-filter = '''%s'''\n" "$work" "$profile" "$level" >"$work/level.toml"
 
 prepare_build
 install_nextest
@@ -147,4 +147,6 @@ if [ ${#arguments[@]} -eq 0 ] && [ -z "$suite" ]; then
 fi
 echo "0 $SECONDS all" >>"$work/stages.txt"
 [ ${#crates[@]} -gt 0 ] || python3 -B scripts/long.py --refuse-if-due 2>"$work/due.txt" || true
+# For whoever wants the time or the output of each test.
+cp "$work/$profile/junit.xml" "$CARGO_TARGET_DIR/" 2>/dev/null || true
 python3 -B scripts/test-summary.py "$work/$profile/junit.xml" "$work"

@@ -254,8 +254,8 @@ compiled_with() {
         awk '{ sub("^v", "", $2); print $1 "@" $2 }' | sort -u
 }
 
-# install_released COMMIT: a released program, from the history of this clone. tests/tests/upgrade.rs names the same
-# commits. It is compiled in the same target directory, where the libraries are ready. Its program has another name, so that
+# install_released COMMIT: a released program, from the history of this clone. tests/tests/released/fixtures.rs names the
+# same commits. It is compiled in the same target directory, where the libraries are ready. Its program has another name, so that
 # it does not replace today's. Cargo tells its packages from today's by their version.
 install_released() {
     local released=$1 program="daymark-${1::7}" work name old new package quickly=()

@@ -2,8 +2,6 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests use real files and real time")]
 
-extern crate daymark_member as daymark_server;
-
 mod process;
 mod quota;
 mod reference;
