@@ -178,7 +178,8 @@ fn every_selection_of_crates_has_the_same_features() {
     };
     let (always, with_tests) = (tree("-p daymark-features -e normal,build"), tree("--workspace"));
     assert!(always.iter().any(|line| line.starts_with("rocksdb ")), "{always:?}");
-    let is_library = |line: &&String| !line.is_empty() && !line.starts_with("daymark-simulation ");
+    let without_library = ["daymark-server ", "daymark-simulation "];
+    let is_library = |line: &&String| !line.is_empty() && !without_library.iter().any(|name| line.starts_with(name));
     let more: Vec<_> = with_tests.difference(&always).filter(is_library).collect();
     assert!(more.is_empty(), "tests/features/Cargo.toml does not ask for {more:#?}");
 }
