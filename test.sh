@@ -19,7 +19,7 @@ END
 command -v python3 >/dev/null || install_packages python3
 [ "${1:-}" != --long ] || exec python3 -B scripts/long.py "${@:2}"
 
-crates=() selection=() arguments=() profile=gate lints='' suite='' is_captured=yes
+crates=() selection=() targets=() arguments=() profile=gate lints='' suite='' is_captured=yes
 while [ $# -gt 0 ]; do
     case $1 in
     -p | --package)
@@ -27,8 +27,17 @@ while [ $# -gt 0 ]; do
         crates+=("$2") selection+=(-p "$2")
         shift
         ;;
+    -p?* | --package=*) crate=${1#--package=} && set -- '' -p "${crate#-p}" "${@:2}" ;;
+    --lib | --bins | --tests | --examples | --test=* | --bin=*) targets+=("$1") ;;
+    --test | --bin)
+        [ $# -gt 1 ] || fail "$1 needs the name of a target"
+        targets+=("$1" "$2")
+        shift
+        ;;
+    # So it is anyway.
+    --workspace | --release | --locked) ;;
     # From scripts/long.py: the filter of a suite, in the place of the gate's.
-    --suite) suite=$2 profile=long && shift ;;
+    --suite) suite=$2 profile=suite && shift ;;
     --lints) lints=yes ;;
     --long) fail "--long has to be the first argument: ./test.sh --long [SUITE...]" ;;
     -h | --help) usage && exit ;;
@@ -43,6 +52,8 @@ selection+=(--release --locked)
 
 # is_tested CRATE
 is_tested() { [ ${#crates[@]} -eq 0 ] || [[ " ${crates[*]} " == *" $1 "* ]]; }
+
+runs_the_program() { is_tested daymark-tests || is_tested daymark-client; }
 
 # has_library: whether one of the tested crates has a library, without which Cargo refuses to look for doctests.
 has_library() { ! [[ ${crates[*]} =~ ^(daymark-(simulation|server) ?)+$ ]]; }
@@ -59,11 +70,11 @@ install_tools() {
 build() {
     if [ ${#crates[@]} -eq 0 ]; then
         build_workspace --bins --examples --tests
-    elif is_tested daymark-tests || is_tested daymark-client; then
-        # Their tests run the program and its examples.
+    elif runs_the_program; then
         build_workspace --bins --examples
     fi
-    "$nextest" nextest list "${selection[@]}" --list-type binaries-only --message-format json >"$work/programs.json"
+    "$nextest" nextest list "${selection[@]}" "${targets[@]}" --list-type binaries-only --message-format json \
+        >"$work/programs.json"
     cargo metadata --locked --format-version 1 >"$work/metadata.json"
     nextest_of_level list --message-format json >"$work/list.json"
 }
@@ -83,6 +94,9 @@ run_tests() {
     fi
 }
 
+# program_checksum: of the program that the tests start, if they do. Checkouts that share a target directory share it.
+program_checksum() { ! runs_the_program || cksum <"$CARGO_TARGET_DIR/release/daymark"; }
+
 run_doctests() { cargo test "${selection[@]}" --doc --no-fail-fast 2>&1 | tee "$work/doctests.log"; }
 
 # check NAME COMMAND...: a stage whose failure does not end the run. The summary learns how it ended.
@@ -97,21 +111,23 @@ begin() {
     say "$1: beside the next stage"
     set -m
     (
-        began=$SECONDS
-        trap 'echo "$? $((SECONDS - began)) $1" >>"$work/stages.txt"' EXIT
         set +m
+        # shellcheck disable=SC2034  # The trap uses it.
+        beside_began=$SECONDS beside_took=$work/$1.seconds
+        trap 'echo "$((SECONDS - beside_began))" >"$beside_took"' EXIT
         stage "$@"
     ) &>"$work/$1.log" &
     beside[$1]=$!
     set +m
 }
 
-# finish NAME: shows the output of a stage that has begun, and waits for its end.
+# finish NAME: shows the output of a stage that has begun, and waits for its end. The summary learns how it ended.
 finish() {
-    local pid=${beside[$1]}
-    tail --pid "$pid" -s 0.1 -n +1 -f "$work/$1.log" >&2
+    local status=0
+    tail --pid "${beside[$1]}" -s 0.1 -n +1 -f "$work/$1.log" >&2
+    wait "${beside[$1]}" || status=$?
     unset "beside[$1]"
-    wait "$pid"
+    echo "$status $(cat "$work/$1.seconds" 2>/dev/null || echo 0) $1" >>"$work/stages.txt"
 }
 
 clean_up() {
@@ -123,6 +139,10 @@ clean_up() {
 declare -A beside=()
 work=$(mktemp -d)
 trap clean_up EXIT
+# Else only the stage that is running would end.
+trap 'exit 130' INT
+# The runner repeats no test.
+unset NEXTEST_RETRIES
 # For what several tests need and only the first one has to make.
 export DAYMARK_SHARED_DIR=$work
 level=${suite:-$(python3 -B scripts/long.py --gate-filter)}
@@ -135,12 +155,16 @@ begin tools install_tools
 began=$SECONDS
 stage build build
 echo "0 $((SECONDS - began)) build" >>"$work/stages.txt"
-finish tools || fail "the tools of the tests could not be installed"
+finish tools
+grep -q '^0 .* tools$' "$work/stages.txt" || fail "the tools of the tests could not be installed"
 # Most tests wait most of the time. The lints get only the CPU time that the tests leave.
 [ -z "$lints" ] || begin lints chrt --idle 0 scripts/lint.sh
+program=$(program_checksum)
 check tests run_tests
-[ -z "$lints" ] || finish lints || true
-if [ ${#arguments[@]} -eq 0 ] && [ -z "$suite" ]; then
+[ "$program" = "$(program_checksum)" ] ||
+    fail "another build has replaced the program during the tests: give each checkout its own CARGO_TARGET_DIR"
+[ -z "$lints" ] || finish lints
+if [ -z "${targets[*]}${arguments[*]}$suite" ]; then
     ! has_library || check doctests run_doctests
     [ ${#crates[@]} -gt 0 ] || check memcheck scripts/memcheck.sh
     [ ${#crates[@]} -gt 0 ] || check guard scripts/guard.py

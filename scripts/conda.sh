@@ -3,15 +3,15 @@
 
 # install_rattler: the conda client for machines without micromamba, in $rattler_dir.
 install_rattler() {
-    local version=0.30.0 staging
+    local version=0.30.0 partial
     rattler_dir=$tools_dir/py-rattler-$version
     [ -d "$rattler_dir" ] && return 0
     python3 -m pip --version >/dev/null 2>&1 || install_packages ca-certificates python3-pip
     say "there is no micromamba: fetching py-rattler $version into $rattler_dir"
-    staging=$(mktemp -d "$rattler_dir.XXXXXX")
+    partial=$(mktemp -d "$rattler_dir.XXXXXX")
     PIP_ROOT_USER_ACTION=ignore python3 -m pip install -q --no-deps --only-binary=:all: --disable-pip-version-check \
-        --target "$staging" "py-rattler==$version" </dev/null >&2 && mv -T "$staging" "$rattler_dir" && return 0
-    rm -rf "$staging"
+        --target "$partial" "py-rattler==$version" </dev/null >&2 && mv -T "$partial" "$rattler_dir" && return 0
+    rm -rf "$partial"
     fail "py-rattler could not be installed"
 }
 
@@ -43,7 +43,7 @@ install_conda() {
     mkdir -p "$tools_dir" "$(dirname "$dir")" || fail "$dir cannot be made"
     (
         # Scripts that run side by side share the client's cache, and may want the same package.
-        flock 9
+        flock --nonblock 9 || { say "waiting for another script, which fetches into $tools_dir" && flock 9; }
         [ ! -d "$dir" ] || exit 0
         say "fetching ${*%@*} into $dir"
         # Beside its place, so that it is moved there at once.

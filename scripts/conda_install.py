@@ -8,10 +8,15 @@ A mirror is named as for other conda clients: by CONDA_CHANNEL_ALIAS, or by `cha
 import asyncio
 import os
 import re
+import signal
 import sys
 from pathlib import Path
 
 from rattler import Channel, ChannelConfig, Gateway, install
+
+# The library would wait for ever for a server that accepts and never answers.
+INDEX_SECONDS_MAX = 180
+PACKAGES_SECONDS_MAX = 900
 
 
 def channel_alias() -> str | None:
@@ -30,20 +35,26 @@ async def main(prefix: Path, cache: Path, specs: list[str]) -> None:
     alias = channel_alias()
     channel = Channel("conda-forge", ChannelConfig(alias.rstrip("/") + "/") if alias else None)
     names = [spec.split("=")[0] for spec in specs]
-    found = await Gateway(cache / "repodata").query([channel], ["linux-64", "noarch"], names, recursive=False)
+    query = Gateway(cache / "repodata").query([channel], ["linux-64", "noarch"], names, recursive=False)
+    found = await asyncio.wait_for(query, INDEX_SECONDS_MAX)
     records = {f"{each.name.normalized}={each.version}={each.build}": each for platform in found for each in platform}
     if missing := [spec for spec in specs if spec not in records]:
         raise LookupError(f"the channel does not have {', '.join(missing)}")
     wanted = [records[spec] for spec in specs]
-    await install(wanted, prefix, cache / "packages", execute_link_scripts=False, show_progress=False)
+    installation = install(wanted, prefix, cache / "packages", execute_link_scripts=False, show_progress=False)
+    await asyncio.wait_for(installation, PACKAGES_SECONDS_MAX)
 
 
 if __name__ == "__main__":
     if len(sys.argv) < 4:
         sys.exit(__doc__)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     status = 0
     try:
         asyncio.run(main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:]))
+    except TimeoutError:
+        print("py-rattler: the channel has not answered in time", file=sys.stderr, flush=True)
+        status = 1
     except Exception as error:  # noqa: BLE001 (the errors of the library have no common class)
         print(f"py-rattler: {error}", file=sys.stderr, flush=True)
         status = 1

@@ -24,13 +24,28 @@ import time
 import tomllib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 SUITES = ROOT / "tests/long/suites.toml"
 PASSED = ROOT / "tests/long/passed.txt"
-PASSED_HEADER = "# Written by ./test.sh --long. Each suite that has passed, the hash of its files then, and the minutes that it took.\n"
+PASSED_HEADER = "# Written by ./test.sh --long. Each suite that has passed, hashes of its own and of the common files then, and its minutes.\n"
 # The only variables of ours that a suite takes from its caller. Others could make it smaller, or test another program.
-INHERITED = {"DAYMARK_TOOLS_DIR", "DAYMARK_ETCD_DIR", "DAYMARK_FUZZ_DIR", "DAYMARK_ROCKSDB", "DAYMARK_SEED"}
+INHERITED = {"DAYMARK_TOOLS_DIR", "DAYMARK_ETCD_DIR", "DAYMARK_FUZZ_DIR", "DAYMARK_PICTURES", "DAYMARK_ROCKSDB", "DAYMARK_SEED"}
+
+
+class Hashes(NamedTuple):
+    """What a suite runs on: its entry and its own files, and the files that all suites depend on."""
+
+    own: str
+    common: str
+
+
+class Pass(NamedTuple):
+    """One line of passed.txt."""
+
+    hashes: Hashes
+    minutes: str
 
 
 @dataclass(frozen=True)
@@ -48,15 +63,8 @@ class Suite:
     env: dict[str, str] = field(default_factory=dict)
     tools: list[str] = field(default_factory=list)
 
-    def paths(self) -> list[str]:
-        """Its files, also new ones that are not committed yet."""
-        return listed_files(*self.files)
-
-    def hash(self) -> str:
-        digest = hashlib.sha256(repr(replace(self, about="", files=[])).encode())
-        for path in self.paths():
-            digest.update(path.encode() + b"\0" + hashlib.sha256((ROOT / path).read_bytes()).digest())
-        return digest.hexdigest()[:16]
+    def hashes(self) -> Hashes:
+        return Hashes(hash_of(self.files, repr(replace(self, about="", files=[]))), hash_of(read_table()["common"]))
 
     def steps(self, arguments: list[str]) -> list[list[str]]:
         steps = [["scripts/install-test-tools.sh", *self.tools]] if self.tools else []
@@ -77,33 +85,65 @@ class NoClone(Exception):
     """Without git, nobody knows which files a suite has."""
 
 
+class Stopped(Exception):
+    """A signal has asked this script to end."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+def stop(number: int, _frame: object) -> None:
+    raise Stopped(number)
+
+
 def listed_files(*pathspecs: str) -> list[str]:
+    """Also new files that are not committed yet."""
     command = ["git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *pathspecs]
     try:
         listed = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
-        raise NoClone(f"git cannot list the files of {ROOT}, so it is unknown which long suites are due") from error
+        why = os.fsdecode(error.stderr).strip() if isinstance(error, subprocess.CalledProcessError) else error
+        raise NoClone(f"git cannot list the files of the long suites: {why}") from error
     return sorted({path for path in os.fsdecode(listed).split("\0") if (ROOT / path).is_file()})
 
 
+def hash_of(pathspecs: list[str], beside: str = "") -> str:
+    digest = hashlib.sha256(beside.encode())
+    for path in listed_files(*pathspecs):
+        digest.update(os.fsencode(path) + b"\0" + hashlib.sha256((ROOT / path).read_bytes()).digest())
+    return digest.hexdigest()[:12]
+
+
+def read_table() -> dict[str, Any]:
+    return tomllib.loads(SUITES.read_text(encoding="utf-8"))
+
+
 def read_suites() -> dict[str, Suite]:
-    table = tomllib.loads(SUITES.read_text(encoding="utf-8"))
-    suites = {}
-    for name, entry in table["suite"].items():
-        files = [pathspec for each in entry.pop("files") for pathspec in table["files"].get(each, [each])]
-        suites[name] = Suite(name, files=files, **entry)
-    return suites
+    return {name: Suite(name, **entry) for name, entry in read_table()["suite"].items()}
 
 
-def read_passed() -> dict[str, list[str]]:
-    """The hash and the minutes of each suite that has ever passed."""
+def read_passed() -> dict[str, Pass]:
     lines = PASSED.read_text(encoding="utf-8").splitlines() if PASSED.exists() else []
-    return {words[0]: words[1:] for words in map(str.split, lines) if len(words) == 3}
+    return {words[0]: Pass(Hashes(*words[1:3]), words[3]) for words in map(str.split, lines) if len(words) == 4}
 
 
-def due_suites() -> list[Suite]:
-    passed = read_passed()
-    return [suite for suite in read_suites().values() if passed.get(suite.name, [""])[0] != suite.hash()]
+def due_suites() -> dict[str, str]:
+    """The name of each suite that is due, and why it is."""
+    passed, due = read_passed(), {}
+    for name, suite in read_suites().items():
+        now = suite.hashes()
+        if name not in passed:
+            due[name] = "no pass is recorded"
+        elif passed[name].hashes.own != now.own:
+            due[name] = "their own files have changed"
+        elif passed[name].hashes.common != now.common:
+            due[name] = "other parts of the product or of the harness have changed"
+    return due
+
+
+def describe(due: dict[str, str]) -> str:
+    names = {why: " ".join(name for name in due if due[name] == why) for why in due.values()}
+    return "\n".join(["These long suites are due, because", *(f"  {why}: {names[why]}" for why in names)])
 
 
 def gate_filter() -> str:
@@ -112,43 +152,57 @@ def gate_filter() -> str:
     return " - ".join(["all()", *claimed])
 
 
-def record(suite: Suite, files_hash: str, minutes: float) -> None:
+def record(suite: Suite, result: Pass | None) -> None:
+    """Records a pass, or forgets the last one."""
     # Suites may run side by side.
     with SUITES.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        passed = read_passed() | {suite.name: [files_hash, f"{minutes:.1f}"]}
-        lines = [f"{name:16} {passed[name][0]} {passed[name][1]:>6}\n" for name in read_suites() if name in passed]
+        passed: dict[str, Pass | None] = {**read_passed(), suite.name: result}
+        lines = [f"{name:16} {' '.join(each.hashes)} {each.minutes:>6}\n" for name in read_suites() if (each := passed.get(name))]
         PASSED.write_text(PASSED_HEADER + "".join(lines), encoding="utf-8")
+
+
+def succeeds(command: list[str], environment: dict[str, str]) -> bool:
+    """Runs a step in a process group of its own. A signal for this script is passed on, and the step gets time to clean up."""
+    with subprocess.Popen(command, cwd=ROOT, env=environment, process_group=0) as step:
+        try:
+            return step.wait() == 0
+        except Stopped as stopped:
+            os.killpg(step.pid, stopped.number)
+            raise
 
 
 def run_suite(suite: Suite, arguments: list[str]) -> tuple[bool, str]:
     """Returns whether the suite has passed, and that in words."""
     print(f"==> long suite {suite.name}: {suite.about}", file=sys.stderr, flush=True)
-    files_hash, began = suite.hash(), time.monotonic()
+    hashes, began = None if arguments else suite.hashes(), time.monotonic()
     for step in suite.steps(arguments):
-        if subprocess.run(step, cwd=ROOT, env=suite.environment(), check=False).returncode != 0:
+        if not succeeds(step, suite.environment()):
+            # With another seed, the same files may fail.
+            if hashes:
+                record(suite, None)
             return False, f"FAILED in {shlex.join(step)}"
-    minutes = (time.monotonic() - began) / 60
-    took = f"passed in {minutes:.1f} min"
-    if arguments:
+    minutes = f"{(time.monotonic() - began) / 60:.1f}"
+    took = f"passed in {minutes} min"
+    if not hashes:
         return True, f"{took}; not recorded, because it had arguments"
-    if suite.hash() != files_hash:
+    if suite.hashes() != hashes:
         return True, f"{took}; not recorded, because its files have changed meanwhile"
-    record(suite, files_hash, minutes)
+    record(suite, Pass(hashes, minutes))
     return True, took
 
 
 def list_suites() -> None:
     passed, due = read_passed(), due_suites()
-    for suite in read_suites().values():
-        minutes = f"{passed[suite.name][1]} min" if suite.name in passed else ""
-        print(f"{suite.name:16} {'due' if suite in due else 'passed':6} {minutes:>9}  {suite.about}")
+    for name, suite in read_suites().items():
+        minutes = f"{passed[name].minutes} min" if name in passed else ""
+        print(f"{name:16} {'due' if name in due else 'passed':6} {minutes:>9}  {suite.about}")
 
 
 def check_table() -> list[str]:
     """The mistakes of suites.toml that would keep a suite from ever being due, or from testing anything."""
     suites = read_suites().values()
-    pathspecs = sorted({pathspec for suite in suites for pathspec in suite.files})
+    pathspecs = sorted({pathspec for suite in suites for pathspec in [*suite.files, *read_table()["common"]]})
     wrong = [f"no file matches {pathspec}" for pathspec in pathspecs if not listed_files(pathspec)]
     wrong += [f"{suite.name} runs nothing" for suite in suites if not (suite.only or suite.again or suite.command)]
     sources = "".join((ROOT / path).read_text(encoding="utf-8") for path in listed_files("tests/*.rs"))
@@ -175,14 +229,13 @@ def main(words: list[str]) -> int:
             print(gate_filter())
             return 0
         case "refuse-if-due":
-            due = " ".join(suite.name for suite in due_suites())
-            sys.exit(f"These long suites have not passed since their files changed: {due}" if due else 0)
+            sys.exit(describe(due) if (due := due_suites()) else 0)
         case "check":
             sys.exit("\n".join(f"{SUITES.name}: {mistake}" for mistake in check_table()) or 0)
     chosen = [suites[name] for name in dict.fromkeys(options.names or suites)]
     if options.mode == "due":
         due_now = due_suites()
-        chosen = [suite for suite in chosen if suite in due_now]
+        chosen = [suite for suite in chosen if suite.name in due_now]
     if arguments and (scripted := [suite.name for suite in chosen if suite.command]):
         parser.error(f"{scripted[0]} does not run nextest, so it takes no arguments")
     results = {suite.name: run_suite(suite, arguments) for suite in chosen}
@@ -195,9 +248,11 @@ def main(words: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        signal.signal(each, stop)
     try:
         sys.exit(main(sys.argv[1:]))
     except NoClone as reason:
         sys.exit(f"error: {reason}")
-    except KeyboardInterrupt:
-        sys.exit(128 + signal.SIGINT)
+    except Stopped as stopped:
+        sys.exit(128 + stopped.number)

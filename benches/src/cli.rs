@@ -193,7 +193,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
         Command::Floor(_) => {
             eprintln!(
                 "warning: this command has no effect; in a clone of Daymark, run \
-                 `cargo run --release -p daymark-benches --example floor -- --help`"
+                 `scripts/cargo run --release --example floor -p daymark-benches -- --help`"
             );
             Ok(())
         }

@@ -1,5 +1,5 @@
 //! Measures what tenants cost, for `docs/tenants.md`. It starts its own members, on loopback. Build them first with
-//! `cargo build --release --workspace`; `./test.sh` installs the etcd that `memory` is compared with.
+//! `scripts/cargo build --release --workspace`; `./test.sh` installs the etcd that `memory` is compared with.
 //!
 //! Arguments: any of `memory`, `idle`, `updates`, `flood` and `large`. Without one, all run, in about ten minutes.
 

@@ -67,14 +67,13 @@ fn the_summary_has_stages_modules_and_due_suites() {
 }
 
 const SUITES: &str = r#"
-[files]
-product = ["src"]
+common = ["common"]
 
 [suite.code]
 about = "fails on request"
-command = 'test ! -e src/broken && test "$DAYMARK_SIZE ${DAYMARK_BIN:-ours}" = "9 ours"'
+command = 'test ! -e broken && test "$DAYMARK_SIZE ${DAYMARK_BIN:-ours}" = "9 ours"'
 env = { DAYMARK_SIZE = "9" }
-files = ["product"]
+files = ["src"]
 
 [suite.pages]
 about = "is edited while it runs, on request"
@@ -88,7 +87,7 @@ struct Checkout(TempDir);
 impl Checkout {
     fn new() -> Self {
         let checkout = Self(tempfile::tempdir().expect("a directory"));
-        let script = r#"git init -q && cp -r "$OURS/scripts" "$OURS/test.sh" . && mkdir -p tests/long src pages
+        let script = r#"git init -q && cp -r "$OURS/scripts" "$OURS/test.sh" . && mkdir -p tests/long src pages && touch common
             echo 'install_packages() { :; }' >>scripts/common.sh
             touch src/a pages/a && git add src/a"#;
         assert!(checkout.run(script).0);
@@ -125,7 +124,10 @@ fn a_suite_is_due_until_it_passes_with_todays_files() {
     }
     assert_eq!(checkout.due_after("touch pages/edit; ./test.sh --long; : >pages/edit"), ["pages"]);
 
-    let (has_passed, printed) = checkout.run("rm pages/edit; touch src/broken; ./test.sh --long");
+    assert_eq!(checkout.due_after("rm pages/edit; ./test.sh --long; echo 1 >common"), ["code", "pages"]);
+
+    // The failure alone makes it due: this file is none of the suite's.
+    let (has_passed, printed) = checkout.run("./test.sh --long; touch broken; ./test.sh --long");
     assert!(!has_passed && printed.ends_with("suites: 1 passed, 1 failed\n"), "{printed}");
     assert_eq!(checkout.due_after("true"), ["code"]);
     let (has_passed, printed) = checkout.run("./test.sh --long kode");
@@ -142,7 +144,7 @@ fn no_release_is_made_while_a_suite_is_due() {
     let release = |arguments: &str| checkout.run(&format!("SOURCE_DATE_EPOCH=1 scripts/release {arguments}"));
     for arguments in ["", "--program /bin/true"] {
         let (is_made, printed) = release(arguments);
-        assert!(!is_made && printed.contains("changed: code pages\n"), "{printed}");
+        assert!(!is_made && printed.contains("recorded: code pages\n"), "{printed}");
     }
     assert!(release("--program /bin/true --untested").1.ends_with("packaged\n"));
     assert!(checkout.run("./test.sh --long").0);
@@ -153,4 +155,53 @@ fn no_release_is_made_while_a_suite_is_due() {
         release(&format!("--program '{}'", daymark_tests::process::Program::daymark().binary.display()));
     let is_prebuilt = std::env::var("ROCKSDB_LIB_DIR").is_ok_and(|dir| dir.contains("/rocksdb-"));
     assert_eq!((is_made, printed.contains("cannot be packaged")), (!is_prebuilt, is_prebuilt), "{printed}");
+}
+
+/// Stand-ins for all that `test.sh` starts. The runner notes its arguments, reports one test and then does `$DURING`.
+const STAND_INS: &str = r#"mkdir -p target/release && touch target/release/daymark
+    for script in install-test-tools.sh memcheck.sh guard.py; do echo 'exit 0' >scripts/$script; done
+    printf '#!/bin/bash\neval "$LINTS"\n' >scripts/lint.sh
+    cat >runner <<'END'
+#!/bin/bash
+echo "$* retries=${NEXTEST_RETRIES:-0}" >>runner.log
+[ "$2" = run ] || exec echo '{"rust-suites": {}}'
+mkdir "$DAYMARK_SHARED_DIR/gate"
+echo '<testsuite><testcase classname="c" name="t"/></testsuite>' >"$DAYMARK_SHARED_DIR/gate/junit.xml"
+eval "$DURING"
+END
+    chmod +x runner
+    echo 'prepare_build() { :; }; build_workspace() { :; }; cargo() { :; }; install_nextest() { nextest=./runner; }' \
+        >>scripts/common.sh"#;
+
+#[test]
+fn no_failure_beside_the_tests_is_lost() {
+    let checkout = Checkout::new();
+    assert!(checkout.run(STAND_INS).0);
+    let test = |variables: &str| checkout.run(&format!("CARGO_TARGET_DIR=target {variables} ./test.sh --lints"));
+    let (is_good, printed) = test("");
+    assert!(is_good && printed.contains(" min  lints\n") && printed.contains("recorded: code pages\n"), "{printed}");
+    for (variables, complaint) in [
+        ("LINTS='exit 3'", "!!!   lints (exit code 3)"),
+        ("LINTS='kill -KILL 0'", "!!!   lints (exit code 137)"),
+        ("DURING='echo other >target/release/daymark'", "has replaced the program"),
+    ] {
+        let (is_good, printed) = test(variables);
+        assert!(!is_good && printed.contains(complaint), "{variables}: {printed}");
+    }
+    let (is_good, printed) = test("bash -c 'echo exit 1 >scripts/install-test-tools.sh; exec $0 $1'");
+    assert!(!is_good && printed.contains("could not be installed"), "{printed}");
+}
+
+#[test]
+fn arguments_for_cargo_select_what_is_built() {
+    let checkout = Checkout::new();
+    assert!(checkout.run(STAND_INS).0);
+    let script = "CARGO_TARGET_DIR=target NEXTEST_RETRIES=2 ./test.sh -pa --package=b --lib --test t watch:: --release";
+    let (is_good, printed) = checkout.run(&format!("{script} >/dev/null 2>&1; cat runner.log"));
+    let calls: Vec<_> = printed.lines().collect();
+    assert!(
+        is_good && calls[0].contains("-p a -p b -p daymark-features --release --locked --lib --test t"),
+        "{printed}"
+    );
+    assert!(calls[2].ends_with("level.toml watch:: retries=0"), "{printed}");
 }

@@ -180,7 +180,7 @@ impl Drop for Repeat {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Self(seed, test) = self;
-            eprintln!("repeat with: DAYMARK_SEED={seed} cargo test --release -p daymark-storage {test}");
+            eprintln!("repeat with: DAYMARK_SEED={seed} ./test.sh -p daymark-storage {test}");
         }
     }
 }
