@@ -1,6 +1,6 @@
 //! Which tenants a cluster had, and where their backups are.
 //!
-//! Each tenant has series of its own, in a [`Place`] below that of the cluster. The files of changes of the cluster
+//! Each tenant has series of its own, in a `Place` below that of the cluster. The files of changes of the cluster
 //! itself carry a [`Roster`], which ties them together: a restore reads from it which tenants existed at a time, with
 //! their names and settings. So it also notices a tenant whose files are missing.
 
