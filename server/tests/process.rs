@@ -189,7 +189,12 @@ fn a_member_locks_its_directory_and_ends_by_a_signal() {
         let ready = lines.by_ref().any(|line| line.contains("\"msg\":\"ready to serve client requests\""));
         assert!(ready, "ended before it was ready");
 
+        // Paused, because a running member creates files of its own, such as the next segment of its log.
+        let pid = rustix::process::Pid::from_child(&member);
+        rustix::process::kill_process(pid, rustix::process::Signal::STOP).expect("paused");
+        rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED).expect("all threads are paused");
         let (code, stderr) = refused(directory.path(), &arguments, &[]);
+        rustix::process::kill_process(pid, rustix::process::Signal::CONT).expect("continued");
         assert_eq!(code, 1, "a second process on the same directory");
         assert!(fatal(&stderr)["error"].as_str().expect("error").contains("in use"), "{stderr}");
 

@@ -15,7 +15,7 @@ use std::{
     time::Instant,
 };
 
-use self::left_out::{LEFT_OUT, LONG, NOT_IN_A_TENANT, SLOW, TIME_CHECKS};
+use self::left_out::{ALONE, LEFT_OUT, LONG, NOT_IN_A_TENANT, SLOW, TIME_CHECKS};
 use daymark_tests::{
     etcd, foreign,
     process::{Program, apart, clear_settings, may_run_apart},
@@ -93,7 +93,7 @@ fn is_wanted(name: &str, asked: &str) -> bool {
     let in_tenant = if Program::daymark().binary.ends_with("in-tenant.sh") { NOT_IN_A_TENANT } else { &[] };
     let is_left_out = LEFT_OUT.iter().chain(in_tenant).any(|(_, names)| names.contains(&name));
     match asked {
-        "" => !is_left_out && !SLOW.contains(&name),
+        "" => !is_left_out && !SLOW.contains(&name) && !ALONE.contains(&name),
         "all" => !is_left_out,
         // Also one that is left out: so its reason can be looked at.
         one => name == one,
@@ -103,7 +103,7 @@ fn is_wanted(name: &str, asked: &str) -> bool {
 /// A list that names what is not there would leave out something else than it says.
 fn assert_known(tests: &[Test]) {
     let listed = LEFT_OUT.iter().chain(NOT_IN_A_TENANT).flat_map(|(_, names)| *names).chain(SLOW).chain(LONG);
-    let listed = listed.chain(TIME_CHECKS.iter().map(|check| &check.test));
+    let listed = listed.chain(ALONE).chain(TIME_CHECKS.iter().map(|check| &check.test));
     let whole = |name: &&str| name.split('/').next().unwrap_or_default().to_owned();
     let unknown: Vec<_> = listed.filter(|name| !tests.iter().any(|test| test.name == whole(name))).collect();
     assert!(unknown.is_empty(), "etcd has no such tests: {unknown:?}");
@@ -147,7 +147,9 @@ impl Place {
 
     /// Numbers of those that did not pass.
     fn run_side_by_side(&self, tests: &[Test]) -> Vec<usize> {
-        let left: Mutex<VecDeque<usize>> = Mutex::new((0..tests.len()).collect());
+        let (alone, together): (VecDeque<usize>, _) =
+            (0..tests.len()).partition(|&number| ALONE.contains(&tests[number].name.as_str()));
+        let left = Mutex::new(together);
         let failed = Mutex::new(Vec::new());
         let work = |begins_with_long: bool| {
             loop {
@@ -165,7 +167,9 @@ impl Place {
                 scope.spawn(move || work(lane < LONG_SIDE_BY_SIDE));
             }
         });
-        failed.into_inner().expect("no panic")
+        let mut failed = failed.into_inner().expect("no panic");
+        failed.extend(alone.into_iter().filter(|&number| !self.passes(&tests[number], number)));
+        failed
     }
 
     /// Repeats a test that has failed, for as long as it fails only a listed check of time.

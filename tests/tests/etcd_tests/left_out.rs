@@ -167,12 +167,16 @@ pub const NOT_IN_A_TENANT: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Keep the machine busy for long and add little to the others. The three about delays want a machine for themselves.
+/// Keep the machine busy for long and add little to the others.
 pub const SLOW: &[&str] = &[
     "TestCtlV3AuthCertCNWithWithConcurrentOperation",
     "TestCurlV3_MaxStreamsNoTLS_BelowLimit_Large",
     "TestEtcdHealthyWithTinySnapshotCatchupEntries",
     "TestVerifyHashKVAfterCompact",
+];
+
+/// Load the machine on purpose, and allow 150 ms for an event meanwhile. Each runs with no other test beside it.
+pub const ALONE: &[&str] = &[
     "TestWatchDelayForEvent",
     "TestWatchDelayForManualProgressNotification",
     "TestWatchDelayForPeriodicProgressNotification",
