@@ -69,7 +69,7 @@ check_manifests() {
     rm -rf "$lint_dir/crates"
     log=$(cargo package --locked --workspace --exclude daymark-tests --exclude daymark-simulation \
         --exclude daymark-features --exclude daymark-fuzz \
-        --exclude base2histogram --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
+        --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
     # The project has no address that a manifest could name.
     ! grep 'manifest has no' <<<"$log" | grep -v 'has no documentation, homepage or repository' ||
         fail "a manifest lacks metadata: see the output of cargo package"

@@ -4,15 +4,12 @@
 Three voters get puts of 1 KiB at a fixed rate, all through the leader. Each figure is the median of its ratios to the
 same load in the same round, on the same cluster."""
 import argparse
-import asyncio
 import contextlib
 import functools
-import os
 import signal
 import statistics
 import sys
 import tempfile
-import threading
 from collections.abc import Sequence
 
 from members import (
@@ -21,9 +18,9 @@ from members import (
     bench,
     clean_up_at_sigterm,
     default_daymark,
-    free_port,
     machine,
 )
+from relay import Relay
 from table import number
 
 REPLICAS = 4
@@ -40,38 +37,13 @@ class DistantServer(Server):
 
     def __init__(self, binary: str, root: str, name: str) -> None:
         super().__init__("daymark", binary, root, name)
-        self.relay_port, self.listener = free_port()
-        self.delay_seconds = 0.0
-        threading.Thread(target=lambda: asyncio.run(self.relay()), daemon=True).start()
+        self.relay = Relay(self.peer, is_idle=True)
 
     def advertised_peer_url(self) -> str:
-        return f"http://127.0.0.1:{self.relay_port}"
+        return f"http://127.0.0.1:{self.relay.port}"
 
     def command(self) -> list[str]:
         return ["chrt", "--idle", "0", *super().command()]
-
-    async def relay(self) -> None:
-        # On Linux, this is for the calling thread alone.
-        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-
-        async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, is_delayed: bool) -> None:
-            loop, due = asyncio.get_running_loop(), 0.0
-            with contextlib.suppress(OSError):
-                while chunk := await source.read(1 << 20):
-                    # Strictly later than the chunk before, so that the order holds.
-                    due = max(due + 1e-6, loop.time() + is_delayed * self.delay_seconds)
-                    loop.call_at(due, sink.write, chunk)
-            loop.call_at(due + 1e-6, sink.close)
-
-        async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            try:
-                inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", self.peer)
-            except OSError:
-                return writer.close()
-            await asyncio.gather(pump(reader, inner_writer, True), pump(inner_reader, writer, False))
-            return None
-
-        await (await asyncio.start_server(connect, sock=self.listener)).serve_forever()
 
 
 def measure(options: argparse.Namespace, leader: Server, watched: Sequence[Server], watchers: int = 1) -> dict[str, float]:
@@ -99,7 +71,7 @@ def one_round(options: argparse.Namespace) -> dict[str, float]:
         memory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="daymark-replicas-", dir="/dev/shm"))
         distant = DistantServer(options.daymark, memory, "distant")
         cluster.add_replica(distant)
-        distant.delay_seconds = DISTANCE_SECONDS
+        distant.relay.seconds_there = DISTANCE_SECONDS
         with_distant = load(follower)
         distant.running().send_signal(signal.SIGSTOP)
         with_frozen = load(follower)

@@ -61,6 +61,9 @@ pub enum StartError {
     /// The log or the state cannot be used.
     #[error("{0}")]
     Open(String),
+    /// The log or the state cannot be read.
+    #[error("{0}")]
+    Storage(daymark_storage::StorageError),
     /// The state has not applied some entries that were already released, that is, dropped from the log. `applied` is
     /// `None` if the state is empty.
     #[error(

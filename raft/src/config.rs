@@ -46,7 +46,6 @@ pub(crate) fn openraft_config(heartbeat: Duration, election: Duration) -> Result
         // writes usually resume at least as soon as in etcd. `max` is also the leader lease.
         election_timeout_min: (election_ms / 4).max(heartbeat_ms + 1),
         election_timeout_max: lease_ms,
-        // openraft also uses this interval as the timeout of a heartbeat. `Runtime::timeout` lengthens that timeout.
         heartbeat_interval: heartbeat_ms,
         // Appends do not replace heartbeats, because `election_timeout_min` leaves no time for a delayed heartbeat.
         heartbeat_min_interval: Some(0),

@@ -18,6 +18,7 @@ use openraft::errors::Fatal;
 use tokio::sync::mpsc as channel;
 use tokio::task::JoinSet;
 
+use daymark_storage::StorageError;
 use daymark_storage::snapshot::SnapshotStore;
 use daymark_storage::wal::{Identity, Wal};
 
@@ -37,6 +38,7 @@ use crate::runtime::{self, BoxFuture, Offload, Spawner};
 use crate::shared::{AppliedProgress, Shared};
 use crate::state_machine::{Apply, DaymarkRaft, StateMachine};
 use crate::status;
+use crate::transport::accept;
 use crate::transport::interface::PeerOptions;
 use crate::transport::network::Factory;
 use crate::transport::peers::Peers;
@@ -80,9 +82,9 @@ pub enum End {
          start it with an empty data directory"
     )]
     Removed { by: u64 },
-    /// A fatal error has occurred. The string describes it.
-    #[error("{0}")]
-    Failed(String),
+    /// A fatal error has occurred. `storage` is its cause, if the log or the state has failed.
+    #[error("{facts}")]
+    Failed { facts: String, storage: Option<StorageError> },
 }
 
 type OnEnd = Box<dyn FnOnce(End) + Send>;
@@ -180,7 +182,7 @@ impl Member {
         host.serve(async move {
             if AssertUnwindSafe(self.run(apply)).catch_unwind().await.is_err() {
                 self.shared.close();
-                self.report(End::Failed("the thread \"raft\" panicked".into()));
+                self.report(End::Failed { facts: "the thread \"raft\" panicked".into(), storage: None });
             }
         });
         shared.finished.send_replace(true);
@@ -227,7 +229,8 @@ impl Member {
         peers.set_raft(None);
         if let Some(ended) = ended {
             let reason = ended.unwrap_or_else(|error| error.to_string());
-            self.report(End::Failed(fatal_error(&raft).unwrap_or(reason)));
+            let facts = fatal_error(&raft).unwrap_or(reason);
+            self.report(End::Failed { facts, storage: shared.storage_error.get().cloned() });
         }
         loops.shutdown().await;
         if let Err(error) = raft.shutdown().await {
@@ -259,6 +262,7 @@ impl Member {
         runtime::spawn_in(&mut loops, read_barrier::answer_reads(shared(), reads, ask_leader));
         runtime::spawn_in(&mut loops, membership_change::watch_members(raft(), shared()));
         runtime::spawn_in(&mut loops, reachability::watch_peers(shared(), peers()));
+        runtime::spawn_in(&mut loops, accept::supply_reverse(peers()));
         runtime::spawn_in(&mut loops, purge_log(raft(), shared(), peers(), self.wal.clone()));
         runtime::spawn_in(&mut loops, tidy_snapshots(shared()));
         runtime::spawn_in(&mut loops, expire(shared()));
@@ -268,7 +272,7 @@ impl Member {
     }
 
     async fn open(&mut self, mut apply: Box<dyn Apply>) -> Result<DaymarkRaft, StartError> {
-        let state = apply.applied().map_err(|error| StartError::Open(error.to_string()))?;
+        let state = apply.applied().map_err(StartError::Storage)?;
         bootstrap::check_vote(&self.wal)?;
         bootstrap::align_log(&self.wal, &state)?;
         let own_id = self.shared.member_id;
@@ -282,7 +286,10 @@ impl Member {
         let log_store = LogStore::new(self.wal.clone(), self.shared.clone());
         let state_machine = StateMachine::new(apply, self.shared.clone());
         let opening = Raft::new(own_id, self.config.clone(), Factory(self.peers.clone()), log_store, state_machine);
-        let raft = opening.await.map_err(|fatal| StartError::Open(fatal.to_string()))?;
+        let raft = opening.await.map_err(|fatal| match self.shared.storage_error.get() {
+            Some(error) => StartError::Storage(error.clone()),
+            None => StartError::Open(fatal.to_string()),
+        })?;
         bootstrap::check(&raft, &self.bootstrap, own_id).await?;
         Ok(raft)
     }

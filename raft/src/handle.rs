@@ -20,7 +20,7 @@ use daymark_storage::wal::Wal;
 
 use crate::batch::{CommandBatch, Proposal, ProposeError};
 use crate::config::leader_lease;
-use crate::election::reachability::{self, Reachability};
+use crate::election::reachability::{self, Reachability, TooFar};
 use crate::host::Host;
 use crate::lag::Lag;
 use crate::leader_transfer::{self, TransferError};
@@ -300,6 +300,16 @@ impl Handle {
     /// Which voters this member can connect to. Meant for log lines and errors while there is no leader.
     pub fn reachability(&self) -> Reachability {
         reachability::reachability(&self.inner.peers)
+    }
+
+    /// Set if this member leads or has no leader, and a quorum is too far away for the election timeout.
+    pub fn too_far(&self) -> Option<TooFar> {
+        reachability::too_far(&self.inner.peers)
+    }
+
+    /// How long the network delays the commit of a batch that this member proposes, by the pings of the last seconds.
+    pub fn commit_distance(&self) -> Duration {
+        self.inner.peers.commit_distance()
     }
 
     /// The members that could not be reached at the last attempt. A member without a leader tries all others again and

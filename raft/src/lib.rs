@@ -65,7 +65,7 @@ mod driver;
 pub use batch::{BATCH_HEADER_BYTES, BatchId, CommandBatch, Observer, ProposeError, Stage, Waiter};
 pub use bootstrap::{Bootstrap, StartError};
 pub use driver::{End, Opened, RaftOptions, simulate, start};
-pub use election::reachability::Reachability;
+pub use election::reachability::{Reachability, TooFar};
 pub use handle::Handle;
 pub use host::{Host, yield_turn};
 pub use lag::Lag;
@@ -78,7 +78,7 @@ pub use state_machine::{Applied, Apply, Committed, EntryBody, Installed};
 pub use status::RaftStatus;
 pub use transport::call::ask;
 pub use transport::interface::{CallError, CallReply, Calls, Dialer, PeerIo, PeerOptions, PeerStream, Unreachable};
-pub use transport::snapshot::fetch::{fetch_state, fit_log};
+pub use transport::snapshot::fetch::{FetchError, Offered, ask_for_state, fit_log};
 pub use transport::stats::{
     PeerTraffic, ROUND_TRIP_BUCKETS, SNAPSHOT_BUCKETS, SnapshotTraffic, round_trip_bounds, snapshot_bounds,
 };

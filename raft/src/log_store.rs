@@ -98,13 +98,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if self.voted_for == Some(vote.leader_id) {
             // Only `committed` has changed: the candidate has won. That need not be durable, and a new leader must send
             // its heartbeats before the others campaign.
-            return self.wal.save_vote(wal_vote(vote), Box::new(|_| ())).map_err(io_error);
+            return self.wal.save_vote(wal_vote(vote), Box::new(|_| ())).map_err(|error| self.shared.io_error(error));
         }
         let begun = runtime::now();
         self.shared.campaign.set_saving_vote(true);
         let saved = durably(|done| self.wal.save_vote(wal_vote(vote), done)).await;
         self.shared.campaign.set_saving_vote(false);
-        saved.map_err(io_error)?;
+        saved.map_err(|error| self.shared.io_error(error))?;
         self.voted_for = Some(vote.leader_id);
         if !vote.committed {
             let (LeaderId { term, voted_for }, took) = (vote.leader_id, runtime::now().duration_since(begun));
@@ -125,13 +125,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         while self.wal.is_too_full_for(&entries) && !*self.shared.stopping.borrow() {
             runtime::sleep(FULL_DISK_PAUSE).await;
         }
+        let shared = self.shared.clone();
         let report = move |result: Result<(), StorageError>| {
             if result.is_ok() {
                 observers.iter().for_each(|observer| observer(Stage::Synced));
             }
-            callback.io_completed(result.map_err(io_error));
+            callback.io_completed(result.map_err(|error| shared.io_error(error)));
         };
-        self.wal.append(entries, Box::new(report)).map_err(io_error)
+        self.wal.append(entries, Box::new(report)).map_err(|error| self.shared.io_error(error))
     }
 
     async fn truncate_after(&mut self, last_kept: Option<RaftLogId>) -> io::Result<()> {
@@ -141,11 +142,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         // Waits, because a snapshot that replaces these entries could otherwise become durable first, and a start
         // refuses a log that has entries of an older term after the last applied entry.
-        durably(|done| self.wal.truncate_after(last_kept, done)).await.map_err(io_error)
+        durably(|done| self.wal.truncate_after(last_kept, done)).await.map_err(|error| self.shared.io_error(error))
     }
 
     async fn purge(&mut self, up_to: RaftLogId) -> io::Result<()> {
-        self.wal.release(log_id(&up_to)).map_err(io_error)
+        self.wal.release(log_id(&up_to)).map_err(|error| self.shared.io_error(error))
     }
 }
 
@@ -157,7 +158,7 @@ impl LogReader {
         let to = to.min(last.index + 1);
         // Usually `from` is in the log. But a log may begin at a later index although nothing was released.
         let Some(from) = (from..to).find(|index| self.wal.log_id(*index).is_some()) else { return Ok(Vec::new()) };
-        let entries = self.wal.entries(from, to, READ_CHUNK_BYTES).map_err(io_error)?;
+        let entries = self.wal.entries(from, to, READ_CHUNK_BYTES).map_err(|error| self.shared.io_error(error))?;
         if let (true, Some(last)) = (self.shared.read_gate.is_open(), entries.last()) {
             // Only apply reads the log of a lone member. Memory that is reused early is still in the processor's cache.
             self.wal.evict_up_to(last.id.index);
@@ -248,10 +249,4 @@ pub(crate) async fn durably(ask: impl FnOnce(Done) -> Result<(), StorageError>) 
         let _ = done.send(result);
     }))?;
     durable.await.unwrap_or(Err(StorageError::Stopped))
-}
-
-/// Wraps a storage error in the error type of openraft. The error's text reaches the callback `on_end` of
-/// `driver::start`.
-pub(crate) fn io_error(error: StorageError) -> io::Error {
-    io::Error::other(error)
 }

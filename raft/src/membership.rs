@@ -157,7 +157,7 @@ pub(crate) fn is_alone(membership: &RaftMembership, member_id: u64) -> bool {
 
 /// The ids of the replicas, sorted.
 pub(crate) fn replica_ids(membership: &RaftMembership) -> impl Iterator<Item = u64> {
-    membership.learner_ids().filter(|id| membership.get_node(id).is_some_and(|node| node.is_replica))
+    membership.non_write_voter_ids().filter(|id| membership.get_node(id).is_some_and(|node| node.is_replica))
 }
 
 /// The id of the log entry that contained the membership; `None` before the first membership.

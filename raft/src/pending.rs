@@ -17,7 +17,7 @@ use crate::runtime::{self, Instant};
 
 /// Bytes of batches that may wait for their commit. Further batches stay in the queue, and the server proposes no more
 /// until earlier ones are answered. The largest ordinary use is many concurrent writes of 1.5 MB. Each thread of the
-/// server has at most two batches in flight, so 24 threads then fill about half of this.
+/// server has at most 64 MiB of those under way.
 const PENDING_BYTES_MAX: usize = 128 << 20;
 
 /// How long a batch is held after its leader has refused it, unless the leader changes before. Doubles each time the

@@ -37,7 +37,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// all its clients stop waiting before that. This task runs until openraft ends or the channel closes, and returns the
 /// reason.
 ///
-/// The channel needs no bound, because the server keeps only a few batches in flight.
+/// The channel needs no bound, because the server limits its batches in flight.
 pub(crate) async fn propose(
     raft: DaymarkRaft,
     shared: Arc<Shared>,

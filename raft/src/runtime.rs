@@ -69,15 +69,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep_until(deadline)
     }
 
-    /// Waits longer than openraft asks for. openraft calls this to time out its requests to other members. openraft
-    /// allows only one heartbeat interval for the answer to a heartbeat, and the shortest election timeout for a vote.
-    /// Answers from distant members and slow disks would always be late. The transport has its own timeout for each
-    /// kind of message.
-    ///
-    /// Upstream: not reported. This workaround can be removed when openraft's `Config` has separate timeouts for
-    /// messages.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(2 * VOTE_TIMEOUT), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

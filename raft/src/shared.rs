@@ -4,14 +4,15 @@
 //!
 //! This file also defines [`AppliedProgress`], through which the server reports its applied index.
 
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use daymark_storage::LogId;
 use daymark_storage::wal::Wal;
+use daymark_storage::{LogId, StorageError};
 
 use crate::config;
 use crate::election::campaign::Campaign;
@@ -96,6 +97,8 @@ pub struct Shared {
     /// [`Handle::wait_ready`](crate::Handle::wait_ready).
     pub(crate) ready: watch::Sender<Option<u64>>,
 
+    /// The first error of the log or the state. openraft ends with it, but keeps only its text.
+    pub(crate) storage_error: OnceLock<StorageError>,
     /// The id of the member that has reported this member's removal from the cluster, if one has.
     pub(crate) removed_by: watch::Sender<Option<u64>>,
     /// Becomes true when the server asks the node to stop.
@@ -129,11 +132,18 @@ impl Shared {
             committed_next: AtomicU64::new(0),
             is_installing: AtomicBool::new(false),
             ready: watch::Sender::new(None),
+            storage_error: OnceLock::new(),
             removed_by: watch::Sender::new(None),
             stopping: watch::Sender::new(false),
             closed: watch::Sender::new(false),
             finished: watch::Sender::new(false),
         }
+    }
+
+    /// Wraps an error of the log or the state for openraft, and remembers it as the cause of openraft's end.
+    pub(crate) fn io_error(&self, error: StorageError) -> io::Error {
+        self.storage_error.get_or_init(|| error.clone());
+        io::Error::other(error)
     }
 
     /// Records that the log is committed up to `last`. Must be called before that entry is queued for the apply thread.

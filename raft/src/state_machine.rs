@@ -24,7 +24,6 @@ use daymark_storage::snapshot::Received;
 use daymark_storage::{LogId, StorageError};
 
 use crate::batch::{ProposeError, Waiter};
-use crate::log_store::io_error;
 use crate::membership;
 use crate::runtime;
 use crate::shared::Shared;
@@ -141,7 +140,7 @@ impl StateMachine {
     }
 
     fn read_applied(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let applied = self.apply.get_mut().applied().map_err(io_error)?;
+        let applied = self.apply.get_mut().applied().map_err(|error| self.shared.io_error(error))?;
         let membership = match applied.membership {
             None => StoredMembership::default(),
             Some(bytes) => membership::decode_stored(&bytes)
@@ -184,7 +183,7 @@ impl StateMachine {
         self.submitted.chunks.push_back((last.index, chunk.bytes as u64));
         self.submitted.bytes += chunk.bytes as u64;
         self.shared.note_committed(last);
-        self.apply.get_mut().submit(mem::take(&mut chunk.entries)).map_err(io_error)?;
+        self.apply.get_mut().submit(mem::take(&mut chunk.entries)).map_err(|error| self.shared.io_error(error))?;
         if let Some(blank) = chunk.blank {
             self.shared.leadership.note_blank(blank);
         } else if chunk.has_membership {
@@ -298,10 +297,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.shared.is_installing.store(true, Ordering::Relaxed);
         // The receiver is dropped only when the member stops.
         let done = Box::new(move |result| drop(done.send(result)));
-        self.apply.get_mut().install(received, done).map_err(io_error)?;
+        self.apply.get_mut().install(received, done).map_err(|error| self.shared.io_error(error))?;
         let installed = installed.await.unwrap_or(Err(StorageError::Stopped));
         self.shared.is_installing.store(false, Ordering::Relaxed);
-        installed.map_err(io_error)?;
+        installed.map_err(|error| self.shared.io_error(error))?;
         // The entries of pending batches may be in the snapshot, which has no waiters.
         self.shared.pending.end_earlier_terms(last.term);
         self.described = Some(meta.clone());

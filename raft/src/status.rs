@@ -171,7 +171,7 @@ fn view(metrics: &RaftMetrics<TypeConfig>, before: &ClusterView, shared: &Shared
         is_alone: is_alone(membership, metrics.id),
         membership_id: stored_id(&metrics.membership_config),
         voters: membership.voter_ids().collect(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         replicas: replica_ids(membership).collect(),
         leader_changes_seen: before.leader_changes_seen + u64::from(is_found),
     }

@@ -31,7 +31,9 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = openraft::Vote<LeaderId>;
-    type Payload = EntryPayload<SealedBatch, u64, MemberNode>;
+    type Membership = RaftMembership;
+    type MembershipEdit = openraft::ChangeMembers<u64, MemberNode>;
+    type Payload = EntryPayload<SealedBatch, RaftMembership>;
     type Entry = openraft::Entry<<LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = Runtime;
     type Responder<T>

@@ -18,7 +18,7 @@ use tikv_jemallocator::Jemalloc;
 use tokio::signal::unix::{SignalKind, signal};
 
 use daymark_member::bootstrap::discovery;
-use daymark_member::bootstrap::start_error::remedy_of_stop;
+use daymark_member::bootstrap::start_error::{Cause, Failure, remedy_of_stop};
 use daymark_member::config::{self, Config, flags};
 use daymark_member::logging;
 use daymark_member::member::Member;
@@ -71,13 +71,13 @@ fn member(given: flags::RawSettings) -> ExitCode {
     let repair = Repair::new(&config, Arc::new(stop_at_once));
     let start = || {
         let started = Member::start(&config, discovery::find_founders, repair.on_fatal(), Arc::new(leave));
-        started.inspect_err(|error| repair.after_failed_start(&error.cause))
+        started.inspect_err(|error| repair.after_failed_start(error))
     };
     let member = match repair.before_start().and_then(|()| start()) {
         Ok(member) => member,
         Err(error) => {
             refuse(&error.cause, &error.remedy);
-            if error.is_removal { exit_removed() } else { exit_at_once(1) }
+            if error.kind == Cause::Removed { exit_removed() } else { exit_at_once(1) }
         }
     };
     repair.follow(&member);
@@ -112,18 +112,18 @@ fn refuse(error: &str, remedy: &str) -> ExitCode {
 
 /// Makes a panic in any thread end the process. A member must not go on after a broken invariant.
 fn stop_on_panic() {
-    std::panic::set_hook(Box::new(|panic| stop_at_once(&panic.to_string().replace('\n', ": "))));
+    std::panic::set_hook(Box::new(|panic| stop_at_once(panic.to_string().replace('\n', ": ").into())));
 }
 
-/// Logs the fatal error `facts` and ends the process without cleaning up. A restart relies only on the data on disk.
-fn stop_at_once(facts: &str) {
-    logging::fatal("the member stops", facts, &remedy_of_stop(facts));
+/// Logs the fatal error and ends the process without cleaning up. A restart relies only on the data on disk.
+fn stop_at_once(failure: Failure) {
+    logging::fatal("the member stops", &failure.facts, &remedy_of_stop(&failure.cause));
     exit_at_once(1)
 }
 
 /// Ends the process of a member that was removed from its cluster.
-fn leave(facts: &str) {
-    logging::fatal("the member stops", facts, "");
+fn leave(why: Failure) {
+    logging::fatal("the member stops", &why.facts, "");
     exit_removed()
 }
 

@@ -11,6 +11,9 @@ use rustix::io::Errno;
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, StorageError>;
 
+/// How a read reports lost data: a bad sector, or a wrong checksum in ZFS or btrfs; damaged metadata in ext4 or XFS.
+pub(crate) const UNREADABLE: [Errno; 3] = [Errno::IO, Errno::BADMSG, Errno::UCLEAN];
+
 /// A failure of storage. Each message states the cause and, where there is one, the remedy. No variant has a
 /// `source()`, because a logger that prints the chain of sources would repeat the cause.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -22,6 +25,13 @@ pub enum StorageError {
     /// corruption.
     #[error("corrupt data in {} at offset {offset}: {what}", path.display())]
     Corrupt { path: PathBuf, offset: u64, what: String },
+    /// A file or a column family of the database in `path` is missing, or the disk cannot read it. Some file systems
+    /// report a flipped bit in this way.
+    #[error("{} has lost a part of its data: {what}", path.display())]
+    Lost { path: PathBuf, what: String },
+    /// The operating system refused an operation of RocksDB in the directory `path`. `what` is RocksDB's message.
+    #[error("backend: {}: {what}", path.display())]
+    System { path: PathBuf, errno: Errno, what: String },
     /// The disk has no space left. The call can be retried once space is free.
     #[error("no space left for {}: free space on its file system, or raise its quota", path.display())]
     Full { path: PathBuf },
@@ -60,6 +70,34 @@ impl StorageError {
         match cause.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Full { path: path.into() },
             _ => Self::Io { what, path: path.into(), cause: Arc::new(cause) },
+        }
+    }
+
+    /// The file or directory whose stored data is damaged, if that is what this error means.
+    pub fn damaged_path(&self) -> Option<&Path> {
+        match self {
+            Self::Corrupt { path, .. } | Self::Lost { path, .. } => Some(path),
+            _ => None,
+        }
+    }
+
+    /// The error number of the operating system, if this error has one.
+    pub fn errno(&self) -> Option<Errno> {
+        match self {
+            Self::Io { cause, .. } => Errno::from_io_error(cause),
+            Self::System { errno, .. } => Some(*errno),
+            Self::Full { .. } => Some(Errno::NOSPC),
+            _ => None,
+        }
+    }
+
+    /// For the error of a read from a database's file: makes it [`StorageError::Lost`] if the data is unreadable.
+    pub(crate) fn of_read(self) -> Self {
+        match &self {
+            Self::Io { path, .. } if self.errno().is_some_and(|errno| UNREADABLE.contains(&errno)) => {
+                Self::Lost { path: path.clone(), what: self.to_string() }
+            }
+            _ => self,
         }
     }
 

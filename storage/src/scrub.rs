@@ -1,5 +1,5 @@
 //! Reads all rows of a database, so that RocksDB verifies the checksums of their blocks. A member does this slowly with
-//! its own state, to find damage before a reader does, and at once with a snapshot that is to replace a damaged state.
+//! its own state, to find damage before a reader does, and at once with each snapshot that it sends or receives.
 
 use crate::Result;
 use crate::backend::{Backend, Direction, Family, Span};

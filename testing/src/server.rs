@@ -82,7 +82,7 @@ impl Server {
         let config = configure(flags, &endpoint).map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
         let ((tell, started), (stop, stopped)) = (oneshot::channel(), mpsc::channel());
         let thread = thread::Builder::new().name("test-server".into()).spawn(move || {
-            let on_fatal = Arc::new(|facts: &str| eprintln!("the test server has failed: {facts}"));
+            let on_fatal = Arc::new(|failure| eprintln!("the test server has failed: {failure}"));
             let member = Member::start_in_memory(config, on_fatal);
             drop(reservation);
             match member {

@@ -20,7 +20,7 @@ const REMEDY_NEW: &str = "run ./test.sh, which builds it";
 pub fn oracle_or_skip(test: &str) -> Option<Program> {
     let binary = tool("etcd");
     if binary.is_file() {
-        return Some(Program { binary, dialect: Dialect::Etcd, resolv_conf: None });
+        return Some(Program { binary, dialect: Dialect::Etcd, mount: None });
     }
     report_missing(test, &binary);
     None
@@ -38,7 +38,7 @@ pub fn old_oracle_or_skip(test: &str) -> Option<Program> {
         skip::missing_tool(test, &binary.display().to_string(), REMEDY_OLD);
         return None;
     }
-    Some(Program { binary, dialect: Dialect::Etcd35, resolv_conf: None })
+    Some(Program { binary, dialect: Dialect::Etcd35, mount: None })
 }
 
 /// An etcd with the etcdctls that are run against it and Daymark.

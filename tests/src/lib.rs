@@ -28,6 +28,7 @@ pub mod retry;
 pub mod script;
 pub mod skip;
 pub mod soak;
+pub mod syscalls;
 pub mod torrent;
 pub mod tree;
 pub mod wire;

@@ -4,9 +4,9 @@
 use std::{
     fs,
     net::{Ipv4Addr, UdpSocket},
-    process::Stdio,
     sync::{Arc, Mutex},
     thread,
+    time::Duration,
 };
 
 use simple_dns::{
@@ -20,6 +20,8 @@ use crate::{
     skip,
 };
 
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+
 /// Where a service is, as an SRV record says.
 #[derive(Clone, Debug)]
 pub struct Service {
@@ -32,6 +34,7 @@ pub struct Service {
 /// Answers until the test's process ends. Every host is this machine.
 pub struct NameServer {
     services: Arc<Mutex<Vec<Service>>>,
+    delay: Arc<Mutex<Duration>>,
     /// Holds the settings of who asks it.
     home: TempDir,
 }
@@ -49,22 +52,23 @@ impl NameServer {
             }
         };
         let home = tempfile::Builder::new().prefix("daymark-names-").tempdir().expect("a temporary directory");
-        let server = Self { services: Arc::default(), home };
+        let server = Self { services: Arc::default(), delay: Arc::default(), home };
         fs::write(server.home.path().join("resolv.conf"), format!("nameserver {address}\n")).expect("written");
-        let anything = Program { binary: "true".into(), dialect: Dialect::Daymark, resolv_conf: None };
-        let tried = server.known_to(&anything).command().stderr(Stdio::null()).status();
-        if !tried.is_ok_and(|status| status.success()) {
-            skip::unable(test, "a mount in the place of /etc/resolv.conf is not permitted");
-            return None;
-        }
-        let services = server.services.clone();
-        thread::spawn(move || serve(&socket, &services));
+        let anything = Program { binary: "true".into(), dialect: Dialect::Daymark, mount: None };
+        anything.with_mount_or_skip(test, &server.home.path().join("resolv.conf"), RESOLV_CONF)?;
+        let (services, delay) = (server.services.clone(), server.delay.clone());
+        thread::spawn(move || serve(&Arc::new(socket), &services, &delay));
         Some(server)
     }
 
     /// The same program, which asks this name server alone.
     pub fn known_to(&self, program: &Program) -> Program {
-        Program { resolv_conf: Some(self.home.path().join("resolv.conf")), ..program.clone() }
+        Program { mount: Some((self.home.path().join("resolv.conf"), RESOLV_CONF)), ..program.clone() }
+    }
+
+    /// From now on each answer takes so long.
+    pub fn slow_down(&self, delay: Duration) {
+        *self.delay.lock().expect("no panic") = delay;
     }
 
     /// All services that there are from now on.
@@ -73,12 +77,16 @@ impl NameServer {
     }
 }
 
-fn serve(socket: &UdpSocket, services: &Mutex<Vec<Service>>) {
+fn serve(socket: &Arc<UdpSocket>, services: &Mutex<Vec<Service>>, delay: &Mutex<Duration>) {
     let mut query = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut query) {
         // Who is not answered asks again.
         if let Some(answer) = answer(&query[..length], &services.lock().expect("no panic")) {
-            let _ = socket.send_to(&answer, client);
+            let (socket, delay) = (socket.clone(), *delay.lock().expect("no panic"));
+            thread::spawn(move || {
+                thread::sleep(delay);
+                let _ = socket.send_to(&answer, client);
+            });
         }
     }
 }

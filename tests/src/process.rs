@@ -42,8 +42,8 @@ pub struct Program {
     pub binary: PathBuf,
     /// Which flags it knows.
     pub dialect: Dialect,
-    /// What it finds in the place of `/etc/resolv.conf`, if not that: see [`crate::names`].
-    pub resolv_conf: Option<PathBuf>,
+    /// A file or directory that the program finds in the place of one of the machine's, such as `/etc/resolv.conf`.
+    pub mount: Option<(PathBuf, &'static str)>,
 }
 
 impl Program {
@@ -63,17 +63,28 @@ impl Program {
             Ok("etcd-3.5") => Dialect::Etcd35,
             Ok(other) => panic!("DAYMARK_DIALECT={other} is none of daymark, etcd, etcd-3.5"),
         };
-        Self { binary, dialect, resolv_conf: None }
+        Self { binary, dialect, mount: None }
     }
 
     /// The program, to be given arguments and started. What may stand before it ends in it: the process is always its
     /// own.
     pub fn command(&self) -> Command {
-        let Some(resolv_conf) = &self.resolv_conf else { return Command::new(&self.binary) };
+        let Some((own, place)) = &self.mount else { return Command::new(&self.binary) };
         let mut command = Command::new("unshare");
-        let start = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
-        command.args(["--mount", "sh", "-c", start]).arg(resolv_conf).arg(&self.binary);
+        let start = format!("mount --bind \"$0\" {place} && exec \"$@\"");
+        command.args(["--mount", "sh", "-c", &start]).arg(own).arg(&self.binary);
         command
+    }
+
+    /// The same program, which finds `own` in the place of `place`. Nothing after saying that `test` is skipped.
+    pub fn with_mount_or_skip(&self, test: &str, own: &Path, place: &'static str) -> Option<Self> {
+        let mounted = Self { mount: Some((own.to_owned(), place)), ..self.clone() };
+        let tried = Self { binary: "true".into(), ..mounted.clone() }.command().stderr(Stdio::null()).status();
+        if !tried.is_ok_and(|status| status.success()) {
+            crate::skip::unable(test, &format!("a mount in the place of {place} is not permitted"));
+            return None;
+        }
+        Some(mounted)
     }
 
     /// The flag for how often watchers without events hear of progress.

@@ -3,15 +3,24 @@
 
 use std::{
     fs::File,
-    process::Command,
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use daymark_api::etcdserverpb::HashKvRequest;
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    caller::Caller, cluster::Cluster, neighbours::Neighbours, nemesis::Nemesis, powercut::LoopDisk, process::Program,
-    registers::Registers, seed, setting,
+    caller::Caller,
+    cluster::Cluster,
+    etcd,
+    neighbours::Neighbours,
+    nemesis::Nemesis,
+    powercut::LoopDisk,
+    process::{Process, Program},
+    registers::Registers,
+    seed, setting, skip,
+    syscalls::Injection,
 };
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
@@ -116,6 +125,43 @@ async fn a_tenant_loses_nothing_beside_busy_neighbours() {
     }
     assert_eq!(hashes, [hashes[0]; 3], "the members differ at revision {}", verdict.revision);
     assert!(was_enough && verdict.checked >= 500, "too little has happened");
+}
+
+/// That client repeats a write after some errors. It overloads the cluster over links that stall, while slow disks and
+/// random faults take turns. `DAYMARK_CHAOS_PUTS` (20,000) sets the least number of puts.
+#[tokio::test]
+async fn etcds_go_client_writes_nothing_twice() {
+    const TEST: &str = "etcds_go_client_writes_nothing_twice";
+    let seed = seed();
+    println!("seed {seed}");
+    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut client = Command::new(etcd::tools_directory().join("client-go/checks"));
+    client.arg("once").env("ENDPOINTS", cluster.endpoints().join(","));
+    client.env("PUTS", setting("DAYMARK_CHAOS_PUTS", 20_000).to_string());
+    client.env("SECONDS", (setting("DAYMARK_CHAOS_SECONDS", 40) / 5).to_string());
+    let Ok(mut client) = client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(Process) else {
+        return skip::missing_tool(TEST, "etcd's Go client", "run ./test.sh, which installs it");
+    };
+    let mut lines = BufReader::new(client.0.stdout.take().expect("piped")).lines().map_while(Result::ok);
+    let sending = std::thread::spawn(move || (lines.next(), lines));
+    let (mut nemesis, mut delays) =
+        (Nemesis::new(seed), [700, 40, 2500].map(Duration::from_millis).into_iter().cycle());
+    while !sending.is_finished() {
+        let (leader, delay) = (cluster.wait_leader().await, delays.next().expect("a cycle"));
+        let slow = |place: usize| Injection::slow_syncs(TEST, cluster.pid(place % 3).expect("it runs"), delay);
+        let Some(slow_disks) = slow(leader).zip(slow(leader + 1)) else { return };
+        tokio::time::sleep(2 * STEP).await;
+        drop(slow_disks);
+        nemesis.run(&mut cluster, STEP, || sending.is_finished()).await;
+        for place in 0..3 {
+            cluster.wait_healthy(place, HEAL_MAX).await;
+        }
+    }
+    let (first, lines) = sending.join().expect("no panic");
+    drop(client.0.stdin.take());
+    let said = Vec::from_iter(first.into_iter().chain(lines)).join("\n");
+    println!("{said}\nafter {:?}", nemesis.seen);
+    assert!(said.ends_with("ok once"), "{said}");
 }
 
 /// As in an upgrade: one after the other is stopped in order and started again.

@@ -78,10 +78,12 @@ impl Reader {
         reader.run(&format!(
             r#"git init -q "$CLONE"
             git --git-dir "$CLONE/.git" --work-tree '{}' -c core.compression=0 add -A
-            git -C "$CLONE" -c user.name=reader -c user.email=reader@example.org -c maintenance.auto=false commit -qm all
             git -C "$CLONE" checkout -q .
+            cargo new -q --vcs none --lib bare && echo '[workspace]' >>bare/Cargo.toml && mv bare "$CLONE"
+            git -C "$CLONE" add bare
+            git -C "$CLONE" -c user.name=reader -c user.email=reader@example.org -c maintenance.auto=false commit -qm all
             cargo new -q --vcs none first && cd first
-            echo "base2histogram.git = '$CLONE_URL'" >>Cargo.toml
+            echo "bare.git = '$CLONE_URL'" >>Cargo.toml
             CARGO_NET_OFFLINE=false cargo fetch"#,
             checkout().display()
         ));
@@ -118,7 +120,6 @@ fn cargo_install_takes_the_readers_clone() {
             found.unwrap_or_else(|| panic!("`{command}` has not compiled {name}"))
         };
         assert!(unit("daymark").contains("opt-level=3") && unit("daymark_storage").contains("feature=\"rocksdb\""));
-        assert!(unit("base2histogram").contains("raft/no-histogram"), "`{command}` lacks the workspace's patch");
         assert_eq!(reader.run("cargo uninstall daymark-server; ls cargo/bin"), "");
     }
 }
@@ -128,11 +129,10 @@ fn cargo_add_takes_the_readers_clone() {
     let (reader, commands) = (Reader::new(), documented("cargo add"));
     for (source, other) in [("--path", "--git"), ("--git", "--path")] {
         let chosen: Vec<_> = commands.iter().filter(|command| !command.contains(other)).map(String::as_str).collect();
-        // Only the crates of our lock file are downloaded. It has a replacement for base2histogram.
+        // Only the crates of our lock file are downloaded.
         let tree = reader.run(&format!(
             r#"cargo new -q --vcs none app{source} && cd app{source}
             cp "$CLONE/Cargo.lock" .
-            printf '[patch.crates-io]\nbase2histogram.path = "%s"\n' "$CLONE/raft/no-histogram" >>Cargo.toml
             {}
             cargo tree --prefix none"#,
             chosen.join("\n")

@@ -65,6 +65,18 @@ fn first(report: &Value, load: &str, figure: &str, side: &str) -> f64 {
 }
 
 #[test]
+fn distant_members_are_compared_with_etcd() {
+    if etcd::oracle_or_skip("distant_members_are_compared_with_etcd").is_none() {
+        return;
+    }
+    let (_, report) = script("distance.py", &["--millis=100", "--seconds=1"]);
+    for side in ["etcd", "daymark"] {
+        assert!(first(&report, "100 ms; each second 200 puts of 1 KiB, leader", "p50, ms", side) >= 100.0);
+        assert!(first(&report, "100 ms; 4,000 clients, 1 KiB, leader", "puts a second", side) > 0.0);
+    }
+}
+
+#[test]
 fn every_load_runs_beside_etcd() {
     if etcd::oracle_or_skip("every_load_runs_beside_etcd").is_none() {
         return;

@@ -230,6 +230,42 @@ async fn the_client_reads_and_watches_at_replicas_while_they_answer() {
     }
 }
 
+#[tokio::test]
+async fn a_replica_stops_when_another_founds_a_new_cluster() {
+    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]).await;
+    let (founder, other) = (cluster.add_replica(&[]).await, cluster.add_replica(&[]).await);
+    cluster.wait_healthy(founder, WAIT_MAX).await;
+    cluster.kill(0);
+    cluster.terminate(founder).await;
+    cluster[founder].flags.push("--force-new-cluster".into());
+    cluster.restart(founder);
+    assert_eq!(cluster.wait_end(other).code(), Some(0));
+    assert!(cluster.log_tail(other).contains("removed"), "{}", cluster.log_tail(other));
+}
+
+/// The second restore gives the same cluster id as the first one, after which the replica has joined again.
+#[tokio::test]
+async fn a_replica_stops_when_its_voters_are_restored() {
+    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]).await;
+    let file = cluster.home().join("backup.db").display().to_string();
+    ask(&cluster, 0, &format!("snapshot save {file}")).expect(0, &[]);
+    for _ in 0..2 {
+        let replica = cluster.add_replica(&[]).await;
+        cluster.kill(0);
+        cluster.wipe(0);
+        let (data, url) = (cluster.data_dir(0).display().to_string(), cluster.peer_url(0));
+        let member = ["--name=m0", "--initial-cluster", &format!("m0={url}"), "--initial-advertise-peer-urls", &url];
+        daymark(&[&["snapshot", "restore", &file, "--data-dir", &data], &member[..]].concat(), &[]).expect(0, &[]);
+        cluster.restart(0);
+        cluster.wait_healthy(0, WAIT_MAX).await;
+        cluster.wait_end(replica);
+        assert!(cluster.log_tail(replica).contains("a cluster without this replica"), "{}", cluster.log_tail(replica));
+        let (data, url) = (cluster.data_dir(replica).display().to_string(), cluster.peer_url(replica));
+        ask(&cluster, 0, &format!("member ensure-replica --peer-urls {url} --data-dir {data}"))
+            .expect(1, &["does not have", "empty"]);
+    }
+}
+
 #[test]
 fn a_cluster_with_members_of_0_2_0_refuses_a_replica() {
     let Some(released) = V0_2_0.program_or_skip("a_cluster_with_members_of_0_2_0_refuses_a_replica") else { return };

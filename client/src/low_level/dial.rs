@@ -10,7 +10,7 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpStream, UnixStream},
+    net::UnixStream,
 };
 use tonic::codegen::http::Uri;
 
@@ -19,6 +19,8 @@ use super::{
     error::{ClientError, Result},
 };
 
+#[doc(hidden)]
+pub mod tcp;
 #[cfg(feature = "tls")]
 mod tls;
 
@@ -166,14 +168,15 @@ impl Dialer {
         host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
     }
 
-    /// Opens a connection. The certificate files are read each time, so replaced files take effect.
+    /// Opens a connection, to whichever address of the host answers first. The certificate files are read each time, so replaced files take effect.
     ///
     /// # Errors
     /// The system refuses the connection, or the TLS handshake fails.
     pub async fn connect(&self) -> io::Result<Stream> {
         match &self.place {
             Address::Tcp(address) => {
-                let stream = TcpStream::connect(address).await?;
+                let port = address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
+                let stream = tcp::Tcp::default().connect(self.host(), port).await?;
                 stream.set_nodelay(true)?;
                 self.encrypt(stream).await
             }

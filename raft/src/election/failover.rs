@@ -194,11 +194,7 @@ fn refuse_while_undecided(
 async fn has_ended(context: &Context, member: u64) -> bool {
     let is_end =
         |kind| matches!(kind, ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
-    let opened = context.open(member, Kind::Control).await;
-    if let Err(error) = &opened {
-        context.note_failure(member, error);
-    }
-    match opened {
+    match context.open(member, Kind::Control).await {
         Err(OpenError::Dial(error)) => error.kind() == ErrorKind::ConnectionRefused,
         Err(OpenError::Ended | OpenError::Frame(FrameError::Cut)) => true,
         Err(OpenError::Frame(FrameError::Io(error))) => is_end(error.kind()),

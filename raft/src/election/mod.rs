@@ -6,7 +6,6 @@
 //! - `failover`: followers replace a leader whose process has ended, without waiting for an election timeout. The
 //!   module `doubt` holds the state of this workaround.
 //! - `reachability`: followers replace a leader if they cannot connect to it, even though its heartbeats arrive.
-//! - `heartbeat`: a follower answers a heartbeat without waiting for its disk.
 //! - `quorum_read`: before a leader answers a linearizable read, it asks a quorum to confirm its leadership.
 //! - `quiet_leader`: a leader without a quorum pauses its heartbeats, so that the others can elect a new leader.
 //! - `disk_watch`: a leader whose disk hangs transfers leadership.
@@ -15,7 +14,6 @@ pub(crate) mod campaign;
 pub(crate) mod disk_watch;
 pub(crate) mod doubt;
 pub(crate) mod failover;
-pub(crate) mod heartbeat;
 pub(crate) mod quiet_leader;
 pub(crate) mod quorum_read;
 pub(crate) mod reachability;

@@ -2,21 +2,20 @@
 //! until a quorum has answered them (Raft thesis, section 6.4). The module `read_barrier` calls [`confirm`] for
 //! linearizable reads, and the module `failover` uses [`ask_quorum`] for its pre-votes.
 //!
-//! openraft has the same check, but it mistakes the answer to an append for the answer to a later empty append, because
-//! both appends end at the same log id. A leader whose process was suspended could count answers from before the
-//! suspension, and return data that the next leader had already replaced.
+//! openraft has the same check, but it has only one heartbeat in flight to each member. Between distant members a
+//! periodic one is always under way, so a read would wait for that one first: half a round trip more on average.
 //!
-//! Upstream: openraft 0.10.2 matches an answer to the earliest append that ends at the answer's log id. After an
-//! upgrade to that version, `confirm` can be removed.
+//! Upstream: not reported. `confirm` can be removed when openraft sends a read's heartbeat without waiting for the
+//! answer to the last one.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 
 use crate::batch::ProposeError;
 use crate::runtime;
-use crate::transport::message::{Wire, tag};
+use crate::transport::message::{HeartbeatAnswer, Wire, tag};
 use crate::transport::peers::Peers;
 use crate::types::{LeaderId, RaftVote};
 
@@ -28,7 +27,7 @@ pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError
     let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     let heartbeat = heartbeat.encode();
     let agrees = |answer| match Wire::decode(answer) {
-        Ok(AppendEntriesResponse::HigherVote(_)) => Err(ProposeError::LeaderChanged),
+        Ok(HeartbeatAnswer::HigherVote(_)) => Err(ProposeError::LeaderChanged),
         answer => Ok(answer.is_ok()),
     };
     match ask_quorum(peers, voters.len(), voters.iter(), tag::HEARTBEAT, heartbeat, agrees).await? {

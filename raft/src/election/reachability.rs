@@ -1,8 +1,8 @@
 //! Keeps a connection from this member to every other member. The task [`watch_peers`] uses these connections to detect
 //! three situations that Raft's own messages do not reveal:
 //!
-//! - This member cannot connect to the leader, but heartbeats still arrive on a connection that the leader has opened.
-//!   The leader would stay in office although its followers cannot forward requests to it. So this member tries to
+//! - This member gets no connection to the leader, not even a reverse one, but heartbeats still arrive on an older
+//!   connection. The leader would stay in office although its followers cannot forward requests to it. So this member tries to
 //!   replace the leader (see `failover`). The attempt succeeds only if a quorum has the same problem.
 //! - Another follower has failed. Followers send no Raft messages to each other, so their connections exist only to
 //!   show such a failure in logs and metrics.
@@ -17,8 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
+use tokio::task::JoinSet;
 
 use super::failover;
+use crate::config::leader_lease;
 use crate::leadership::ClusterView;
 use crate::runtime;
 use crate::shared::Shared;
@@ -28,6 +31,10 @@ use crate::transport::peers::Peers;
 /// Maximum pause between two attempts to replace an unreachable leader, in election timeouts. The pause doubles each
 /// time, because the others refuse if only one member cannot reach the leader.
 const REPLACE_PAUSE_MAX: u32 = 64;
+
+/// Every so many election timeouts, a member tries the direct way to those whose reverse connections it uses. As often,
+/// a member without a leader asks the replicas whether it was removed.
+const PROBE_ELECTIONS: u32 = 5;
 
 /// How often a member without a leader logs which members are missing.
 const LEADERLESS_LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -40,16 +47,52 @@ pub struct Reachability {
     /// Sorted names of the voters that this member has no connection to. If a voter's name is unknown, its id is
     /// listed.
     pub missing: Vec<String>,
+    /// Set if a quorum is too far away for the election timeout.
+    pub too_far: Option<TooFar>,
+}
+
+/// A round trip to a quorum that is too long for the election timeout. Displayed with the remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TooFar {
+    pub round_trip: Duration,
+    pub election: Duration,
+}
+
+impl TooFar {
+    /// A leader sends a heartbeat when the last one is answered, and its lease runs from the sending of that one. So the
+    /// lease has to last for two round trips.
+    fn of(round_trip: Duration, election: Duration) -> Option<Self> {
+        (2 * round_trip > leader_lease(election)).then_some(Self { round_trip, election })
+    }
+
+    /// The election timeout that etcd advises for this distance: ten round trips.
+    fn advised_election(&self) -> Duration {
+        Duration::from_secs(((10 * self.round_trip).as_secs_f64().ceil() as u64).min(50))
+    }
+}
+
+impl fmt::Display for TooFar {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (round_trip, election) = (self.round_trip.as_millis(), self.election.as_millis());
+        let advised = self.advised_election().as_millis();
+        write!(
+            f,
+            "a round trip to the other members takes {round_trip} ms, too long for an election timeout of {election} ms: \
+             give all members --election-timeout={advised} --heartbeat-interval={}",
+            advised / 10
+        )
+    }
 }
 
 impl fmt::Display for Reachability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { voters, missing } = self;
+        let Self { voters, missing, too_far } = self;
         write!(f, "{} of {voters} members reachable", voters - missing.len())?;
         if !missing.is_empty() {
             write!(f, " ({} missing)", missing.join(", "))?;
         }
-        write!(f, "; {} are needed", voters / 2 + 1)
+        write!(f, "; {} are needed", voters / 2 + 1)?;
+        too_far.map_or(Ok(()), |too_far| write!(f, "; {too_far}"))
     }
 }
 
@@ -62,7 +105,15 @@ pub(crate) fn reachability(peers: &Peers) -> Reachability {
     let mut missing: Vec<_> = view.voters.iter().filter(is_missing).map(name).collect();
     // The list was in the order of ids.
     missing.sort_unstable();
-    Reachability { voters: view.voters.len(), missing }
+    Reachability { voters: view.voters.len(), missing, too_far: too_far(peers) }
+}
+
+/// Whether this member is too far from a quorum to lead it. That does no harm while another member leads steadily.
+pub(crate) fn too_far(peers: &Peers) -> Option<TooFar> {
+    let shared = &peers.context.shared;
+    let view = shared.leadership.view();
+    let is_led = !view.is_elected && view.leader.is_some();
+    TooFar::of(peers.quorum_round_trip().filter(|_| !is_led)?, shared.election)
 }
 
 /// Connects to the other members twice per election timeout, and handles the three situations in the file header. Never
@@ -73,6 +124,7 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
     let (mut led_at, mut reached_at) = (now, now);
     let (mut lost_at, mut logged_at) = (now, now);
     let mut pause = shared.election;
+    let (mut of_voters, mut of_replicas) = (Questions::new(1), Questions::new(PROBE_ELECTIONS));
     loop {
         if shared.leadership.view().leads_alone() {
             shared.leadership.wait_for_others().await;
@@ -81,6 +133,7 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
         runtime::sleep(shared.election / 2).await;
         let view = shared.leadership.view();
         connect_to_all(&peers, &view);
+        probe_direct_ways(&peers);
         let Some(leader) = view.leader else {
             reached_at = runtime::now();
             // After a start the server logs whom it waits for.
@@ -90,8 +143,12 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
                 tracing::warn!(lost_secs, "still waiting for a leader: {}", reachability(&peers));
             }
             if reached_at.saturating_duration_since(led_at) >= shared.election {
-                check_removal(&peers).await;
-                led_at = runtime::now();
+                // The log of a member that joins may not have a membership yet.
+                let others = peers.context.options.dialer.members().into_iter().filter(|id| *id != shared.member_id);
+                let (replicas, voters) = others.partition(|id| view.replicas.contains(id));
+                of_voters.ask(&peers, voters, true);
+                // One of them may have founded a new cluster. They need not be reachable from here.
+                of_replicas.ask(&peers, replicas, false);
             }
             continue;
         };
@@ -116,9 +173,22 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
 /// because they may be in networks that reach only the voters.
 fn connect_to_all(peers: &Peers, view: &ClusterView) {
     let own = peers.context.identity.member_id;
-    for member in view.voters.iter().chain(view.learners.iter()).filter(|id| is_connected(view, own, **id)) {
+    let mut members = [&view.voters[..], &view.learners[..]].concat();
+    if !members.contains(&own) {
+        // This member joins. If the leader cannot connect to it, only these connections bring it the log.
+        members = peers.context.options.dialer.members();
+    }
+    for member in members.into_iter().filter(|id| is_connected(view, own, *id)) {
         // The first poll starts a task that connects.
-        let _ = peers.peer(*member).control.connection().now_or_never();
+        let _ = peers.peer(member).control.connection().now_or_never();
+    }
+}
+
+/// Tries to connect to the members whose reverse connections this one uses. The context records the outcome.
+fn probe_direct_ways(peers: &Peers) {
+    for member in peers.context.reverse.due_for_probe(PROBE_ELECTIONS * peers.context.shared.election) {
+        let context = peers.context.clone();
+        runtime::spawn(async move { drop(context.open_directly(member, Kind::Control).await) });
     }
 }
 
@@ -127,17 +197,36 @@ fn is_connected(view: &ClusterView, own: u64, other: u64) -> bool {
     own != other && !(view.replicas.contains(&own) && view.replicas.contains(&other))
 }
 
-/// Does a handshake with every member that has a known URL, because the log of a member that joins may not have a
-/// membership yet. A refusal reports that this member was removed.
-async fn check_removal(peers: &Peers) {
-    let context = &peers.context;
-    let (view, own) = (context.shared.leadership.view(), context.identity.member_id);
-    // Each replica that is down would delay the question to the next voter.
-    let is_asked = |id: &u64| *id != own && !view.replicas.contains(id);
-    for member in context.options.dialer.members().into_iter().filter(is_asked) {
-        match context.open(member, Kind::Control).await {
-            Ok(_) => context.note_reached(member),
-            Err(error) => context.note_failure(member, &error),
+/// Handshakes with other members, whose only purpose is the refusal that reports that this member was removed.
+struct Questions {
+    /// The pause between two rounds, in election timeouts.
+    elections: u32,
+    asked: Option<runtime::Instant>,
+    /// The round that is under way. A slow lookup must neither hold up the caller nor pile up rounds.
+    round: JoinSet<()>,
+}
+
+impl Questions {
+    fn new(elections: u32) -> Self {
+        Self { elections, asked: None, round: JoinSet::new() }
+    }
+
+    /// Asks `members` side by side, if a round is due. Failures are recorded only if they `must_be_reachable`.
+    fn ask(&mut self, peers: &Peers, members: Vec<u64>, must_be_reachable: bool) {
+        let context = peers.context.clone();
+        self.round.try_join_next();
+        if !self.round.is_empty()
+            || self.asked.is_some_and(|at| at.elapsed() < self.elections * context.shared.election)
+        {
+            return;
         }
+        self.asked = Some(runtime::now());
+        runtime::spawn_in(&mut self.round, async move {
+            let ask = async |member| match must_be_reachable {
+                true => drop(context.open_directly(member, Kind::Control).await),
+                false => drop(context.try_open(member, Kind::Control).await),
+            };
+            join_all(members.into_iter().map(ask)).await;
+        });
     }
 }

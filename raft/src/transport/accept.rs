@@ -2,20 +2,26 @@
 //! `Handle::accept_peer`, which runs [`serve_connection`]. This file answers the handshake, refuses members that may
 //! not connect, and passes each accepted connection to another module. The module `snapshot` serves a connection that
 //! carries a snapshot, and `inbound` serves all others.
+//!
+//! For a member that cannot connect to this one, [`supply_reverse`] opens the connections, which are then served alike.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::io::{AsyncWriteExt, WriteHalf};
+use tokio::sync::oneshot;
 
 use super::context::Context;
 use super::frame::{FRAME_BYTES_MAX, FrameError, FrameReader};
-use super::hello::{Answer, HELLO_BYTES_MAX, Hello, Kind, PROTOCOL, Refusal};
+use super::hello::{Answer, HELLO_BYTES_MAX, Halves, Hello, Kind, PROTOCOL, Refusal};
 use super::inbound;
 use super::interface::PeerStream;
 use super::peers::Peers;
+use super::reverse::SPARES;
 use super::snapshot::{self, Receiver};
 use super::stats::Transfer;
 use crate::election::failover;
@@ -28,18 +34,63 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Does the handshake and serves the connection until the connection ends or this member's Raft node stops. Errors are
 /// logged.
 pub(crate) async fn serve_connection(peers: Arc<Peers>, stream: PeerStream) {
+    let (read, write) = tokio::io::split(stream);
+    serve(peers, (FrameReader::new(read, HELLO_BYTES_MAX), write)).await;
+}
+
+async fn serve(peers: Arc<Peers>, halves: Halves) {
     let mut closed = peers.context.shared.closed.subscribe();
     tokio::select! {
-        () = accept(&peers, stream) => {}
+        biased;
         _ = closed.wait_for(|closed| *closed) => {}
+        () = accept(&peers, halves) => {}
+    }
+}
+
+/// Keeps spare connections open to each member that asks for them. Never returns.
+pub(crate) async fn supply_reverse(peers: Arc<Peers>) -> String {
+    let mut asking = peers.context.reverse.asking.subscribe();
+    // Dropping a sender ends the task of that member.
+    let mut supplied = BTreeMap::<u64, oneshot::Sender<()>>::new();
+    loop {
+        let members = asking.borrow_and_update().clone();
+        supplied.retain(|member, _| members.contains(member));
+        for member in members {
+            supplied.entry(member).or_insert_with(|| {
+                let ((supplies, ended), peers) = (oneshot::channel(), peers.clone());
+                runtime::spawn(async move {
+                    tokio::select! {
+                        biased;
+                        _ = ended => {}
+                        _ = join_all((0..SPARES).map(|_| keep_spare_open(&peers, member))) => {}
+                    }
+                });
+                supplies
+            });
+        }
+        // Cannot fail, because the sender is in `peers`.
+        let _ = asking.changed().await;
+    }
+}
+
+/// Opens a reverse connection to `member`, and the next one as soon as that member uses it.
+async fn keep_spare_open(peers: &Arc<Peers>, member: u64) {
+    let context = &peers.context;
+    loop {
+        if let Ok((mut reader, writer)) = context.try_open(member, Kind::Reverse).await
+            && (!reader.buffered().is_empty() || matches!(reader.fill().await, Ok(true)))
+        {
+            reader.set_payload_bytes_max(HELLO_BYTES_MAX);
+            runtime::spawn(serve(peers.clone(), (reader, writer)));
+        } else {
+            runtime::sleep(context.shared.election / 4).await;
+        }
     }
 }
 
 /// Does the handshake, and serves the connection until it ends. Errors are logged.
-async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
+async fn accept(peers: &Arc<Peers>, (mut reader, write): Halves) {
     let (raft, permit) = (peers.raft(), peers.incoming.try_acquire());
-    let (read, write) = tokio::io::split(stream);
-    let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
     let handshake = handshake(&peers.context, &mut reader, write, permit.is_err() || raft.is_none());
     let (sender, kind, writer) = match runtime::timeout(HELLO_TIMEOUT, handshake).await {
         Some(Ok(Some(accepted))) => accepted,
@@ -53,6 +104,11 @@ async fn accept(peers: &Arc<Peers>, stream: PeerStream) {
     let served = match kind {
         Kind::Snapshot => receive_snapshot(peers, raft, sender, reader, writer).await,
         Kind::Fetch => give_snapshot(peers, raft, sender, reader, writer).await,
+        Kind::Reverse => return peers.context.reverse.keep(sender, (reader, writer)).await,
+        Kind::Control => {
+            let serving = inbound::serve(peers, raft, sender, kind, reader, writer);
+            peers.context.reverse.connected_during(sender, serving).await
+        }
         _ => inbound::serve(peers, raft, sender, kind, reader, writer).await,
     };
     // The connection has ended. If it came from the leader, the leader's process may have ended, too.

@@ -9,31 +9,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use parking_lot::Mutex;
 use tokio::io::WriteHalf;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::context::Context;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::PeerStream;
-use super::message::{self, Wire, tag};
+use super::message::{self, Pong, Wire, tag};
 use super::stats::PeerStats;
 use crate::batch::RefusalHandler;
-use crate::pending::Pending;
 use crate::runtime::{self, Instant};
 use crate::types::TypeConfig;
 
 /// How often a connection is checked for traffic in one election timeout. It is closed after that many consecutive
 /// checks without traffic.
-const CHECKS: u32 = 4;
+pub(super) const CHECKS: u32 = 4;
 
 /// Smaller writes, such as pings, fit into the system's buffers, so their success does not show that the other member
 /// still reads.
 const PROOF_OF_LIFE_BYTES: usize = 512;
 
-/// An answer to one append (Raft's AppendEntries): the number of the append within its stream, and the result.
-pub(crate) type Appended = (u64, StreamAppendResult<TypeConfig>);
+/// What the other member says about a stream of appends (Raft's AppendEntries).
+pub(crate) enum Appended {
+    /// The answer to the append with this number.
+    Answer(u64, AppendResult<TypeConfig>),
+    /// So many bytes of the connection have arrived.
+    Received(u64),
+}
 
 /// A connection to another member.
 ///
@@ -48,9 +53,10 @@ pub(crate) struct Connection {
     // Fixed.
     /// Unique among the connections that this member has opened; never 0.
     pub(crate) number: u64,
+    context: Arc<Context>,
+    target: u64,
     kind: Kind,
     stats: Arc<PeerStats>,
-    pending: Arc<Pending>,
 
     // Shared by its users and its task.
     /// The queue of frames that wait to be written to the socket.
@@ -77,13 +83,14 @@ pub(crate) struct Lost(pub(crate) String);
 
 impl Connection {
     /// Creates a connection, which transfers nothing until [`run`](Self::run) is called. `kind` is the kind of messages
-    /// that it carries. The connection notifies `pending` when the other member refuses a forwarded batch.
-    pub(crate) fn new(number: u64, kind: Kind, stats: Arc<PeerStats>, pending: Arc<Pending>) -> Arc<Self> {
+    /// that it carries to the member `target`.
+    pub(crate) fn new(context: Arc<Context>, target: u64, kind: Kind, stats: Arc<PeerStats>) -> Arc<Self> {
         Arc::new(Self {
-            number,
+            number: context.next_connection(),
+            context,
+            target,
             kind,
             stats,
-            pending,
             outbox: Outbox::default(),
             waiting: Mutex::new(Some(HashMap::new())),
             appends: Mutex::new(None),
@@ -170,25 +177,37 @@ impl Connection {
             result = self.read(reader, &moved) => result.err(),
             () = self.watch(&moved, silence_max / CHECKS) => Some(FrameError::silence(silence_max)),
         };
-        let why = why.map_or_else(|| "closed by the other member".to_string(), |why| why.to_string());
-        self.close(&why);
-        why
+        self.close(&why.map_or_else(|| "closed by the other member".to_string(), |why| why.to_string()));
+        if self.kind == Kind::Control {
+            self.context.reverse.set_asking(self.target, false);
+        }
+        // If this member has closed the connection, its reason came first.
+        self.lost().0
     }
 
     async fn read(&self, mut reader: FrameReader, moved: &AtomicU64) -> Result<(), FrameError> {
-        while let Some(frame) = reader.next().await? {
+        loop {
+            while let Some(frame) = reader.next_buffered()? {
+                self.stats.lock().received_bytes += frame.payload.len() as u64;
+                self.take(frame)?;
+            }
+            if !reader.fill().await? {
+                return Ok(());
+            }
+            // A part of a frame counts, because a large one takes long on a narrow link.
             moved.fetch_add(1, Ordering::Relaxed);
-            self.stats.lock().received_bytes += frame.payload.len() as u64;
-            self.take(frame)?;
         }
-        Ok(())
     }
 
     /// Returns when nothing has moved for [`CHECKS`] intervals although pings were sent. The control connection pings
     /// at every check: it has no large messages, and the answer waits for no disk, so the time is that of the network.
     async fn watch(&self, moved: &AtomicU64, interval: Duration) {
         let (mut last, mut silent) = (0, 0);
-        while silent < CHECKS {
+        if self.kind == Kind::Control {
+            self.ping();
+        }
+        // The first answer may take as long as that of the handshake. So a round trip that is too long gets measured.
+        while silent < if last == 0 && self.kind == Kind::Control { 2 * CHECKS } else { CHECKS } {
             runtime::sleep(interval).await;
             let now = moved.load(Ordering::Relaxed);
             (last, silent) = if now == last { (last, silent + 1) } else { (now, 0) };
@@ -207,21 +226,26 @@ impl Connection {
         }
     }
 
-    fn note_pong(&self, clock: &[u8]) {
+    fn note_pong(&self, pong: Pong) {
         let pinged = self.pinged.lock().take();
+        if let Some(appends) = &*self.appends.lock() {
+            // An error means that openraft has dropped the stream.
+            let _ = appends.answers.send(Appended::Received(pong.received_bytes));
+        }
         if let Some(at) = pinged.filter(|_| self.kind == Kind::Control) {
             let took = at.elapsed();
             self.stats.note_round_trip(took);
-            if let Some(theirs) = message::decode_clock(clock) {
+            if let Some(theirs) = pong.clock {
                 self.stats.note_clock(theirs, runtime::wall_clock() - took / 2);
             }
+            self.context.reverse.set_asking(self.target, pong.wants_reverse);
         }
     }
 
     fn take(&self, frame: Frame) -> Result<(), FrameError> {
         let mut payload = frame.payload;
         match frame.tag {
-            tag::PONG => self.note_pong(&payload),
+            tag::PONG => self.note_pong(Pong::decode(&payload)),
             tag::APPENDED => {
                 let (session, number) = (u64::take(&mut payload)?, u64::take(&mut payload)?);
                 let result = Wire::decode(payload)?;
@@ -229,7 +253,7 @@ impl Connection {
                     && appends.session == session
                 {
                     // An error means that openraft has dropped the stream.
-                    let _ = appends.answers.send((number, result));
+                    let _ = appends.answers.send(Appended::Answer(number, result));
                 }
             }
             tag::CONTROL_ANSWER | tag::READ_AT | tag::CALLED => {
@@ -242,7 +266,7 @@ impl Connection {
             }
             tag::REFUSED => {
                 let (sequence, why) = message::decode_refused(payload)?;
-                self.pending.clone().refused(sequence, why);
+                self.context.shared.pending.clone().refused(sequence, why);
             }
             _ => return Err(FrameError::Malformed("an answer of an unknown kind")),
         }

@@ -3,18 +3,18 @@
 //! member refused another member's connection. So a reason is not logged again at every retry.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::WriteHalf;
 
 use daymark_storage::wal::Identity;
 
-use super::frame::FrameReader;
-use super::hello::{self, Hello, Kind, OpenError, PROTOCOL, Refusal};
+use super::hello::{self, Halves, Hello, Kind, OpenError, PROTOCOL, Refusal};
 use super::interface::{PeerOptions, PeerStream, Unreachable};
+use super::reverse::Reverse;
 use super::stats::PeerStats;
 use crate::runtime::{self, Instant};
 use crate::shared::Shared;
@@ -29,6 +29,10 @@ const REFUSAL_REMINDER: Duration = Duration::from_secs(600);
 /// claim any id.
 const REFUSALS_REMEMBERED_MAX: usize = 64;
 
+/// A direct attempt to connect runs alone for the election timeout divided by this number. Then a reverse connection
+/// may win.
+const HEAD_START_SHARE: u32 = 4;
+
 /// This member's identity, its means to open connections, and the recent failures to connect.
 pub(crate) struct Context {
     /// The ids of this cluster and this member.
@@ -37,6 +41,8 @@ pub(crate) struct Context {
     pub(crate) options: PeerOptions,
     /// The state of this member's Raft node.
     pub(crate) shared: Arc<Shared>,
+    /// The connections for members that only one of two can open.
+    pub(crate) reverse: Reverse,
 
     failures: Mutex<HashMap<u64, Failures>>,
     /// Refused members with the reason, and when that was logged.
@@ -58,30 +64,92 @@ struct Failures {
 impl Context {
     pub(crate) fn new(identity: Identity, options: PeerOptions, shared: Arc<Shared>) -> Self {
         let (failures, refused) = (Mutex::default(), Mutex::default());
-        Self { identity, options, shared, failures, refused, opened: AtomicU64::new(0) }
+        Self { identity, options, shared, reverse: Reverse::new(), failures, refused, opened: AtomicU64::new(0) }
     }
 
-    /// Opens a connection of this `kind` to the member `target` and does the handshake, within two election timeouts.
-    /// Returns the two halves of the connection.
-    pub(crate) async fn open(
-        &self,
-        target: u64,
-        kind: Kind,
-    ) -> Result<(FrameReader, WriteHalf<PeerStream>), OpenError> {
-        let hello = Hello {
-            protocol: PROTOCOL,
-            kind: Ok(kind),
-            cluster_id: self.identity.cluster_id,
-            sender: self.identity.member_id,
-            target,
-            version: self.options.version.clone(),
+    /// Opens a connection of this `kind` to the member `target` and does the handshake. If this member cannot connect,
+    /// it takes a connection that `target` has opened for that purpose. The error is that of the direct way.
+    pub(crate) async fn open(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
+        let hello = self.hello(target, kind);
+        let mut direct = pin!(self.open_directly(target, kind));
+        let reversed = async {
+            if !self.reverse.is_used(target) {
+                runtime::sleep(self.shared.election / HEAD_START_SHARE).await;
+                self.reverse.want(target);
+            }
+            loop {
+                if let Ok(halves) = self.greet(self.reverse.take(target).await, &hello).await {
+                    return halves;
+                }
+            }
         };
-        let opening = async {
-            let stream = self.options.dialer.dial(target).await.map_err(OpenError::Dial)?;
-            hello::handshake(stream, &hello).await
+        let mut reversed = pin!(reversed);
+        let error = tokio::select! {
+            biased;
+            opened = &mut direct => match opened {
+                Ok(halves) => return Ok(halves),
+                Err(error) => error,
+            },
+            halves = &mut reversed => return Ok(halves),
         };
-        let limit = 2 * self.shared.election;
-        runtime::timeout(limit, opening).await.unwrap_or(Err(OpenError::TimedOut(limit)))
+        if error.refusal_of(&hello).is_some() {
+            return Err(error);
+        }
+        self.reverse.want(target);
+        if self.reverse.is_used(target) && self.reverse.is_connected(target) {
+            // A firewall may reject at once. The next spare is on its way, or its handshake has begun.
+            let is_gone = self.reverse.wait_until_disconnected(target);
+            return tokio::select! {
+                biased;
+                halves = runtime::timeout(self.patience(), reversed) => halves.ok_or(error),
+                () = is_gone => Err(error),
+            };
+        }
+        match self.reverse.try_take(target).await {
+            Some(stream) => self.greet(stream, &hello).await.map_err(|_| error),
+            None => Err(error),
+        }
+    }
+
+    /// As [`Self::open`], without reverse connections. Records the outcome for status, and logs a new kind of failure.
+    pub(crate) async fn open_directly(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
+        let opened = self.try_open(target, kind).await;
+        match &opened {
+            Ok(_) => self.note_reached(target),
+            Err(error) => self.note_failure(target, error),
+        }
+        opened
+    }
+
+    /// As [`Self::open_directly`], for a member that this one need not be able to reach.
+    pub(crate) async fn try_open(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
+        let (dialer, hello) = (&self.options.dialer, self.hello(target, kind));
+        let stream = dialer.dial(target, self.patience()).await.map_err(OpenError::Dial)?;
+        let opened = self.greet(stream, &hello).await;
+        if opened.as_ref().is_err_and(|error| error.refusal_of(&hello).is_none()) {
+            dialer.note_dead_end(target);
+        }
+        opened
+    }
+
+    /// How long one step of opening a connection may take.
+    pub(crate) fn patience(&self) -> Duration {
+        2 * self.shared.election
+    }
+
+    fn hello(&self, target: u64, kind: Kind) -> Hello {
+        let Identity { cluster_id, member_id: sender } = self.identity;
+        Hello { protocol: PROTOCOL, kind: Ok(kind), cluster_id, sender, target, version: self.options.version.clone() }
+    }
+
+    /// Does the handshake. If the other member answers that this one was removed, makes the Raft node stop.
+    async fn greet(&self, stream: PeerStream, hello: &Hello) -> Result<Halves, OpenError> {
+        let greeted = runtime::timeout(self.patience(), hello::handshake(stream, hello)).await;
+        let greeted = greeted.unwrap_or(Err(OpenError::TimedOut(self.patience())));
+        if greeted.as_ref().is_err_and(|error| error.refusal_of(hello) == Some(Refusal::Removed)) {
+            self.shared.removed_by.send_replace(Some(hello.target));
+        }
+        greeted
     }
 
     /// Returns a new number that identifies a connection of this member; never 0.
@@ -97,14 +165,8 @@ impl Context {
         whole / 2 + runtime::random_part(whole / 2)
     }
 
-    /// Records a failed attempt to connect to `target`, and logs the reason if it is new. If `target` has answered that
-    /// this member was removed from the cluster, this method makes the Raft node stop.
-    pub(crate) fn note_failure(&self, target: u64, error: &OpenError) {
-        if let OpenError::Refused { refusal: Refusal::Removed, member_id, cluster_id, .. } = error
-            && (*member_id, *cluster_id) == (target, self.identity.cluster_id)
-        {
-            self.shared.removed_by.send_replace(Some(target));
-        }
+    /// Records a failed attempt to connect to `target`, and logs the reason if it is new.
+    fn note_failure(&self, target: u64, error: &OpenError) {
         let text = error.to_string();
         let is_of_other_cluster = matches!(error, OpenError::Refused { refusal: Refusal::OtherCluster, .. });
         let is_new = self.is_new_reason(target, &text, is_of_other_cluster);
@@ -133,6 +195,7 @@ impl Context {
     /// Records that `target` was reached, and forgets the failures to connect to it.
     pub(crate) fn note_reached(&self, target: u64) {
         self.failures.lock().remove(&target);
+        self.reverse.forget(target);
     }
 
     /// The members that could not be reached at the last attempt, each with the latest reason.
@@ -142,6 +205,7 @@ impl Context {
             member_id: *id,
             why: failures.reasons.first().cloned().unwrap_or_default(),
             is_of_other_cluster: failures.is_of_other_cluster,
+            is_one_way: self.reverse.is_used(*id) && self.reverse.is_connected(*id),
         };
         failures.iter().map(unreachable).collect()
     }
@@ -166,10 +230,14 @@ impl Context {
             traffic.open += 1;
             traffic.open == 1
         };
-        if is_first {
-            self.note_reached(target);
-            tracing::info!(peer = self.shared.label(target), "reached a member");
+        if !is_first {
+            return;
         }
+        let peer = self.shared.label(target);
+        if self.reverse.is_used(target) {
+            tracing::warn!(peer, "cannot connect to a member: using connections that it opens instead");
+        }
+        tracing::info!(peer, "reached a member");
     }
 
     /// Counts the end of a connection to `target` in that member's `stats`, and logs `why` unless the Raft node is
@@ -205,7 +273,7 @@ mod tests {
         assert!(!is_new("no connection within 2s") && !is_new("no route to host"));
         let unreachable = context.unreachable();
         assert_eq!((unreachable.len(), &*unreachable[0].why), (1, "no route to host"), "the last one counts");
-        context.note_open(2, &PeerStats::default());
+        context.note_reached(2);
         assert!(context.unreachable().is_empty());
         assert!(is_new("no route to host"));
     }

@@ -90,12 +90,13 @@ pub(crate) struct FrameReader {
     stream: ReadHalf<PeerStream>,
     buffer: BytesMut,
     payload_bytes_max: usize,
+    read_bytes: u64,
 }
 
 impl FrameReader {
     /// Creates a reader that rejects frames with a payload above `payload_bytes_max`.
     pub(crate) fn new(stream: ReadHalf<PeerStream>, payload_bytes_max: usize) -> Self {
-        Self { stream, buffer: BytesMut::new(), payload_bytes_max }
+        Self { stream, buffer: BytesMut::new(), payload_bytes_max, read_bytes: 0 }
     }
 
     /// Changes the maximum size of a payload. A connection begins with a handshake, during which the maximum is small.
@@ -111,7 +112,7 @@ impl FrameReader {
                 return Ok(Some(frame));
             }
             if !self.fill().await? {
-                return if self.buffer.is_empty() { Ok(None) } else { Err(FrameError::Cut) };
+                return Ok(None);
             }
         }
     }
@@ -126,9 +127,14 @@ impl FrameReader {
         Ok(self.stream.unsplit(writer))
     }
 
-    /// How many bytes have been received but not yet returned as frames.
-    pub(crate) fn partial_bytes(&self) -> usize {
-        self.buffer.len()
+    /// The bytes that have been received but not yet returned as frames.
+    pub(crate) fn buffered(&self) -> &[u8] {
+        &self.buffer
+    }
+
+    /// How many bytes have been read from the stream.
+    pub(crate) fn read_bytes(&self) -> u64 {
+        self.read_bytes
     }
 
     /// Returns the next frame if it is completely in the buffer. Does not read from the stream.
@@ -152,12 +158,14 @@ impl FrameReader {
         Ok(Some(Frame { tag, payload }))
     }
 
-    /// Reads available bytes; false at the end.
-    async fn fill(&mut self) -> Result<bool, FrameError> {
+    /// Waits for more bytes. Returns false if the stream ends between two frames. Cancel safe.
+    pub(crate) async fn fill(&mut self) -> Result<bool, FrameError> {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 4 {
             self.buffer.reserve(READ_BYTES);
         }
-        Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
+        let count = self.stream.read_buf(&mut self.buffer).await?;
+        self.read_bytes += count as u64;
+        if count == 0 && !self.buffer.is_empty() { Err(FrameError::Cut) } else { Ok(count > 0) }
     }
 }
 
@@ -175,6 +183,8 @@ struct SendQueue {
     frames: Vec<u8>,
     /// Bytes that were taken from `frames` and are being written.
     being_written: usize,
+    /// All bytes that were ever queued.
+    pushed_bytes: u64,
     closed: bool,
 }
 
@@ -185,11 +195,18 @@ impl Outbox {
         if queue.closed {
             return false;
         }
+        let before = queue.frames.len();
         put_header(&mut queue.frames, tag, parts);
         parts.iter().for_each(|part| queue.frames.put_slice(part));
+        queue.pushed_bytes += (queue.frames.len() - before) as u64;
         drop(queue);
         self.pushed.notify_one();
         true
+    }
+
+    /// The offset in the stream at which the last queued frame ends; 0 once the connection has ended.
+    pub(crate) fn pushed_bytes(&self) -> u64 {
+        self.queue.lock().pushed_bytes
     }
 
     /// Waits until fewer than `limit` bytes are queued, or the connection has ended.

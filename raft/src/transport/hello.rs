@@ -44,11 +44,13 @@ pub(crate) enum Kind {
     Ask = 6,
     /// One snapshot for the member that connects, whose state is damaged.
     Fetch = 7,
+    /// For the member that accepts it, which cannot connect itself, to use as if it had opened it; see `reverse`.
+    Reverse = 8,
 }
 
 impl Kind {
     fn of(number: u8) -> Option<Self> {
-        [Self::Append, Self::Control, Self::Snapshot, Self::Forward, Self::Call, Self::Ask, Self::Fetch]
+        [Self::Append, Self::Control, Self::Snapshot, Self::Forward, Self::Call, Self::Ask, Self::Fetch, Self::Reverse]
             .into_iter()
             .find(|kind| *kind as u8 == number)
     }
@@ -63,6 +65,7 @@ impl Kind {
             Self::Call => "call",
             Self::Ask => "ask",
             Self::Fetch => "fetch",
+            Self::Reverse => "reverse",
         }
     }
 }
@@ -231,8 +234,18 @@ fn take_version(rest: &mut &[u8]) -> Result<String, FrameError> {
 pub(crate) enum OpenError {
     #[error("connecting failed: {0}")]
     Dial(io::Error),
-    #[error("no connection within {0:?}")]
+    #[error(
+        "it has accepted the connection, but has not answered the handshake within {0:?}: its process is frozen, a \
+         proxy waits for HTTP, or a round trip takes too long for --election-timeout"
+    )]
     TimedOut(Duration),
+    #[error(
+        "an HTTP server answers at its peer URL, such as a reverse proxy or a member of etcd; members need a plain TCP \
+         path to --listen-peer-urls"
+    )]
+    Http,
+    #[error("it speaks TLS, but its peer URL begins with http://; correct the URL with a member update")]
+    Tls,
     #[error("{0}")]
     Frame(#[from] FrameError),
     #[error("it ended the connection before it answered")]
@@ -241,17 +254,27 @@ pub(crate) enum OpenError {
     Refused { refusal: Refusal, member_id: u64, cluster_id: u64, version: String },
 }
 
-/// Sends `hello` on a new stream and waits for the answer. If the other member accepts, returns the two halves of the
-/// stream, ready for frames.
-pub(crate) async fn handshake(
-    stream: PeerStream,
-    hello: &Hello,
-) -> Result<(FrameReader, WriteHalf<PeerStream>), OpenError> {
+impl OpenError {
+    /// The refusal, if it comes from the member that `hello` was meant for.
+    pub(crate) fn refusal_of(&self, hello: &Hello) -> Option<Refusal> {
+        let Self::Refused { refusal, member_id, cluster_id, .. } = self else { return None };
+        ((*member_id, *cluster_id) == (hello.target, hello.cluster_id)).then_some(*refusal)
+    }
+}
+
+/// The two halves of a stream, ready for frames.
+pub(crate) type Halves = (FrameReader, WriteHalf<PeerStream>);
+
+/// Sends `hello` on a new stream and waits for the answer.
+pub(crate) async fn handshake(stream: PeerStream, hello: &Hello) -> Result<Halves, OpenError> {
     let (read, mut write) = tokio::io::split(stream);
     write.write_all(&hello.encode()).await.map_err(FrameError::Io)?;
     write.flush().await.map_err(FrameError::Io)?;
     let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
-    let frame = reader.next().await?.ok_or(OpenError::Ended)?;
+    let frame = match reader.next().await {
+        Ok(frame) => frame.ok_or(OpenError::Ended)?,
+        Err(error) => return Err(foreign_protocol(reader.buffered()).unwrap_or(error.into())),
+    };
     let Answer { refusal, protocol, cluster_id, member_id, version } = Answer::decode(&frame)?;
     if let Some(refusal) = refusal {
         return Err(OpenError::Refused { refusal, member_id, cluster_id, version });
@@ -263,9 +286,37 @@ pub(crate) async fn handshake(
     Ok((reader, write))
 }
 
+/// Recognises the first bytes of what other servers answer to a hello. Without a valid request line, some HTTP servers
+/// send their error page without a header.
+fn foreign_protocol(first: &[u8]) -> Option<OpenError> {
+    match first {
+        [b'H', b'T', b'T', b'P', ..] | [b'<', b'!' | b'h' | b'H', b'A'..=b'z', ..] => Some(OpenError::Http),
+        [0x15, 3, 0..=4, ..] => Some(OpenError::Tls),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn other_servers_are_named() {
+        let hello =
+            Hello { protocol: 1, kind: Ok(Kind::Control), cluster_id: 1, sender: 2, target: 3, version: "".into() };
+        let alert = [0x15, 3, 3, 0, 2, 2, 50];
+        for (answer, named) in [
+            (&b"HTTP/1.1 400 Bad Request\r\n"[..], "HTTP server"),
+            (b"<html>\r\n<head>", "HTTP server"),
+            (&alert, "TLS"),
+        ] {
+            let (near, mut far) = tokio::io::duplex(1024);
+            far.write_all(answer).await.unwrap();
+            far.shutdown().await.unwrap();
+            let error = handshake(Box::new(near), &hello).await.map(drop).unwrap_err();
+            assert!(error.to_string().contains(named), "{error}");
+        }
+    }
 
     fn frame(bytes: &Bytes) -> Frame {
         Frame { tag: bytes[8], payload: bytes.slice(9..) }

@@ -11,21 +11,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use tokio::io::WriteHalf;
 use tokio::sync::{Semaphore, mpsc};
 
+use super::appends::APPENDS_MAX;
 use super::call::CALLS_MAX;
+use super::connection::CHECKS;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::{CallReply, PeerStream};
-use super::message::{self, Wire, call_outcome, tag};
-use super::network::APPENDS_IN_FLIGHT_MAX;
+use super::message::{self, HeartbeatAnswer, Pong, Wire, call_outcome, tag};
 use super::peers::{Peer, Peers};
 use crate::batch::{BATCH_BYTES_MAX, ProposeError, RefusalHandler, SealedBatch};
-use crate::election::{failover, heartbeat};
+use crate::election::failover;
 use crate::proposals;
 use crate::read_barrier;
 use crate::runtime;
@@ -117,17 +116,31 @@ impl Inbound {
         // The other member pings several times within its election timeout, which is about as long as that of this
         // member.
         let silence_max = (3 * self.shared().election).max(SILENCE_MIN);
+        let handshake_bytes = reader.read_bytes() - reader.buffered().len() as u64;
+        let (interval, mut arriving_since) = (self.shared().election / CHECKS, runtime::now());
+        let mut last_arrived = arriving_since;
         loop {
-            let frame = match reader.next_buffered()? {
-                Some(frame) => frame,
-                None => match next(reader, silence_max).await? {
-                    Some(frame) => frame,
-                    None => return Ok(()),
-                },
+            let Some(frame) = reader.next_buffered()? else {
+                let is_within_frame = !reader.buffered().is_empty();
+                match runtime::timeout(silence_max, reader.fill()).await {
+                    Some(Ok(true)) => {}
+                    Some(ended) => return ended.map(drop),
+                    None => return Err(FrameError::silence(silence_max)),
+                }
+                // On a narrow link a ping waits behind the other bytes, so their progress is reported unasked. On a
+                // control connection that would falsify the round trip.
+                let now = runtime::now();
+                if now - std::mem::replace(&mut last_arrived, now) > interval / 2 && !is_within_frame {
+                    arriving_since = now;
+                } else if now - arriving_since >= interval && kind != Kind::Control {
+                    arriving_since = now;
+                    self.pong(reader.read_bytes() - handshake_bytes);
+                }
+                continue;
             };
             note_received(frame.payload.len());
             if frame.tag == tag::PING {
-                self.outbox.push(tag::PONG, &[message::encode_clock(runtime::wall_clock())]);
+                self.pong(reader.read_bytes() - handshake_bytes);
                 continue;
             }
             self.outbox.wait_for_space(OUTBOX_BYTES_MAX).await;
@@ -136,9 +149,24 @@ impl Inbound {
                 Kind::Control => self.control(frame)?,
                 Kind::Forward => self.forwarded(frame).await?,
                 Kind::Call | Kind::Ask => self.call(kind, frame)?,
-                Kind::Snapshot | Kind::Fetch => return Err(FrameError::Malformed("not a connection for frames")),
+                Kind::Snapshot | Kind::Fetch | Kind::Reverse => {
+                    return Err(FrameError::Malformed("not a connection for frames"));
+                }
             }
         }
+    }
+
+    fn pong(&self, received_bytes: u64) {
+        let wants_reverse = self.peers.context.reverse.is_wanted(self.from);
+        let pong = Pong { clock: Some(runtime::wall_clock()), received_bytes, wants_reverse };
+        self.outbox.push(tag::PONG, &[pong.encode()]);
+    }
+
+    /// The leader that openraft follows, which may be this member.
+    fn followed(&self) -> Option<LeaderId> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.current_leader.map(|voted_for| LeaderId { term: metrics.current_term, voted_for })
     }
 
     /// Works on a request in a new task. False if too many are in progress; the request then gets no answer.
@@ -158,9 +186,7 @@ impl Inbound {
     /// accept first. This does not wait for the answer to an append, which comes when the entries are durable, and the
     /// disk may hang.
     fn note_contact(&self, leader: LeaderId) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let is_followed = (metrics.current_leader, metrics.current_term) == (Some(leader.voted_for), leader.term);
+        let is_followed = self.followed() == Some(leader);
         if is_followed {
             self.shared().leadership.note_contact(leader.voted_for);
         }
@@ -181,15 +207,18 @@ impl Inbound {
                     shared.lag.note_heartbeat(committed.index(), shared.applied.next_index(), runtime::now());
                 }
                 self.spawn(async move {
-                    let Some(answer) = heartbeat::answer_heartbeat(&inbound.raft, request).await else { return };
-                    if !is_followed && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                    let Ok(answer) = inbound.raft.append_entries(request).await.map(HeartbeatAnswer::from) else {
+                        return;
+                    };
+                    if !is_followed && !matches!(answer, HeartbeatAnswer::HigherVote(_)) {
                         inbound.shared().leadership.note_contact(leader.voted_for);
                     }
                     inbound.answer(tag::CONTROL_ANSWER, number, answer.encode());
                 });
             }
             tag::VOTE | tag::PRE_VOTE => {
-                let request = VoteRequest::decode(body)?;
+                let mut request = VoteRequest::decode(body)?;
+                message::name_transferring_leader(&mut request, self.followed());
                 self.spawn(async move {
                     let is_pre_vote = frame.tag == tag::PRE_VOTE;
                     let answer = failover::vote(&inbound.peers, &inbound.raft, request, is_pre_vote).await;
@@ -293,18 +322,6 @@ impl Inbound {
     }
 }
 
-async fn next(reader: &mut FrameReader, silence_max: Duration) -> Result<Option<Frame>, FrameError> {
-    loop {
-        let before = reader.partial_bytes();
-        match runtime::timeout(silence_max, reader.next()).await {
-            Some(frame) => return frame,
-            // A large frame may take longer on a slow network.
-            None if reader.partial_bytes() > before => {}
-            None => return Err(FrameError::silence(silence_max)),
-        }
-    }
-}
-
 /// The current stream of appends on a connection. Its session number distinguishes it from earlier streams.
 #[derive(Default)]
 struct AppendQueue {
@@ -321,7 +338,7 @@ impl AppendQueue {
         inbound.note_contact(request.vote.leader_id);
         if self.session != Some(session) {
             // More than the leader has in flight, so that pings are read even if this member is slow.
-            let (sender, receiver) = mpsc::channel(2 * APPENDS_IN_FLIGHT_MAX);
+            let (sender, receiver) = mpsc::channel(2 * APPENDS_MAX as usize);
             (self.session, self.requests) = (Some(session), Some(sender));
             let leader = request.vote.leader_id.voted_for;
             runtime::spawn(answer_appends(inbound.clone(), session, number, leader, receiver));
@@ -348,7 +365,7 @@ async fn answer_appends(
     let (mut number, mut last_matching) = (first, None);
     while let Some(Ok(result)) = results.next().await {
         // openraft now follows this leader.
-        if number == first && !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+        if number == first && !matches!(result, Err(AppendError::HigherVote(_))) {
             inbound.shared().leadership.note_contact(leader);
         }
         let matching = result.as_ref().ok().copied();

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,8 +23,15 @@ pub type PeerStream = Box<dyn PeerIo>;
 /// Opens streams to members. Implemented by the server, which knows their URLs.
 pub trait Dialer: Send + Sync + 'static {
     /// Opens a stream to a member. The future must not block, because it runs on the thread "raft" together with
-    /// openraft. That thread's runtime has sockets and timers. The future is dropped if it takes too long.
-    fn dial(&self, member_id: u64) -> BoxFuture<io::Result<PeerStream>>;
+    /// openraft. That thread's runtime has sockets and timers.
+    ///
+    /// The future has to end by itself. Only the dialer knows its steps, such as a lookup and several addresses, and
+    /// one limit for all would let a slow step take the turn of the others. `patience` is the limit for a step that
+    /// takes one round trip.
+    fn dial(&self, member_id: u64, patience: Duration) -> BoxFuture<io::Result<PeerStream>>;
+    /// Reports that a stream did not lead to the member. If the member has another URL or address, that one should get
+    /// the first turn next time.
+    fn note_dead_end(&self, _member_id: u64) {}
     /// The ids of the members whose URLs are known. A member that joins a cluster knows some URLs before its log
     /// contains a membership.
     fn members(&self) -> Vec<u64>;
@@ -37,6 +45,8 @@ pub struct Unreachable {
     pub why: String,
     /// Whether the process at the member's URL answered, but belongs to another cluster.
     pub is_of_other_cluster: bool,
+    /// Whether both members work together all the same, over connections that the other one opens.
+    pub is_one_way: bool,
 }
 
 /// The server's callbacks. They answer calls, and they give this crate facts that only the server knows. The callbacks
@@ -90,7 +100,7 @@ struct NoPeers;
 impl Calls for NoPeers {}
 
 impl Dialer for NoPeers {
-    fn dial(&self, _member_id: u64) -> BoxFuture<io::Result<PeerStream>> {
+    fn dial(&self, _member_id: u64, _patience: Duration) -> BoxFuture<io::Result<PeerStream>> {
         Box::pin(async { Err(io::ErrorKind::NotFound.into()) })
     }
 

@@ -55,9 +55,21 @@ impl Link {
         Arc::new(Self { context, stats, target, kind, state: Mutex::new(state), changed: Notify::new() })
     }
 
-    /// Returns the open connection. If there is none, connects and waits for at most two election timeouts. During the
-    /// pause after a failure, the call fails at once. The error is the reason for the last failure.
+    /// Returns the open connection. If there is none, connects and waits for at most two election timeouts. A slower
+    /// attempt goes on, for later callers. During the pause after a failure, the call fails at once. The error is the
+    /// reason for the last failure.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<Arc<Connection>, String> {
+        if let LinkState::Up(connection) = &*self.state.lock()
+            && connection.is_open()
+        {
+            return Ok(connection.clone());
+        }
+        let patience = self.context.patience();
+        let connected = Box::pin(runtime::timeout(patience, self.connect())).await;
+        connected.unwrap_or_else(|| Err(format!("no connection within {patience:?}; the attempt goes on")))
+    }
+
+    async fn connect(self: &Arc<Self>) -> Result<Arc<Connection>, String> {
         let mut has_waited = false;
         loop {
             let changed = self.changed.notified();
@@ -121,19 +133,17 @@ impl Link {
             Ok(opened) => opened,
             Err(error) => {
                 self.stats.lock().sent_failures += 1;
-                context.note_failure(self.target, &error);
                 let until = runtime::now() + context.pause(FIRST_PAUSE, failures);
                 let (failures, why) = (failures.saturating_add(1), error.to_string());
                 return self.set(LinkState::Down { until, failures, why });
             }
         };
-        let number = context.next_connection();
-        let connection = Connection::new(number, self.kind, self.stats.clone(), context.shared.pending.clone());
+        let connection = Connection::new(context.clone(), self.target, self.kind, self.stats.clone());
         context.note_open(self.target, &self.stats);
         self.set(LinkState::Up(connection.clone()));
         let why = connection.run(reader, writer, context.shared.election).await;
         context.note_lost(self.target, self.kind, &self.stats, &why);
-        self.fail_batches(number);
+        self.fail_batches(connection.number);
         // A short pause, because the other member may accept connections and drop them.
         let until = runtime::now() + context.pause(FIRST_PAUSE, 0);
         self.set(LinkState::Down { until, failures: 1, why });

@@ -7,8 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use daymark_storage::LogId;
@@ -24,7 +23,7 @@ use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id,
 pub(crate) mod tag {
     /// Checks that the other member is alive. Allowed on every connection.
     pub(crate) const PING: u8 = 8;
-    /// The answer to `PING`, with the wall clock of the member that answers.
+    /// The answer to `PING`, a [`Pong`](super::Pong). Also sent unasked while bytes keep arriving.
     pub(crate) const PONG: u8 = 9;
     /// Log entries from the leader.
     pub(crate) const APPEND: u8 = 16;
@@ -98,16 +97,36 @@ pub(crate) trait Wire: Sized {
     }
 }
 
-/// Encodes a member's wall clock for its answer to a ping, as milliseconds since 1970.
-pub(crate) fn encode_clock(time: SystemTime) -> Bytes {
-    let since_1970 = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    Bytes::copy_from_slice(&(since_1970.as_millis() as u64).to_le_bytes())
+/// A sign of life from the member that has accepted a connection. Older versions send fewer of the fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pong {
+    /// Its wall clock, in whole milliseconds.
+    pub(crate) clock: Option<SystemTime>,
+    /// The bytes that it has read from this connection since the handshake; 0 if it does not say.
+    pub(crate) received_bytes: u64,
+    /// It cannot connect to the other member, and asks for reverse connections.
+    pub(crate) wants_reverse: bool,
 }
 
-/// Decodes the wall clock in the answer to a ping. None if the other member's version does not send its clock.
-pub(crate) fn decode_clock(clock: &[u8]) -> Option<SystemTime> {
-    let (millis, _) = clock.split_first_chunk()?;
-    UNIX_EPOCH.checked_add(Duration::from_millis(u64::from_le_bytes(*millis)))
+impl Pong {
+    pub(crate) fn encode(&self) -> Bytes {
+        let since_1970 = self.clock.and_then(|clock| clock.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        let mut out = BytesMut::with_capacity(17);
+        out.put_u64_le(since_1970.as_millis() as u64);
+        out.put_u64_le(self.received_bytes);
+        self.wants_reverse.put(&mut out);
+        out.freeze()
+    }
+
+    /// Ignores bytes after the last field, because a later version may add some.
+    pub(crate) fn decode(mut rest: &[u8]) -> Self {
+        let millis = rest.try_get_u64_le().ok();
+        let clock = millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
+        match (rest.try_get_u64_le(), rest.try_get_u8()) {
+            (Ok(received_bytes), Ok(flags)) => Self { clock, received_bytes, wants_reverse: flags & 1 != 0 },
+            _ => Self { clock, ..Self::default() },
+        }
+    }
 }
 
 impl Wire for bool {
@@ -192,14 +211,28 @@ impl Wire for Append {
 }
 
 /// The answer to a heartbeat.
-impl Wire for AppendEntriesResponse<TypeConfig> {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HeartbeatAnswer {
+    Accepted,
+    /// The member follows the leader, but lacks the entry that the leader believes it to have.
+    Conflict,
+    HigherVote(RaftVote),
+}
+
+impl From<AppendResult<TypeConfig>> for HeartbeatAnswer {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Accepted,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl Wire for HeartbeatAnswer {
     fn put(&self, out: &mut BytesMut) {
         match self {
-            Self::Success => 0_u8.put(out),
-            Self::PartialSuccess(matching) => {
-                1_u8.put(out);
-                matching.put(out);
-            }
+            Self::Accepted => 0_u8.put(out),
             Self::Conflict => 2_u8.put(out),
             Self::HigherVote(vote) => {
                 3_u8.put(out);
@@ -210,8 +243,7 @@ impl Wire for AppendEntriesResponse<TypeConfig> {
 
     fn take(rest: &mut Bytes) -> Result<Self, FrameError> {
         match u8::take(rest)? {
-            0 => Ok(Self::Success),
-            1 => Ok(Self::PartialSuccess(Wire::take(rest)?)),
+            0 => Ok(Self::Accepted),
             2 => Ok(Self::Conflict),
             3 => Ok(Self::HigherVote(Wire::take(rest)?)),
             _ => Err(FrameError::Malformed("an unknown answer to a heartbeat")),
@@ -220,18 +252,18 @@ impl Wire for AppendEntriesResponse<TypeConfig> {
 }
 
 /// The answer to one append of a stream.
-impl Wire for StreamAppendResult<TypeConfig> {
+impl Wire for AppendResult<TypeConfig> {
     fn put(&self, out: &mut BytesMut) {
         match self {
             Ok(matching) => {
                 0_u8.put(out);
                 matching.put(out);
             }
-            Err(StreamAppendError::Conflict(at)) => {
+            Err(AppendError::Conflict { log_id: at, .. }) => {
                 1_u8.put(out);
                 Some(*at).put(out);
             }
-            Err(StreamAppendError::HigherVote(vote)) => {
+            Err(AppendError::HigherVote(vote)) => {
                 2_u8.put(out);
                 vote.put(out);
             }
@@ -243,26 +275,37 @@ impl Wire for StreamAppendResult<TypeConfig> {
             0 => Ok(Ok(Wire::take(rest)?)),
             1 => {
                 let at: Option<RaftLogId> = Wire::take(rest)?;
-                Ok(Err(StreamAppendError::Conflict(at.ok_or(CUT)?)))
+                Ok(Err(AppendError::Conflict { log_id: at.ok_or(CUT)?, hint: None }))
             }
-            2 => Ok(Err(StreamAppendError::HigherVote(Wire::take(rest)?))),
+            2 => Ok(Err(AppendError::HigherVote(Wire::take(rest)?))),
             _ => Err(FrameError::Malformed("an unknown answer to an append")),
         }
     }
 }
 
+/// A request says only whether a leader has asked the candidate to take over. That was the leader of the term before,
+/// whose id a decoded request lacks until [`name_transferring_leader`] adds it.
 impl Wire for VoteRequest<TypeConfig> {
     fn put(&self, out: &mut BytesMut) {
         self.vote.put(out);
         self.last_log_id.put(out);
-        self.leadership_transfer.put(out);
+        self.leadership_transfer_from.is_some().put(out);
     }
 
     fn take(rest: &mut Bytes) -> Result<Self, FrameError> {
         let mut request = Self::new(Wire::take(rest)?, Wire::take(rest)?);
-        request.leadership_transfer = bool::take(rest)?;
+        let leader_id = LeaderId { term: request.vote.leader_id.term.saturating_sub(1), voted_for: 0 };
+        request.leadership_transfer_from = bool::take(rest)?.then_some(RaftVote { leader_id, committed: true });
         Ok(request)
     }
+}
+
+/// Completes a decoded `request` if it comes from a transfer by `followed`, the leader of the receiving member. A term
+/// has only one leader, so the term decides. The transfer of any other leader must not end the lease of this one.
+pub(crate) fn name_transferring_leader(request: &mut VoteRequest<TypeConfig>, followed: Option<LeaderId>) {
+    let term = request.leadership_transfer_from.map(|from| from.leader_id.term);
+    let leader = followed.filter(|leader| Some(leader.term) == term);
+    request.leadership_transfer_from = leader.map(|leader_id| RaftVote { leader_id, committed: true });
 }
 
 impl Wire for VoteResponse<TypeConfig> {
@@ -459,14 +502,31 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_round_trips_and_may_be_missing() {
-        let time = UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
-        let bytes = encode_clock(time);
-        assert_eq!(bytes, 1_700_000_000_123_u64.to_le_bytes()[..]);
-        assert_eq!(decode_clock(&bytes), Some(time));
-        assert_eq!(decode_clock(&[&bytes[..], b"later"].concat()), Some(time));
-        assert_eq!(decode_clock(&[]), None);
-        let _ = decode_clock(&[0xff; 8]);
+    fn a_pong_round_trips_and_older_ones_are_read() {
+        let clock = Some(UNIX_EPOCH + Duration::from_millis(1_700_000_000_123));
+        let pong = Pong { clock, received_bytes: 7, wants_reverse: true };
+        let bytes = pong.encode();
+        assert_eq!(bytes, [&1_700_000_000_123_u64.to_le_bytes()[..], &7_u64.to_le_bytes(), &[1]].concat());
+        assert_eq!(Pong::decode(&[&bytes[..], b"later"].concat()), pong);
+        assert_eq!(Pong::decode(&bytes[..8]), Pong { clock, ..Pong::default() });
+        assert_eq!(Pong::decode(&[]), Pong::default());
+        let _ = Pong::decode(&[0xff; 8]);
+    }
+
+    #[test]
+    fn only_the_followed_leader_authorizes_a_transfer() {
+        let leader = |term| LeaderId { term, voted_for: 5 };
+        let mut sent = VoteRequest::new(vote(false), None);
+        sent.leadership_transfer_from = Some(RaftVote { leader_id: leader(2), committed: true });
+        let authorized = |request: &VoteRequest<TypeConfig>, followed| {
+            let mut received = VoteRequest::decode(request.encode()).unwrap();
+            name_transferring_leader(&mut received, followed);
+            received.leadership_transfer_from
+        };
+        assert_eq!(authorized(&sent, Some(leader(2))), sent.leadership_transfer_from);
+        assert_eq!(authorized(&sent, Some(leader(1))).or(authorized(&sent, Some(leader(3)))), None);
+        assert_eq!(authorized(&sent, None), None);
+        assert_eq!(authorized(&VoteRequest::new(vote(false), None), Some(leader(2))), None);
     }
 
     #[test]
@@ -500,17 +560,14 @@ mod tests {
             assert!(T::decode([&bytes[..], &[0]].concat().into()).is_err(), "{message:?}");
             assert_eq!(T::decode(bytes).unwrap(), message);
         }
-        check::<StreamAppendResult<TypeConfig>>(Ok(None));
-        check::<StreamAppendResult<TypeConfig>>(Ok(Some(id(1, 2))));
-        check::<StreamAppendResult<TypeConfig>>(Err(StreamAppendError::Conflict(id(3, 4))));
-        check::<StreamAppendResult<TypeConfig>>(Err(StreamAppendError::HigherVote(vote(false))));
-        check(AppendEntriesResponse::Success);
-        check(AppendEntriesResponse::PartialSuccess(Some(id(1, 2))));
-        check(AppendEntriesResponse::Conflict);
-        check(AppendEntriesResponse::HigherVote(vote(true)));
-        let mut request = VoteRequest::new(vote(false), Some(id(2, 8)));
-        request.leadership_transfer = true;
-        check(request);
+        check::<AppendResult<TypeConfig>>(Ok(None));
+        check::<AppendResult<TypeConfig>>(Ok(Some(id(1, 2))));
+        check::<AppendResult<TypeConfig>>(Err(AppendError::Conflict { log_id: id(3, 4), hint: None }));
+        check::<AppendResult<TypeConfig>>(Err(AppendError::HigherVote(vote(false))));
+        check(HeartbeatAnswer::Accepted);
+        check(HeartbeatAnswer::Conflict);
+        check(HeartbeatAnswer::HigherVote(vote(true)));
+        check(VoteRequest::new(vote(false), Some(id(2, 8))));
         check(VoteResponse::new(vote(true), None, true));
         check(TransferLeaderRequest::new(vote(true), 4, Some(id(3, 9))));
         check::<Result<u64, ProposeError>>(Ok(7));

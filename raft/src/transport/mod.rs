@@ -11,7 +11,7 @@
 //!
 //! A member opens separate connections to each other member: one for log entries, one for votes and heartbeats, one for
 //! forwarded writes and reads, one for calls, and one for each snapshot. So a heartbeat never waits behind a large
-//! message.
+//! message. If only one of two members can connect, it opens the connections of both; see `reverse`.
 
 pub(crate) mod interface;
 
@@ -20,8 +20,10 @@ pub(crate) mod hello;
 pub(crate) mod message;
 mod pacing;
 pub(crate) mod recode;
+mod reverse;
 mod snapshot_turns;
 pub(crate) mod stats;
+mod window;
 
 pub(crate) mod connection;
 pub(crate) mod context;
@@ -29,6 +31,7 @@ mod link;
 pub(crate) mod peers;
 
 pub(crate) mod accept;
+mod appends;
 pub(crate) mod call;
 mod inbound;
 pub(crate) mod network;

@@ -6,29 +6,25 @@
 //! connection. Heartbeats, votes and leader transfers share one more connection, the control connection, so they never
 //! wait behind large messages.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::OptionFuture;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use tokio::sync::mpsc;
 
-use super::connection::{Appended, Connection};
+use super::appends::{Append, AppendResult, AppendStream, RpcError, lost};
 use super::frame::FrameError;
 use super::hello::Kind;
-use super::message::{self, Wire, tag};
+use super::message::{HeartbeatAnswer, Wire, tag};
 use super::peers::{Peer, Peers};
 use super::snapshot::{self, RaftSnapshot, StateAsSnapshot};
 use super::snapshot_turns::Turn;
@@ -36,25 +32,10 @@ use super::stats::Transfer;
 use crate::config::leader_lease;
 use crate::election::quiet_leader::is_quiet;
 use crate::runtime::{self, Instant, VOTE_TIMEOUT};
-use crate::shared::Shared;
-use crate::types::{MemberNode, RaftLogId, RaftVote, TypeConfig, log_id};
-
-type Append = AppendEntriesRequest<TypeConfig>;
-type RpcError = RPCError<TypeConfig>;
-type AppendResult = StreamAppendResult<TypeConfig>;
+use crate::types::{MemberNode, RaftVote, TypeConfig};
 
 /// Pause of a replication stream after a failure; doubles up to half an election timeout.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
-
-/// The maximum number of unanswered appends to one follower. On the follower, openraft's buffer holds the same number
-/// of appends.
-pub(crate) const APPENDS_IN_FLIGHT_MAX: usize = 64;
-
-/// Bytes of appends to one follower that may be unanswered. One append may exceed this.
-const APPEND_BYTES_IN_FLIGHT_MAX: usize = 16 << 20;
-
-/// An unanswered append closes its connection after one to two times this number of election timeouts.
-const APPEND_TIMEOUT_ELECTIONS: u32 = 5;
 
 /// Pause after a snapshot could not be made or was refused. It doubles each time, up to the maximum, because the cause
 /// may last, such as a full disk.
@@ -105,11 +86,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 }
 
 fn unreachable(why: String) -> RpcError {
-    RPCError::Unreachable(Unreachable::from_string(why))
-}
-
-fn lost(why: impl std::error::Error + 'static) -> RpcError {
-    RPCError::Network(NetworkError::new(&why))
+    RpcError::Unreachable(Unreachable::from_string(why))
 }
 
 /// The pause after a snapshot was refused. `last` is the pause before, `took` the duration of the attempt.
@@ -153,14 +130,17 @@ impl Network {
     async fn heartbeat(&self, request: Append) -> Result<AppendResult, RpcError> {
         let (prev, term) = (request.prev_log_id, request.vote.leader_id.term);
         let answer = self.request(tag::HEARTBEAT, request.encode()).await?;
-        let answer = self.decoded(AppendEntriesResponse::decode(answer))?;
-        if answer.is_conflict() {
-            match &prev {
-                None => return self.decoded(Err(FrameError::Malformed("a conflict where nothing can conflict"))),
-                Some(prev) => self.peer.note_missing(term, prev.index()),
+        match (self.decoded(HeartbeatAnswer::decode(answer))?, prev) {
+            (HeartbeatAnswer::Accepted, _) => Ok(Ok(prev)),
+            (HeartbeatAnswer::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (HeartbeatAnswer::Conflict, Some(log_id)) => {
+                self.peer.note_missing(term, log_id.index());
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            (HeartbeatAnswer::Conflict, None) => {
+                self.decoded(Err(FrameError::Malformed("a conflict where nothing can conflict")))
             }
         }
-        Ok(answer.into_stream_result(prev, prev))
     }
 
     /// Waits until a snapshot may be sent to the peer. Only a replica has to wait.
@@ -183,26 +163,7 @@ impl Network {
                 return Err(unreachable(why));
             }
         };
-        let (session, answers) = connection.begin_appends();
-        let timeout = APPEND_TIMEOUT_ELECTIONS * self.peers.context.shared.election;
-        Ok(AppendStream {
-            peer: self.peer.clone(),
-            shared: self.peers.context.shared.clone(),
-            term: 0,
-            connection,
-            session,
-            answers,
-            input: Some(input),
-            in_flight: VecDeque::new(),
-            in_flight_bytes: 0,
-            sent: 0,
-            next_answer: 0,
-            last_sent: None,
-            pause: None,
-            timeout,
-            next_check: Box::pin(runtime::sleep(timeout)),
-            due_at_check: None,
-        })
+        Ok(AppendStream::new(self.peer.clone(), self.peers.context.shared.clone(), connection, input))
     }
 }
 
@@ -210,11 +171,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     type SnapshotData = StateAsSnapshot;
 
     /// Always fails. openraft sends all appends through `stream_append` instead.
-    async fn append_entries(
-        &mut self,
-        _request: Append,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    async fn append_entries(&mut self, _request: Append, _option: RPCOption) -> Result<AppendResult, RpcError> {
         Err(unreachable("entries go in streams".into()))
     }
 
@@ -291,7 +248,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
             turn = self.snapshot_turn() => turn?,
             closed = cancel.as_mut() => return Err(closed.into()),
         };
-        let opened = context.open(self.peer.id, Kind::Snapshot).await;
+        let opened = tokio::select! {
+            biased;
+            opened = context.open(self.peer.id, Kind::Snapshot) => opened,
+            closed = cancel.as_mut() => return Err(closed.into()),
+        };
         let opened = opened.and_then(|(reader, writer)| Ok(reader.into_stream(writer)?));
         let stream = opened.map_err(|error| Unreachable::from_string(error.to_string()))?;
         // Counted only from here on: a member that cannot be reached has not failed to install a snapshot.
@@ -328,146 +289,6 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let longest = self.peers.context.shared.election / 2;
         let pauses = std::iter::successors(Some(FIRST_PAUSE), move |pause| Some((*pause * 2).min(longest)));
         Some(Backoff::new(pauses.map(|pause| pause / 2 + runtime::random_part(pause / 2))))
-    }
-}
-
-/// A stream of appends and their answers, in order. The limits for unanswered appends let the follower set the pace.
-///
-/// An append that ends at the same entry as the one before is a *commit notice*. Its answer would tell nothing new, so
-/// none is awaited. It gets one only if it fails, or from a member of version 0.2.0.
-struct AppendStream<S> {
-    peer: Arc<Peer>,
-    shared: Arc<Shared>,
-    /// The term in which this member leads.
-    term: u64,
-    connection: Arc<Connection>,
-    session: u64,
-    answers: mpsc::UnboundedReceiver<Appended>,
-    /// None once openraft has ended the stream.
-    input: Option<S>,
-    /// Number and size of each append whose answer is awaited.
-    in_flight: VecDeque<(u64, usize)>,
-    in_flight_bytes: usize,
-    sent: u64,
-    /// The least number that the next answer may have.
-    next_answer: u64,
-    /// Where the last append has ended, once there was one.
-    last_sent: Option<Option<RaftLogId>>,
-    /// No append is taken from openraft until this has ended, so that entries for a replica gather. It is boxed because
-    /// the stream's future is copied for each answer.
-    pause: Option<BoxFuture<'static, ()>>,
-    timeout: Duration,
-    next_check: BoxFuture<'static, ()>,
-    /// The number of the oldest append that was unanswered at the last check.
-    due_at_check: Option<u64>,
-}
-
-impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> {
-    fn into_stream<'s>(self) -> BoxStream<'s, Result<AppendResult, RpcError>> {
-        Box::pin(stream::unfold(Some(self), |stream| async move {
-            let mut stream = stream?;
-            let next = stream.next().await?;
-            let continues = matches!(next, Ok(Ok(_)));
-            Some((next, continues.then_some(stream)))
-        }))
-    }
-
-    /// Sends appends until an answer arrives, and returns it. None when everything is sent and answered.
-    async fn next(&mut self) -> Option<Result<AppendResult, RpcError>> {
-        loop {
-            if self.input.is_none() && self.in_flight.is_empty() {
-                return None;
-            }
-            // On the follower, commit notices wait behind an unanswered append, so they count.
-            let waiting = self.next_due().map_or(0, |due| self.sent - due);
-            let may_send = waiting < APPENDS_IN_FLIGHT_MAX as u64 && self.in_flight_bytes < APPEND_BYTES_IN_FLIGHT_MAX;
-            let is_paused = self.pause.is_some();
-            tokio::select! {
-                biased;
-                answer = self.answers.recv() => return Some(self.answered(answer)),
-                request = next_of(&mut self.input), if may_send && !is_paused && self.input.is_some() => match request {
-                    Some(request) => self.send(request),
-                    None => self.input = None,
-                },
-                _ = OptionFuture::from(self.pause.as_mut()), if is_paused => self.pause = None,
-                () = &mut self.next_check => {
-                    if let Err(error) = self.check() {
-                        return Some(Err(error));
-                    }
-                }
-            }
-        }
-    }
-
-    /// Closes the connection if an append was not answered since the last check. A member whose disk hangs still
-    /// answers pings, and openraft cannot release the log behind an unanswered append.
-    fn check(&mut self) -> Result<(), RpcError> {
-        let due = self.next_due();
-        if due.is_some() && due == self.due_at_check {
-            self.connection.close(&format!("an append was not answered for {:?}", self.timeout));
-            return Err(lost(self.connection.lost()));
-        }
-        self.due_at_check = due;
-        self.next_check = Box::pin(runtime::sleep(self.timeout));
-        Ok(())
-    }
-
-    /// The number of the oldest append whose answer is awaited.
-    fn next_due(&self) -> Option<u64> {
-        self.in_flight.front().map(|(number, _)| *number)
-    }
-
-    fn send(&mut self, request: Append) {
-        self.term = request.vote.leader_id.term;
-        let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let parts = message::encode_append(self.session, self.sent, request);
-        if self.last_sent.replace(end) != Some(end) {
-            let bytes = parts.iter().map(Bytes::len).sum();
-            self.in_flight.push_back((self.sent, bytes));
-            self.in_flight_bytes += bytes;
-        }
-        self.sent += 1;
-        // If the connection has ended, so has the stream of answers.
-        self.connection.outbox.push(tag::APPEND, &parts);
-        if self.peer.pacing.is_replica()
-            && end.as_ref().map(log_id) >= self.shared.last_log_id()
-            && let Some(until) = self.peer.pacing.note_append(runtime::now())
-        {
-            let peer = self.peer.clone();
-            self.pause = Some(Box::pin(async move { peer.pacing.pause(until).await }));
-        }
-    }
-
-    fn answered(&mut self, answer: Option<Appended>) -> Result<AppendResult, RpcError> {
-        let Some((number, result)) = answer else { return Err(lost(self.connection.lost())) };
-        if !(self.next_answer..self.sent).contains(&number) || self.next_due().is_some_and(|due| number > due) {
-            let error = FrameError::Malformed("an answer to an append that was not asked for next");
-            self.connection.close(&error.to_string());
-            return Err(lost(error));
-        }
-        self.next_answer = number + 1;
-        if let Some((_, bytes)) = self.in_flight.pop_front_if(|(due, _)| *due == number) {
-            self.in_flight_bytes -= bytes;
-        }
-        self.note(&result);
-        Ok(result)
-    }
-}
-
-impl<S> AppendStream<S> {
-    fn note(&self, result: &AppendResult) {
-        match result {
-            Ok(matching) => self.peer.note_acknowledged(self.term, matching.as_ref().map_or(0, |id| id.index() + 1)),
-            Err(StreamAppendError::Conflict(at)) => self.peer.note_missing(self.term, at.index()),
-            Err(StreamAppendError::HigherVote(_)) => {}
-        }
-    }
-}
-
-async fn next_of<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
-    match input {
-        Some(input) => input.next().await,
-        None => None,
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -18,6 +19,7 @@ use super::link::Link;
 use super::pacing::Pacing;
 use super::snapshot_turns::SnapshotTurns;
 use super::stats::{PeerStats, PeerTraffic};
+use super::window::Window;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 
@@ -58,6 +60,8 @@ pub(crate) struct Peer {
     pub(crate) call: Arc<Link>,
     /// Whether the peer is a replica, and when it gets its next append if so.
     pub(crate) pacing: Pacing,
+    /// How many bytes of appends may be on their way to the peer.
+    pub(crate) window: Mutex<Window>,
     /// The term of a leader, and one past the last of its entries that this peer has acknowledged.
     acknowledged: Mutex<(u64, u64)>,
 }
@@ -70,7 +74,8 @@ impl Peer {
         let (append, control) = (link(Kind::Append), link(Kind::Control));
         let (forward, call) = (link(Kind::Forward), link(Kind::Call));
         let (context, acknowledged) = (context.clone(), Mutex::default());
-        Arc::new(Self { context, id, stats, append, control, forward, call, pacing: Pacing::default(), acknowledged })
+        let (pacing, window) = (Pacing::default(), Mutex::new(Window::new(context.shared.election)));
+        Arc::new(Self { context, id, stats, append, control, forward, call, pacing, window, acknowledged })
     }
 
     /// Records that the peer has acknowledged all entries before `next_index` to this member, the leader of `term`.
@@ -123,7 +128,8 @@ impl Peers {
     /// Forgets all peers whose ids are not in `members`, and closes the connections to them.
     pub(crate) fn keep_only(&self, members: &[u64]) {
         let removed: Vec<_> = self.peers.lock().extract_if(|id, _| !members.contains(id)).collect();
-        for (_, peer) in removed {
+        for (id, peer) in removed {
+            self.context.reverse.forget(id);
             peer.links().iter().for_each(|link| link.close("it is no member any more"));
         }
     }
@@ -165,6 +171,32 @@ impl Peers {
         let mut traffic: Vec<_> = self.peers.lock().values().map(|peer| peer.stats.lock().clone()).collect();
         traffic.sort_by_key(|peer| peer.member_id);
         traffic
+    }
+
+    /// The round trips to the other voters, where they are known, shortest first.
+    fn round_trips(&self, voters: &[u64]) -> Vec<Duration> {
+        let peers = self.peers.lock();
+        let mut round_trips: Vec<_> = voters.iter().filter_map(|id| peers.get(id)?.stats.round_trip()).collect();
+        round_trips.sort_unstable();
+        round_trips
+    }
+
+    /// How long it takes to hear from a quorum, if this member votes and enough others answer.
+    pub(crate) fn quorum_round_trip(&self) -> Option<Duration> {
+        let voters = self.context.shared.leadership.view().voters.clone();
+        let others_needed =
+            (voters.len() / 2).checked_sub(1).filter(|_| voters.contains(&self.context.identity.member_id));
+        self.round_trips(&voters).get(others_needed?).copied()
+    }
+
+    /// How long the network delays a write that this member proposes: one round trip to a quorum on the leader, and two
+    /// elsewhere. A follower cannot know how far the leader is from the others, so it counts the farthest voter.
+    pub(crate) fn commit_distance(&self) -> Duration {
+        let view = self.context.shared.leadership.view();
+        match view.is_leader {
+            true => self.quorum_round_trip().unwrap_or_default(),
+            false => 2 * self.round_trips(&view.voters).pop().unwrap_or_default(),
+        }
     }
 
     /// Returns the `forward` connection to `leader`, or `Some(Err(reason))` if connecting fails. Returns `None` as soon

@@ -2,14 +2,12 @@
 //! generic or inline, so the program gets no code from them.
 
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse};
 
 use super::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader};
 use super::hello::{Answer, Hello, TAG_ANSWER, TAG_HELLO};
 use super::interface::{PeerIo, PeerStream};
-use super::message::{self, Wire};
+use super::message::{self, HeartbeatAnswer, Pong, Wire};
 use crate::batch::ProposeError;
 use crate::types::TypeConfig;
 
@@ -46,15 +44,15 @@ pub fn recode(message_type: u8, payload: Bytes) -> Option<Bytes> {
             let (session, number, request) = message::decode_append(payload).ok()?;
             Some(message::encode_append(session, number, request).concat().into())
         }
-        3 => wire::<StreamAppendResult<TypeConfig>>(payload),
+        3 => wire::<AppendResult<TypeConfig>>(payload),
         4 => wire::<AppendEntriesRequest<TypeConfig>>(payload),
-        5 => wire::<AppendEntriesResponse<TypeConfig>>(payload),
+        5 => wire::<HeartbeatAnswer>(payload),
         6 => wire::<VoteRequest<TypeConfig>>(payload),
         7 => wire::<VoteResponse<TypeConfig>>(payload),
         8 => wire::<TransferLeaderRequest<TypeConfig>>(payload),
         9 => wire::<Result<u64, ProposeError>>(payload),
         10 => message::decode_refused(payload).ok().map(|(sequence, why)| message::encode_refused(sequence, why)),
-        11 => message::decode_clock(&payload).map(message::encode_clock),
+        11 => Some(Pong::decode(&payload)).filter(|pong| pong.clock.is_some()).map(|pong| pong.encode()),
         _ => None,
     }
 }

@@ -10,6 +10,7 @@
 //!                                              or Done: vote           needs no snapshot, or has a newer vote
 //!                                              or Busy                 a snapshot is being checked or installed
 //!    Data: file, offset, bytes           ->      writes the bytes
+//!                                        <-    Busy                    each second, while bytes arrive
 //!    End                                 ->      syncs, checks and installs the snapshot
 //!                                        <-    Busy                    repeated meanwhile
 //!                                        <-    Done: vote              or Refused: why
@@ -213,7 +214,12 @@ async fn send_all(
                 }
                 return Ok(answer);
             }
-            (kind, payload) => return Err(unexpected(kind, &payload)),
+            (kind, payload) => {
+                // The files may have been damaged since they were verified. The next snapshot is verified anew.
+                let store = snapshots.store.clone();
+                snapshots.offload.run(move || store.discard(made)).await?;
+                return Err(unexpected(kind, &payload));
+            }
         }
     }
 }
@@ -231,14 +237,14 @@ async fn send_files(
             continue;
         }
         let source = made.clone();
-        let bytes = snapshots.run(move |_| source.read(at, PIECE_BYTES)).await?;
+        let bytes = snapshots.run(move |store| store.read(&source, at, PIECE_BYTES)).await?;
         let mut payload = BytesMut::with_capacity(12 + bytes.len());
         put_position(&mut payload, at);
         payload.put_slice(&bytes);
         pace.wait(bytes.len()).await;
         if let Err(error) = write_frame(stream, DATA, &payload).await {
             // The receiver may have sent the reason before it closed the connection.
-            return Err(match read_frame(stream).await {
+            return Err(match read_past_busy(stream).await {
                 Ok((kind, why)) => unexpected(kind, &why),
                 Err(_) => error.into(),
             });
@@ -294,13 +300,7 @@ where
     I: FnOnce(RaftVote, RaftSnapshot) -> F,
     F: Future<Output = Result<RaftVote, String>>,
 {
-    let (kind, mut offer) = loop {
-        match read_frame(stream).await? {
-            // The leader is still making the snapshot.
-            (BUSY, _) => {}
-            frame => break frame,
-        }
-    };
+    let (kind, mut offer) = read_past_busy(stream).await?;
     if kind != OFFER || offer.len() < VOTE_BYTES {
         return Err(unexpected(kind, &offer));
     }
@@ -342,7 +342,13 @@ where
 }
 
 async fn receive_files(stream: &mut PeerStream, snapshots: &Snapshots, turn: u64) -> Result<(), Failure> {
+    let mut reported = runtime::now();
     loop {
+        // On a narrow link, the sender waits for the answer long before its last bytes have arrived.
+        if reported.elapsed() >= BUSY_INTERVAL {
+            write_frame(stream, BUSY, b"").await?;
+            reported = runtime::now();
+        }
         match read_frame(stream).await? {
             (DATA, mut payload) => {
                 let at = take_position(&mut payload).ok_or(Failure::Protocol("data without a place"))?;
@@ -350,6 +356,16 @@ async fn receive_files(stream: &mut PeerStream, snapshots: &Snapshots, turn: u64
             }
             (END, _) => return Ok(()),
             (kind, payload) => return Err(unexpected(kind, &payload)),
+        }
+    }
+}
+
+/// Reads the next frame that says more than that the other member is still working.
+async fn read_past_busy(stream: &mut PeerStream) -> io::Result<(u8, Bytes)> {
+    loop {
+        match read_frame(stream).await? {
+            (BUSY, _) => {}
+            frame => return Ok(frame),
         }
     }
 }
@@ -405,39 +421,37 @@ async fn write_frame(stream: &mut PeerStream, kind: u8, payload: &[u8]) -> io::R
     frame.put_slice(payload);
     let crc = crc32c(&frame[HEAD_BYTES..]);
     frame[4..HEAD_BYTES].copy_from_slice(&crc.to_le_bytes());
-    in_time(async {
-        stream.write_all(&frame).await?;
-        stream.flush().await
-    })
-    .await
+    while frame.has_remaining() {
+        if in_time(stream.write_buf(&mut frame)).await? == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+    }
+    in_time(stream.flush()).await
 }
 
 async fn read_frame(stream: &mut PeerStream) -> io::Result<(u8, Bytes)> {
-    in_time(async {
-        let length = stream.read_u32_le().await? as usize;
-        let crc = stream.read_u32_le().await?;
-        let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
-        if !(1..=FRAME_BYTES_MAX).contains(&length) {
-            return Err(wrong("a frame of an impossible length"));
-        }
-        // Grows as bytes arrive, so that a wrong length allocates no memory.
-        let mut body = Vec::with_capacity(length.min(2 * PIECE_BYTES));
-        stream.take(length as u64).read_to_end(&mut body).await?;
-        if body.len() < length {
+    let length = in_time(stream.read_u32_le()).await? as usize;
+    let crc = in_time(stream.read_u32_le()).await?;
+    let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
+    if !(1..=FRAME_BYTES_MAX).contains(&length) {
+        return Err(wrong("a frame of an impossible length"));
+    }
+    // Grows as bytes arrive, so that a wrong length allocates no memory.
+    let (mut body, mut rest) = (Vec::with_capacity(length.min(2 * PIECE_BYTES)), stream.take(length as u64));
+    while body.len() < length {
+        if in_time(rest.read_buf(&mut body)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if crc32c(&body) != crc {
-            return Err(wrong("a frame with a wrong checksum"));
-        }
-        let mut body = Bytes::from(body);
-        Ok((body.get_u8(), body))
-    })
-    .await
+    }
+    if crc32c(&body) != crc {
+        return Err(wrong("a frame with a wrong checksum"));
+    }
+    let mut body = Bytes::from(body);
+    Ok((body.get_u8(), body))
 }
 
+/// Limits one read or write, never a whole frame: that may take any time while its bytes move.
 async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::select! {
-        done = work => done,
-        () = runtime::sleep(SILENCE_MAX) => Err(io::ErrorKind::TimedOut.into()),
-    }
+    let silence = || io::Error::new(io::ErrorKind::TimedOut, format!("nothing has moved for {SILENCE_MAX:?}"));
+    runtime::timeout(SILENCE_MAX, work).await.unwrap_or_else(|| Err(silence()))
 }

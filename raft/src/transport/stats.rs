@@ -18,6 +18,10 @@ pub const ROUND_TRIP_BUCKETS: usize = 16;
 /// Number of bounded histogram buckets for the duration of snapshot transfers. One more bucket counts all longer times.
 pub const SNAPSHOT_BUCKETS: usize = 10;
 
+/// The round trip to a member is the least of so many pings, two seconds by default. The others have met a queue or a
+/// busy processor.
+const RECENT_PINGS: usize = 8;
+
 /// The [`PeerTraffic`] of one member behind a lock. The thread that runs Raft writes the statistics, and any thread may
 /// read them.
 #[derive(Debug, Default)]
@@ -99,11 +103,20 @@ pub struct PeerTraffic {
     pub round_trips: [u64; ROUND_TRIP_BUCKETS + 1],
     /// The total of all round-trip times.
     pub round_trip_sum: Duration,
+    /// The round-trip times of the last pings, newest first.
+    pub recent_round_trips: [Option<Duration>; RECENT_PINGS],
     /// How far the other member's clock was ahead of this member's at the last ping. Negative if it was behind; 0 if
     /// unknown.
     pub clock_ahead_ms: i64,
     pub sent_snapshots: SnapshotTraffic,
     pub received_snapshots: SnapshotTraffic,
+}
+
+impl PeerTraffic {
+    /// The time that the network takes to the member and back. `None` until three pings were answered.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.recent_round_trips[2].and(self.recent_round_trips.iter().flatten().min().copied())
+    }
 }
 
 /// Upper bounds of the buckets of [`PeerTraffic::round_trips`].
@@ -131,6 +144,14 @@ impl PeerStats {
         let mut traffic = self.lock();
         traffic.round_trips[bucket(&round_trip_bounds(), took)] += 1;
         traffic.round_trip_sum += took;
+        traffic.recent_round_trips.rotate_right(1);
+        traffic.recent_round_trips[0] = Some(took);
+    }
+
+    /// See [`PeerTraffic::round_trip`]. `None` without a connection, too.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        let traffic = self.lock();
+        traffic.round_trip().filter(|_| traffic.open > 0)
     }
 
     /// Records the difference between the other member's clock and this member's, both read at about the same time.

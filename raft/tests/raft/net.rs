@@ -22,6 +22,8 @@ const READ_BYTES: usize = 16 << 10;
 
 /// The kind of a connection in its hello, and the tag of appends; see `docs/formats/peer.md`.
 const KIND_AT: usize = 19;
+const HELLO_AT: usize = 8;
+const HELLO: &[u8] = b"\x01DAYMARKP";
 const APPENDS: u8 = 1;
 
 #[derive(Default)]
@@ -31,7 +33,7 @@ struct Switches {
     waiting: Vec<Waker>,
     /// Pairs whose connections break and are refused.
     broken: BTreeSet<(u64, u64)>,
-    /// Members that nobody can connect to. They can still connect to others.
+    /// Members that nobody can connect to, and that open no further connections.
     hidden: BTreeSet<u64>,
     /// The reader of each connection.
     readers: BTreeMap<u64, Waker>,
@@ -86,8 +88,8 @@ impl Net {
         readers.into_values().for_each(Waker::wake);
     }
 
-    /// Closes the connections that others have opened to a member and refuses new ones. Those that the member has
-    /// opened stay.
+    /// Closes the connections that others have opened to a member and refuses new ones in both directions. Those that
+    /// the member has opened stay.
     pub fn hide(&self, id: u64) {
         let readers = {
             let mut switches = self.0.lock().unwrap();
@@ -219,14 +221,17 @@ struct Port {
 }
 
 impl Dialer for Port {
-    fn dial(&self, to: u64) -> BoxFuture<io::Result<PeerStream>> {
+    fn dial(&self, to: u64, patience: Duration) -> BoxFuture<io::Result<PeerStream>> {
         let (net, from) = (self.net.clone(), self.own);
         net.0.lock().unwrap().dialed += 1;
         Box::pin(async move {
-            std::future::poll_fn(|context| net.poll_open(from, to, context)).await;
-            std::future::poll_fn(|context| net.poll_open(to, from, context)).await;
+            let there_and_back = async {
+                std::future::poll_fn(|context| net.poll_open(from, to, context)).await;
+                std::future::poll_fn(|context| net.poll_open(to, from, context)).await;
+            };
+            tokio::time::timeout(patience, there_and_back).await?;
             let handle = net.0.lock().unwrap().members.get(&to).cloned();
-            let handle = handle.filter(|_| !net.is_broken(from, to, to));
+            let handle = handle.filter(|_| !net.is_broken(from, to, to) && !net.is_broken(from, to, from));
             let handle = handle.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
             let (near, far) = net.wires(from, to);
             handle.accept_peer(far);
@@ -283,8 +288,8 @@ impl AsyncWrite for Wire {
         if self.net.is_broken(self.from, self.to, self.target) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        // The member that has opened the connection writes first.
-        if self.kind.load(Ordering::Relaxed) == 0 {
+        // A reverse connection gets a second hello.
+        if bytes.get(HELLO_AT..).is_some_and(|rest| rest.starts_with(HELLO)) {
             self.kind.store(bytes.get(KIND_AT).copied().unwrap_or(0), Ordering::Relaxed);
         }
         Pin::new(&mut self.inner.inner).poll_write(cx, bytes)

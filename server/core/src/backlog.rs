@@ -12,6 +12,9 @@ use crate::error::Error;
 
 /// The pace of a queue is taken from this many steps.
 const STEPS: usize = 32;
+/// A step counts for this long, or for a few times its own length if that is longer. So does the pace. A slow spell must
+/// not judge the calls after it.
+const MEMORY: Duration = Duration::from_secs(2);
 
 thread_local! {
     static CURRENT: Cell<Option<Caller>> = const { Cell::new(None) };
@@ -54,26 +57,30 @@ impl Drop for Entered {
 pub struct Backlog<const STEPS_MIN: usize> {
     /// When the latest entry has left the queue, if others stayed.
     moved: Option<Instant>,
-    /// A ring of the times between two such moments, of which `count.min(STEPS)` are set.
-    steps: [Duration; STEPS],
+    /// A ring of the times between two such moments, each with its end.
+    steps: [Option<(Duration, Instant)>; STEPS],
     count: usize,
-    /// The usual step in seconds, or 0 while it is unknown.
-    pace: f64,
+    /// The usual step in seconds, and until when that is believed.
+    pace: Option<(f64, Instant)>,
 }
 
 impl<const STEPS_MIN: usize> Backlog<STEPS_MIN> {
     /// Notes that the head of the queue has got its turn, and that others still wait.
     pub fn advance(&mut self, now: Instant) {
-        if let Some(moved) = self.moved.replace(now) {
-            self.steps[self.count % STEPS] = now.saturating_duration_since(moved);
-            self.count += 1;
+        let Some(moved) = self.moved.replace(now) else { return };
+        let latest = now.saturating_duration_since(moved);
+        self.steps[self.count % STEPS] = Some((latest, now));
+        self.count += 1;
+        // Slow steps often alternate with instant ones, and several are needed.
+        let counts =
+            |(step, end): &&(Duration, Instant)| now <= *end + MEMORY.max(STEPS_MIN as u32 * latest.max(*step));
+        let (mut count, mut sum, mut longest) = (0, Duration::ZERO, Duration::ZERO);
+        for (step, _) in self.steps.iter().flatten().filter(counts) {
+            (count, sum, longest) = (count + 1, sum + *step, longest.max(*step));
         }
-        let steps = &self.steps[..self.count.min(STEPS)];
-        if steps.len() >= STEPS_MIN {
-            // Without the longest step: one pause of the disk, or one election, says nothing about the pace.
-            let sum = steps.iter().sum::<Duration>() - steps.iter().max().copied().unwrap_or_default();
-            self.pace = sum.as_secs_f64() / (steps.len() - 1) as f64;
-        }
+        // Without the longest step: one pause of the disk, or one election, says nothing about the pace.
+        let pace = (count >= STEPS_MIN).then(|| (sum - longest) / (count - 1) as u32);
+        self.pace = pace.map(|pace| (pace.as_secs_f64(), now + MEMORY.max(2 * pace)));
     }
 
     /// Notes that the queue is empty, but the work behind it goes on. The time until the next step does not count.
@@ -83,13 +90,20 @@ impl<const STEPS_MIN: usize> Backlog<STEPS_MIN> {
 
     /// Notes that nothing waits. The next backlog may have other work, so it learns its own pace.
     pub fn clear(&mut self) {
-        (self.moved, self.count, self.pace) = (None, 0, 0.0);
+        if self.moved.is_some() || self.count > 0 {
+            *self = Self::default();
+        }
     }
 
     /// Fails if a call with so much time left would spend more than half of it behind `queued` entries. The rest is for
     /// its time in the sockets, for the work itself, and for the error of the estimate.
-    pub fn admit(&self, queued: usize, time_left: Duration) -> Result<(), Error> {
-        if self.pace * queued as f64 > 0.5 * time_left.as_secs_f64() { Err(Error::TooManyRequests) } else { Ok(()) }
+    pub fn admit(&self, queued: usize, time_left: Duration, now: Instant) -> Result<(), Error> {
+        match self.pace {
+            Some((pace, until)) if now <= until && pace * queued as f64 > 0.5 * time_left.as_secs_f64() => {
+                Err(Error::TooManyRequests)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -99,14 +113,23 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn after(steps_ms: impl IntoIterator<Item = u64>) -> Backlog<6> {
+    /// A backlog, and the time of its last step.
+    struct Timed(Backlog<6>, Instant);
+
+    impl Timed {
+        fn admit(&self, queued: usize, time_left: Duration) -> Result<(), Error> {
+            self.0.admit(queued, time_left, self.1)
+        }
+    }
+
+    fn after(steps_ms: impl IntoIterator<Item = u64>) -> Timed {
         let (mut backlog, mut now) = (Backlog::default(), Instant::now());
         backlog.advance(now);
         for step in steps_ms {
             now += Duration::from_millis(step);
             backlog.advance(now);
         }
-        backlog
+        Timed(backlog, now)
     }
 
     #[test]
@@ -115,6 +138,7 @@ mod tests {
         assert_eq!(backlog.admit(49, SECOND), Ok(()));
         assert_eq!(backlog.admit(51, SECOND), Err(Error::TooManyRequests));
         assert_eq!(backlog.admit(51, 2 * SECOND), Ok(()));
+        assert_eq!(after([1500; 8]).admit(1, SECOND), Err(Error::TooManyRequests), "slow steps count, too");
     }
 
     #[test]
@@ -123,8 +147,22 @@ mod tests {
         assert_eq!(after([500; 3]).admit(1000, SECOND), Ok(()), "the pace is unknown");
         assert_eq!(after([500; 9].into_iter().chain([1; STEPS])).admit(450, SECOND), Ok(()));
         let mut earlier = after([500; 9]);
-        earlier.clear();
+        earlier.0.clear();
         assert_eq!(earlier.admit(1000, SECOND), Ok(()));
+    }
+
+    #[test]
+    fn a_slow_spell_is_forgotten_although_work_goes_on() {
+        let Timed(mut backlog, mut now) = after([1500; 8]);
+        assert_eq!(backlog.admit(1, SECOND, now + 4 * SECOND), Ok(()));
+        // Once a second, two entries wait for a moment.
+        for _ in 0..10 {
+            now += SECOND;
+            backlog.pause();
+            backlog.advance(now);
+            backlog.advance(now + Duration::from_millis(5));
+        }
+        assert_eq!(backlog.admit(3, SECOND, now), Ok(()));
     }
 
     #[test]

@@ -509,7 +509,7 @@ fn take(batch: &mut Bytes) -> Result<Bytes, Error> {
 }
 
 fn broken(what: String) -> Error {
-    Error::Internal(what)
+    Error::internal(what)
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 //! begin with `daymark:` are Daymark's own. The call of the macro `errors!` lists the variants that carry no value,
 //! each with its code and its text.
 
+use crate::failure::Failure;
+
 /// gRPC status codes, by their numbers on the wire.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -70,7 +72,7 @@ macro_rules! errors {
             /// The client has violated gRPC's framing. Contains what is wrong. The error ends only this call.
             Protocol(String),
             /// Storage has failed or an invariant is broken, so the member stops. Contains the cause.
-            Internal(String),
+            Internal(Box<Failure>),
         }
 
         impl Error {
@@ -143,7 +145,8 @@ macro_rules! errors {
                     Self::Inner(error) => error.text(),
                     Self::Limited(limited) => limited.error.text(),
                     Self::TenantInvalid(what) => format!("daymark: not valid for a tenant: {what}").into(),
-                    Self::File(what) | Self::Protocol(what) | Self::Internal(what) => what.clone().into(),
+                    Self::File(what) | Self::Protocol(what) => what.clone().into(),
+                    Self::Internal(failure) => failure.facts.clone().into(),
                 }
             }
         }
@@ -307,12 +310,26 @@ errors! {
 }
 
 impl Error {
+    /// An error that stops the member.
+    pub fn internal(failure: impl Into<Failure>) -> Self {
+        Self::Internal(Box::new(failure.into()))
+    }
+
     /// Wraps the error in [`Error::Inner`], which changes its code to `Unknown`. The Lock and Election services return
     /// their errors this way. As in etcd, internal errors and expired deadlines stay unchanged.
     pub fn inside(self) -> Self {
         match self {
             Self::Internal(_) | Self::Inner(_) | Self::DeadlineExceeded => self,
             error => Self::Inner(Box::new(error)),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Internal(failure) => *failure,
+            other => other.to_string().into(),
         }
     }
 }
@@ -356,7 +373,7 @@ mod tests {
             Error::Inner(Box::new(Error::EmptyKey)),
             Error::Protocol(text()),
             Error::TenantInvalid("REASON".into()),
-            Error::Internal(text()),
+            Error::internal(text()),
         ];
         Error::plain().into_iter().chain(others).collect()
     }

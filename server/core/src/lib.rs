@@ -5,10 +5,13 @@
 #![deny(clippy::unwrap_used)]
 
 #[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
+pub mod allowance;
+#[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
 pub mod backlog;
 pub mod budget;
 pub mod command;
 pub mod error;
+pub mod failure;
 pub mod go_duration;
 pub mod limits;
 #[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]

@@ -103,26 +103,28 @@ pub const PAIR_OVERHEAD_BYTES: usize = 256;
 /// Every client reads at least that much at once.
 pub const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub const ANSWER_PROGRESS_BYTES: usize = 16 << 10;
-/// The least and the most memory for all responses to reads.
-pub const ANSWERS_BYTES_MIN: usize = 256 << 20;
+/// The most memory for all responses to reads.
 pub const ANSWERS_BYTES_MAX: usize = 16 << 30;
 
-/// Returns the memory for all responses to reads, and the memory for one response, which is half of that. All responses
-/// get half of the machine's memory, between `ANSWERS_BYTES_MIN` and `ANSWERS_BYTES_MAX`. So a list of several hundred
-/// megabytes is served on every machine that has the memory.
+/// Returns the memory for all responses to reads, and the memory for one response. All get [`large_work_memory`], up
+/// to `ANSWERS_BYTES_MAX`, and one gets a quarter of the machine's memory. So a list of several hundred megabytes is
+/// served on every machine that has the memory.
 pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
-    let all = usize::try_from(machine_bytes / 2).unwrap_or(usize::MAX).clamp(ANSWERS_BYTES_MIN, ANSWERS_BYTES_MAX);
-    (all, all / 2)
+    let all = large_work_memory(machine_bytes).min(ANSWERS_BYTES_MAX as u64);
+    (all as usize, (machine_bytes / 4).min(all).min(ANSWERS_BYTES_MAX as u64 / 2) as usize)
 }
 
-// Deletes.
+// Small machines.
 
-/// One delete of many keys may use half of the machine's memory, but at least this much.
-pub const DELETE_MEMORY_BYTES_MIN: u64 = 256 << 20;
+/// The memory for responses, and also that for one delete of many keys: half of the machine's. Below 480 MiB it is less,
+/// because the program and its least caches need their part first.
+pub fn large_work_memory(machine_bytes: u64) -> u64 {
+    (machine_bytes.saturating_sub(MEMORY_BUDGET_BYTES_MIN) / 8 * 5).clamp(machine_bytes / 8, machine_bytes / 2)
+}
 
-/// Memory for one delete.
-pub fn delete_memory(machine_bytes: u64) -> u64 {
-    (machine_bytes / 2).max(DELETE_MEMORY_BYTES_MIN)
+/// The bound of a queue that has `bytes_max` on a machine with 1 GiB or more, and its share of that on a smaller one.
+pub fn queue_bytes(bytes_max: usize, machine_bytes: u64) -> usize {
+    ((bytes_max as u64 * machine_bytes.min(1 << 30)) >> 30) as usize
 }
 
 // Long reads and the pool.
@@ -229,7 +231,7 @@ pub struct MemorySplit {
     pub ring_bytes: u64,
 }
 
-/// The least memory budget. RocksDB stalls with less.
+/// The least memory budget, unless that is more than half of the machine's memory. RocksDB stalls with less.
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 96 << 20;
 /// The largest default budget.
 pub const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 400 << 20;
@@ -241,13 +243,13 @@ pub const CACHED_FIFTHS: u64 = 3;
 pub const WAL_TAIL_BYTES_MAX: u64 = 16 << 20;
 
 /// The effective memory budget: `given_bytes` or, if that is 0, a quarter of the machine's memory up to
-/// [`MEMORY_BUDGET_BYTES_DEFAULT`]. It is at least [`MEMORY_BUDGET_BYTES_MIN`].
+/// [`MEMORY_BUDGET_BYTES_DEFAULT`]. See also [`MEMORY_BUDGET_BYTES_MIN`].
 pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
     let wanted = match given_bytes {
         0 => (machine_bytes / 4).min(MEMORY_BUDGET_BYTES_DEFAULT),
         given => given,
     };
-    wanted.max(MEMORY_BUDGET_BYTES_MIN)
+    wanted.max(MEMORY_BUDGET_BYTES_MIN.min(machine_bytes / 2))
 }
 
 /// Splits a budget. Of the part for caches, hot records get a quarter. Applied batches get an eighth, and the newest
@@ -295,10 +297,21 @@ mod tests {
     }
 
     #[test]
+    fn no_bound_outgrows_a_small_machine() {
+        for machine in [64, 128, 192, 256, 512, 1024, 1 << 20].map(|mebibytes: u64| mebibytes << 20) {
+            let (all, one) = answer_budget(machine);
+            let queue = queue_bytes(LARGE_REQUESTS_BYTES_MAX, machine);
+            assert!(memory_budget(0, machine) + (all + queue) as u64 <= machine / 8 * 7, "{machine}");
+            assert!(0 < one && one <= all && queue > 0, "{machine}");
+        }
+        assert_eq!(answer_budget(2 << 30), (1 << 30, 512 << 20));
+    }
+
+    #[test]
     fn the_budget_follows_the_machine_within_bounds() {
         assert_eq!(memory_budget(0, 64 << 30), MEMORY_BUDGET_BYTES_DEFAULT);
         assert_eq!(memory_budget(0, 1 << 30), 256 << 20);
-        assert_eq!(memory_budget(0, 1 << 20), MEMORY_BUDGET_BYTES_MIN);
+        assert_eq!(memory_budget(0, 192 << 20), MEMORY_BUDGET_BYTES_MIN);
         assert_eq!(memory_budget(1 << 30, 1 << 20), 1 << 30);
     }
 }

@@ -8,6 +8,16 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::limits;
 
+/// What the `errors` of a `Status` response say of a member that refuses writes for its disk: first those that add
+/// data, then nearly all. That field has only texts, so these must not change.
+pub const DISK_LOW: &str = "the disk is nearly full: writes that add data are refused";
+pub const DISK_FULL: &str = "the disk is full: all writes but compactions are refused";
+
+/// Whether one of the `errors` of a `Status` response is [`DISK_LOW`] or [`DISK_FULL`].
+pub fn is_disk_error(error: &str) -> bool {
+    error.split_once(' ').is_some_and(|(_member, rest)| rest.starts_with(DISK_LOW) || rest.starts_with(DISK_FULL))
+}
+
 /// Iterates over the ranges, puts and deletes in both branches of a transaction and of its nested transactions.
 pub fn all_ops(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
     let mut left: SmallVec<[std::slice::Iter<'_, pb::RequestOp>; 4]> =

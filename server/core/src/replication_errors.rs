@@ -6,6 +6,7 @@ use daymark_storage::StorageError;
 use daymark_storage::mvcc::ReadError;
 
 use crate::error::Error;
+use crate::failure::{Cause, Failure};
 
 impl From<TransferError> for Error {
     fn from(error: TransferError) -> Self {
@@ -32,7 +33,14 @@ impl From<ChangeError> for Error {
 
 impl From<StorageError> for Error {
     fn from(error: StorageError) -> Self {
-        Self::Internal(error.to_string())
+        Self::internal(error)
+    }
+}
+
+impl From<StorageError> for Failure {
+    fn from(error: StorageError) -> Self {
+        let damage = error.damaged_path().map(|path| Cause::Damage(path.into()));
+        Self { cause: damage.or(error.errno().map(Cause::System)).unwrap_or(Cause::Other), facts: error.to_string() }
     }
 }
 

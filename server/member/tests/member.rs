@@ -12,6 +12,7 @@ use std::time::Duration;
 use daymark_core::budget::Budget;
 use daymark_core::command::MemberAttributes;
 use daymark_core::error::Error;
+use daymark_core::failure::Failure;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_member::background::lessor::Lessor;
 use daymark_member::config::requests::Settings;
@@ -121,12 +122,12 @@ impl TestMember {
         let on_fatal = || {
             let out = fatal_out.clone();
             // The test may have dropped the member already.
-            Box::new(move |facts: String| drop(out.send(facts)))
+            Box::new(move |failure: Failure| drop(out.send(failure.facts)))
         };
         let options = WalOptions { segment_bytes: 4 << 20, ..WalOptions::new("/data/log", IDENTITY) };
         let (log, worker, recovered) = Wal::open(Arc::new(disk.clone()), options).expect("the log opens");
         let log_fatal = on_fatal();
-        let log_thread = wal::run(worker, move |error| log_fatal(error.to_string()));
+        let log_thread = wal::run(worker, move |error| log_fatal(error.to_string().into()));
         let (keyspace, writer) = Keyspace::open(backend.clone()).expect("the keyspace opens");
         let published = Published::with_tokens(keyspace, CLUSTER, MEMBER, vec![Mailbox::new(1 << 20)], tokens);
         let progress = AppliedProgress::default();
@@ -154,7 +155,7 @@ impl TestMember {
         let gate = Arc::new(Mutex::new(Gate { queue, held: None }));
         let entrance = Arc::downgrade(&gate);
         let raft_fatal = on_fatal();
-        let on_end = Box::new(move |end: End| raft_fatal(end.to_string()));
+        let on_end = Box::new(move |end: End| raft_fatal(end.to_string().into()));
         let raft = daymark_raft::start(options, Box::new(GatedApply(gate)), on_end).expect("raft starts");
         let mut snapshots = Snapshots::new(Arc::new(disk.clone()), "/data".into(), 0);
         // Tests would have to wait for this.
@@ -162,7 +163,7 @@ impl TestMember {
         let lessor = Lessor::new(published.clone(), settings.election);
         let passwords = Passwords::default();
         let facts_out = fatal_out.clone();
-        let on_fatal = Arc::new(move |facts: &str| drop(facts_out.send(facts.to_string())));
+        let on_fatal = Arc::new(move |failure: Failure| drop(facts_out.send(failure.facts)));
         let shared = Shared {
             published,
             raft,

@@ -11,7 +11,7 @@ use daymark_core::limits;
 use daymark_member::config::tls::{CertificateSource, PeerTlsOptions, TlsOptions, Versions};
 use daymark_member::config::{SocketOptions, values};
 use daymark_member::peers::accept::{HttpHandover, PeerAcceptor};
-use daymark_member::peers::connect::dial_url;
+use daymark_member::peers::connect::dial_urls;
 use daymark_member::peers::dial::PeerDialer;
 use daymark_member::peers::tls::PeerTls;
 use daymark_net::listen::listener::{self, Role};
@@ -19,6 +19,8 @@ use daymark_raft::{CallError, Handle};
 use rustls::pki_types::ServerName;
 
 use crate::member::TestMember;
+
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Otherwise anybody who can connect to the port could cut the cluster apart.
 #[test]
@@ -33,7 +35,7 @@ fn silent_connections_do_not_block_members() {
         (0..=limits::PENDING_PEERS_MAX).map(|_| TcpStream::connect(address).expect("connected")).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let asked = runtime.block_on(async {
-        let stream = dial_url(&format!("http://{address}"), None).await.expect("connected");
+        let stream = dial_urls(&[format!("http://{address}")], None, PATIENCE, 0, None).await.expect("connected");
         daymark_raft::ask(stream, Bytes::new(), Duration::from_secs(5)).await
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers that it does not serve this");
@@ -53,7 +55,7 @@ fn a_unix_socket_with_both_schemes_accepts_both() {
     PeerAcceptor::new(member.frontend.shared.raft.clone(), &dialer, 1, HttpHandover::default()).listen(bound);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let asked = runtime.block_on(async {
-        let stream = dial_url(&texts[0], None).await.expect("connected");
+        let stream = dial_urls(&texts[..1], None, PATIENCE, 0, None).await.expect("connected");
         daymark_raft::ask(stream, Bytes::new(), Duration::from_secs(30)).await
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers without TLS");

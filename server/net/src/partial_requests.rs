@@ -5,7 +5,8 @@
 //! A request is "large" if it exceeds the initial HTTP/2 flow-control window, and "small" otherwise. Each kind has its
 //! own memory limit. The body of a small request is read without delay. If the small requests together exceed their
 //! limit, those that have waited longest for their clients are refused. A large request must first reserve its memory.
-//! Until then its body is not read, so flow control stops the client. There is no timeout: a request whose client stops
+//! Until then flow control stops the client. While memory is ample, a connection may send large requests unasked; one
+//! that then has to wait counts like a small one. There is no timeout: a request whose client stops
 //! sending is refused only when other requests need its memory.
 
 use std::cell::Cell;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_core::error::Error;
-use daymark_core::limits;
+use daymark_core::{limits, machine};
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
@@ -30,6 +31,8 @@ pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
 /// The maximum number of large requests of one net thread that wait for memory. Further ones are refused. Each may
 /// already have sent one flow-control window of data.
 const WAITING_MAX: usize = 1024;
+/// What such a request holds if it has kept to the usual window. The gateway reads one more piece.
+const UNASKED_BYTES_MAX: usize = 128 << 10;
 /// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
 /// this length. Even a slow client achieves that: if it sends 40 such requests at once, a frame of 16 KiB for each in
 /// turn, it needs only 0.3 Mbit/s.
@@ -42,15 +45,19 @@ pub(crate) struct PartialRequests {
     waiting: Arc<EvictionQueue>,
     /// The free memory for large requests, in bytes.
     memory: Arc<Semaphore>,
+    memory_bytes: usize,
     waiting_for_memory: Cell<usize>,
     progress_interval: Duration,
 }
 
 impl Default for PartialRequests {
     fn default() -> Self {
+        let machine_bytes = machine::memory_bytes();
+        let memory_bytes = limits::queue_bytes(limits::LARGE_REQUESTS_BYTES_MAX, machine_bytes);
         Self {
-            waiting: EvictionQueue::new(PARTIAL_REQUESTS_BYTES_MAX),
-            memory: Arc::new(Semaphore::new(limits::LARGE_REQUESTS_BYTES_MAX)),
+            waiting: EvictionQueue::new(limits::queue_bytes(PARTIAL_REQUESTS_BYTES_MAX, machine_bytes)),
+            memory: Arc::new(Semaphore::new(memory_bytes)),
+            memory_bytes,
             waiting_for_memory: Cell::new(0),
             progress_interval: PROGRESS_INTERVAL,
         }
@@ -119,6 +126,16 @@ impl PartialRequest {
         self.memory.is_some()
     }
 
+    /// Whether [`Self::poll_memory`] is pending.
+    pub fn waits_for_memory(&self) -> bool {
+        self.asks.is_some()
+    }
+
+    /// Whether at least half of the memory for large requests is free.
+    pub fn is_memory_ample(&self) -> bool {
+        self.all.memory.available_permits() >= self.all.memory_bytes / 2
+    }
+
     /// Reserves `bytes` of memory for a large request, and is pending until that much is free. Fails only if
     /// `WAITING_MAX` other requests are already waiting.
     pub fn poll_memory(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
@@ -129,7 +146,7 @@ impl PartialRequest {
             self.waiter.leave();
             self.all.waiting_for_memory.set(self.all.waiting_for_memory.get() + 1);
             // A request that is larger than all of the memory waits until no other request has any.
-            let permit = self.all.memory.clone().acquire_many_owned(bytes.min(limits::LARGE_REQUESTS_BYTES_MAX) as u32);
+            let permit = self.all.memory.clone().acquire_many_owned(bytes.min(self.all.memory_bytes) as u32);
             let permit = Box::pin(async { permit.await.ok().map(MemoryPermit) });
             self.asks = Some(MemoryRequest { all: self.all.clone(), permit });
         }
@@ -137,6 +154,7 @@ impl PartialRequest {
             self.memory = ready!(asks.permit.as_mut().poll(cx));
         }
         self.asks = None;
+        self.waiter.leave();
         Poll::Ready(Ok(()))
     }
 
@@ -144,7 +162,7 @@ impl PartialRequest {
     /// whenever it waits for more data. `bytes` is the memory that the request occupies so far. Returns the error for
     /// the client if the request is refused, and is pending otherwise.
     pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
-        if self.asks.is_some() {
+        if self.asks.is_some() && bytes <= UNASKED_BYTES_MAX {
             return Poll::Pending;
         }
         if self.memory.is_some() {

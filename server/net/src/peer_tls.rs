@@ -3,12 +3,16 @@
 //! and `connect` fetch the current configuration for each handshake. This file also checks that the certificate of a
 //! connecting member names the address that the connection comes from.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use daymark_tls::{Certificate, Role, Verifier};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 
@@ -22,7 +26,12 @@ use crate::options::PeerTlsOptions;
 
 /// Timeout of the reverse DNS lookup of a member's address. It is shorter than that of the handshake, so that the error
 /// names the certificate.
-const ADDRESS_NAMES_TIMEOUT: Duration = Duration::from_secs(5);
+const ADDRESS_NAMES_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long it is remembered that the name servers have confirmed the origin of a certificate. If they are slow, the
+/// connection is given up before their answer, which then serves the next one.
+const ORIGIN_MEMORY: Duration = Duration::from_secs(60);
+/// The most remembered origins. Each member has one or two.
+const ORIGINS_MAX: usize = 256;
 
 /// The rustls configurations that were built from the current certificate files.
 pub struct Current {
@@ -38,6 +47,8 @@ pub struct Current {
 pub struct PeerTls {
     current: Reloaded<Current>,
     skip_origin_check: bool,
+    /// When each certificate was confirmed for an address.
+    origins: Mutex<HashMap<(Vec<u8>, IpAddr), Instant>>,
 }
 
 impl PeerTls {
@@ -52,7 +63,7 @@ impl PeerTls {
         let (skip_origin_check, options) = (options.skip_origin_check, options.clone());
         let read = move || load(&files, &options).map_err(TlsError::of_peers);
         let current = Reloaded::start("TLS certificates of members", paths, read)?;
-        Ok(Arc::new(Self { current, skip_origin_check }))
+        Ok(Arc::new(Self { current, skip_origin_check, origins: Mutex::default() }))
     }
 
     /// Returns the configurations for a new handshake, after reloading the files if they have changed.
@@ -74,23 +85,18 @@ impl PeerTls {
         if self.skip_origin_check {
             return Ok(());
         }
+        let origin = (certificate.to_vec(), remote);
+        if self.origins.lock().get(&origin).is_some_and(|confirmed| confirmed.elapsed() < ORIGIN_MEMORY) {
+            return Ok(());
+        }
         let certificate = Certificate::read(certificate).map_err(std::io::Error::other)?;
         let names = certificate.names();
         let (addresses, hosts): (Vec<_>, _) = (names.addresses().collect(), &names.hosts);
         if addresses.is_empty() && hosts.is_empty() || addresses.contains(&remote.to_canonical()) {
             return Ok(());
         }
-        let resolves_here = async {
-            for host in hosts {
-                if !is_wildcard(host)
-                    && let Ok(mut found) = tokio::net::lookup_host((*host, 0)).await
-                    && found.any(|found| found.ip().to_canonical() == remote.to_canonical())
-                {
-                    return true;
-                }
-            }
-            false
-        };
+        let lookups = hosts.iter().filter(|host| !is_wildcard(host)).map(|host| resolves_to(host.to_string(), remote));
+        let resolves_here = lookups.collect::<FuturesUnordered<_>>().any(std::future::ready);
         let has_such_name = async {
             // Only a wildcard needs a reverse lookup.
             if !hosts.iter().any(|host| is_wildcard(host)) {
@@ -106,6 +112,11 @@ impl PeerTls {
             else => false,
         };
         if fits {
+            let mut origins = self.origins.lock();
+            origins.retain(|_, confirmed| confirmed.elapsed() < ORIGIN_MEMORY);
+            if origins.len() < ORIGINS_MAX {
+                origins.insert(origin, Instant::now());
+            }
             return Ok(());
         }
         Err(std::io::Error::other(format!(
@@ -113,6 +124,11 @@ impl PeerTls {
              certificate, or what name servers say of that address, or give --peer-skip-client-san-verification"
         )))
     }
+}
+
+async fn resolves_to(host: String, remote: IpAddr) -> bool {
+    let found = tokio::net::lookup_host((host, 0)).await;
+    found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == remote.to_canonical()))
 }
 
 fn is_wildcard(host: &str) -> bool {

@@ -16,6 +16,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use daymark_client::config::{Config, Tls};
 use daymark_client::{Client, ClientError, tenant};
+use daymark_core::error::Error as ServerError;
 use daymark_core::values;
 
 /// How long a member may take to answer a TLS handshake.
@@ -239,20 +240,22 @@ impl ClientFlags {
     /// This may block for a few seconds, because it connects to the member to find out whether the member expects TLS.
     pub fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
         let text = error.to_string();
+        let is = |known| crate::source::server_error(&error) == Some(known);
+        // The client library has only texts for the failures of a connection.
         let says = |words: &str| text.contains(words);
         let is_broken = matches!(error, ClientError::Unavailable(_) | ClientError::Unreachable(_));
         let is_plain =
             || matches!(self.tls(), Ok(None)) || self.endpoint().is_ok_and(|endpoint| endpoint.starts_with("http://"));
-        let remedy = if says("user name is empty") {
+        let remedy = if is(ServerError::UserNameEmpty) {
             "the cluster has users: give --user name:password"
-        } else if tenant::is_unknown(&error) || (self.tenant.is_some() && says("authentication failed")) {
+        } else if tenant::is_unknown(&error) || (self.tenant.is_some() && is(ServerError::AuthenticationFailed)) {
             "check the name with `daymark tenant list`; a tenant that is not open needs its certificate, or --user with \
              one of its users or root of the cluster"
-        } else if says("the tenant is suspended") {
+        } else if is(ServerError::TenantSuspended) {
             "root of the cluster ends that with `daymark tenant resume`"
         } else if error.limit().is_some() {
             "a limit of the tenant is reached; root of the cluster raises it with `daymark tenant update`"
-        } else if says("permission denied") {
+        } else if is(ServerError::PermissionDenied) {
             who_may
         } else if is_broken && !is_plain() && self.cert.is_none() && (says("closed") || says("demands a cert")) {
             "the member has closed an encrypted connection: it may want to see a certificate, so give --cert and --key"
@@ -346,7 +349,8 @@ fn speaks_tls(endpoint: &str) -> bool {
     let hello =
         [&b"\x16\x03\x01\x00\x2d\x01\x00\x00\x29\x03\x03"[..], &[0; 32], b"\x00\x00\x02\xc0\x2f\x01\x00"].concat();
     let ask = || -> Option<u8> {
-        let mut stream = TcpStream::connect_timeout(&address.to_socket_addrs().ok()?.next()?, PROBE_TIMEOUT).ok()?;
+        let mut addresses = address.to_socket_addrs().ok()?;
+        let mut stream = addresses.find_map(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).ok())?;
         stream.set_read_timeout(Some(PROBE_TIMEOUT)).ok()?;
         stream.write_all(&hello).ok()?;
         let mut kind = [0];

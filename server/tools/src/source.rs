@@ -11,6 +11,7 @@ use daymark_api::etcdserverpb::ResponseHeader;
 use daymark_api::mvccpb::Event;
 use daymark_client::kv::GetOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
+use daymark_core::error::{Code, Error};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::client_flags::{Caller, new_client};
@@ -58,10 +59,11 @@ pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
 /// Lists the tenants of the source. Returns `None` if it can have none: etcd and earlier versions lack the call, and a
 /// tenant refuses it even to its root. Fails for any other user, who cannot know whether there are tenants.
 pub async fn tenants(client: &Client) -> Result<Option<Vec<ListedTenant>>, ClientError> {
-    let has_code = |error: &ClientError, code: &str| error.to_string().ends_with(code);
     match client.tenants().list().await {
-        Err(error) if has_code(&error, "(Unimplemented)") => Ok(None),
-        Err(error) if has_code(&error, "(PermissionDenied)") => client.auth().role_list().await.map(|_| None),
+        Err(ClientError::Refused { code, .. }) if code as u8 == Code::Unimplemented as u8 => Ok(None),
+        Err(ClientError::Refused { code, .. }) if code as u8 == Code::PermissionDenied as u8 => {
+            client.auth().role_list().await.map(|_| None)
+        }
         listed => listed.map(Some),
     }
 }
@@ -96,6 +98,13 @@ pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i6
     stream::iter(ids).map(ask).buffer_unordered(LEASE_CALLS_MAX).try_collect().await
 }
 
+/// The server's error, if `error` is one. etcd's API identifies an error by its whole text, which thus cannot contain
+/// a key or a name.
+pub fn server_error(error: &ClientError) -> Option<Error> {
+    let (ClientError::Refused { message, .. } | ClientError::Unavailable(message)) = error else { return None };
+    Error::of_text(message.split(" [tenant=").next().unwrap_or_default())
+}
+
 /// Whether `error` is a refusal by the server, and the error message contains `words`.
 pub fn says(error: &ClientError, words: &str) -> bool {
     matches!(error, ClientError::Refused { message, .. } if message.contains(words))
@@ -103,5 +112,5 @@ pub fn says(error: &ClientError, words: &str) -> bool {
 
 /// Whether a read or a watch has failed because its revision is compacted.
 pub fn is_compacted(error: &ClientError) -> bool {
-    matches!(error, ClientError::Compacted { .. }) || says(error, "has been compacted")
+    matches!(error, ClientError::Compacted { .. }) || server_error(error) == Some(Error::Compacted)
 }

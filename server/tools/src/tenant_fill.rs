@@ -15,6 +15,7 @@ use daymark_client::tenant::{
     CreateTenantRequest, FillChange, FillLease, FillTenantRequest, Tenant, TenantSettings, Tenants,
 };
 use daymark_client::{Client, ClientError};
+use daymark_core::error::Error as ServerError;
 use daymark_storage::mvcc::Revision;
 use prost::Message;
 
@@ -278,5 +279,5 @@ impl Sender<'_> {
 
 fn may_pass(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable(_) | ClientError::Unavailable(_) | ClientError::TimedOut(_))
-        || source::says(error, "too many requests")
+        || source::server_error(error) == Some(ServerError::TooManyRequests)
 }

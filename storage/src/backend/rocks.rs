@@ -302,6 +302,8 @@ impl RocksBackend {
         let before = self.failures()?;
         self.db.compact_range_cf_opt(self.family(family), start, span.end, &options);
         if self.failures()? > before {
+            // After damage RocksDB refuses all writes, and gives that as the reason.
+            self.wait_for_admission()?;
             let dir = self.dir.display();
             let what = format!(
                 "{dir}: merging files has failed: the disk is full, or the file LOG there names another reason"

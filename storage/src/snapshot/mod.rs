@@ -78,6 +78,12 @@ pub fn exists(disk: &dyn Disk, member: &Path) -> Result<bool> {
     Ok(disk.exists(member)? && !sort_names(disk.list(member)?).0.is_empty())
 }
 
+/// Whether `path` is or lies in a state directory of `member`, or in an outgoing snapshot, which shares its files.
+pub fn is_in_state(member: &Path, path: &Path) -> bool {
+    let name = path.strip_prefix(member).ok().and_then(|inside| inside.iter().next()?.to_str()).unwrap_or_default();
+    name.starts_with(OUTGOING_PREFIX) || !sort_names(vec![name.to_owned()]).0.is_empty()
+}
+
 fn installed_manifest(disk: &dyn Disk, dir: &Path) -> Result<Manifest> {
     let missing = || StorageError::corrupt(&dir.join(MANIFEST_FILE), 0, format!("it is missing; {REMEDY}"));
     Manifest::read(disk, dir)?.ok_or_else(missing)

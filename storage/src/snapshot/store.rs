@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,6 +16,7 @@ use super::{INCOMING_PREFIX, OUTGOING_PREFIX, read_position};
 use crate::backend::{Backend, CopyMode, FLUSH_SPARE_BYTES};
 use crate::disk::{Disk, OpenMode};
 use crate::mvcc::Keyspace;
+use crate::scrub::ScrubPosition;
 use crate::{LogId, Result, StorageError};
 
 /// Maximum number of snapshots that are kept for sending.
@@ -29,7 +30,7 @@ const IN_USE_AFTER: Duration = Duration::from_secs(10);
 
 /// The outgoing and incoming snapshots of one member. The methods may block on the disk.
 ///
-/// A sender calls [`SnapshotStore::snapshot`] and then [`OutgoingSnapshot::read`]. A receiver calls
+/// A sender calls [`SnapshotStore::snapshot`] and then [`SnapshotStore::read`]. A receiver calls
 /// [`SnapshotStore::receive`], [`SnapshotStore::write`] for each piece, [`SnapshotStore::complete`],
 /// [`SnapshotStore::check`], and finally [`Received::install`].
 pub struct SnapshotStore {
@@ -43,6 +44,7 @@ pub struct SnapshotStore {
     membership_row: &'static [u8],
     /// Free space that has to remain when a snapshot is received, or is made by copying files.
     free_bytes_min: u64,
+    on_damage: OnceLock<OnDamage>,
     // Locked only briefly.
     made: Mutex<Vec<Arc<OutgoingSnapshot>>>,
     /// The last entry that the snapshot in progress will certainly contain.
@@ -52,6 +54,8 @@ pub struct SnapshotStore {
     /// Only one snapshot is made at a time.
     making: Mutex<()>,
 }
+
+type OnDamage = Box<dyn Fn(StorageError) + Send + Sync>;
 
 #[derive(Default)]
 struct IncomingSlot {
@@ -92,6 +96,7 @@ impl SnapshotStore {
             keyspace,
             membership_row,
             free_bytes_min,
+            on_damage: OnceLock::new(),
             made: Mutex::default(),
             begun_at: Mutex::default(),
             incoming: Mutex::default(),
@@ -100,9 +105,21 @@ impl SnapshotStore {
         })
     }
 
+    /// Sets what is called when an outgoing snapshot turns out to be damaged. Its files are those of the state, so the
+    /// member needs a repair. Only the first call has an effect.
+    pub fn on_damage(&self, report: impl Fn(StorageError) + Send + Sync + 'static) {
+        self.on_damage.get_or_init(|| Box::new(report));
+    }
+
+    fn report_damage(&self, error: &StorageError) {
+        if let (Some(_), Some(report)) = (error.damaged_path(), self.on_damage.get()) {
+            report(error.clone());
+        }
+    }
+
     /// Returns an outgoing snapshot whose last log entry is `least` or a later one. Reuses the newest snapshot if it
     /// meets that condition, or if `least` is `None`. Otherwise makes a new one, whose id is the random number
-    /// `random`. Making a snapshot flushes the backend and reads all files once for their checksums.
+    /// `random`. Making a snapshot flushes the backend and reads all its files and rows, so that no damage leaves this member.
     pub fn snapshot(&self, least: Option<LogId>, random: u64) -> Result<Arc<OutgoingSnapshot>> {
         let _making = self.making.lock();
         if let Some(made) = self.kept(least) {
@@ -112,7 +129,18 @@ impl SnapshotStore {
         *self.begun_at.lock() = Some(self.keyspace.durable_applied()?.unwrap_or_default());
         let made = self.make(random, least);
         *self.begun_at.lock() = None;
-        made
+        made.inspect_err(|error| self.report_damage(error))
+    }
+
+    /// Reads up to `bytes_max` bytes of `made` at the position `at`, from one file only. The result is empty at the end
+    /// of that file, and after the last file.
+    pub fn read(&self, made: &OutgoingSnapshot, at: SnapshotPosition, bytes_max: usize) -> Result<Vec<u8>> {
+        made.read(at, bytes_max).map_err(StorageError::of_read).inspect_err(|error| self.report_damage(error))
+    }
+
+    /// Offers `refused` to nobody any more. Its files are removed when its last transfer ends.
+    pub fn discard(&self, refused: Arc<OutgoingSnapshot>) {
+        self.made.lock().retain(|made| !Arc::ptr_eq(made, &refused));
     }
 
     fn kept(&self, least: Option<LogId>) -> Option<Arc<OutgoingSnapshot>> {
@@ -176,7 +204,7 @@ impl SnapshotStore {
         let files = Files { disk: self.disk.clone(), dir: dir.clone(), is_kept: false };
         self.keyspace.store_key_counts()?;
         backend.checkpoint(&dir)?;
-        let manifest = self.describe(&*backend, &dir, id)?;
+        let manifest = self.describe(&*backend, &dir, id).map_err(StorageError::of_read)?;
         if Some(manifest.applied) < least {
             let what = format!("a snapshot made at entry {} has to have {least:?} in it", manifest.applied);
             return Err(StorageError::Invariant { what });
@@ -228,6 +256,7 @@ impl SnapshotStore {
     fn describe(&self, backend: &dyn Backend, dir: &Path, id: u64) -> Result<Manifest> {
         let copy = backend.open_copy(dir, CopyMode::ReadOnly)?;
         let (position, membership) = read_position(&*copy, self.membership_row)?;
+        ScrubPosition::default().read(&*copy, u64::MAX)?;
         drop(copy);
         let nothing = || StorageError::Invariant { what: "a snapshot of a state without entries was asked for".into() };
         let (applied, membership) = (position.applied.ok_or_else(nothing)?, membership.ok_or_else(nothing)?);
@@ -306,8 +335,8 @@ impl SnapshotStore {
         incoming.ok_or(StorageError::Stopped)?.complete()
     }
 
-    /// Opens a received snapshot as a database, and checks that its last applied entry, revision and membership are
-    /// those in its manifest. Returns the snapshot if they match. Otherwise fails and removes the snapshot's files.
+    /// Opens a received snapshot as a database, reads all its rows, and checks that its last applied entry, revision and
+    /// membership are those in its manifest. Returns the snapshot if it is intact. Otherwise fails and removes the snapshot's files.
     pub fn check(&self, received: Received) -> Result<Received> {
         let copy = self.keyspace.backend().open_copy(received.dir(), CopyMode::ReadOnly)?;
         received.check(&*copy, self.membership_row)?;
@@ -330,8 +359,7 @@ impl OutgoingSnapshot {
         *self.used.lock() = self.files.disk.now();
     }
 
-    /// Reads up to `bytes_max` bytes at the position `at`, from one file only. The result is empty at the end of that
-    /// file, and after the last file.
+    /// See [`SnapshotStore::read`], which also reports damage.
     pub fn read(&self, at: SnapshotPosition, bytes_max: usize) -> Result<Vec<u8>> {
         let Some(entry) = self.manifest.files.get(at.file as usize) else { return Ok(Vec::new()) };
         let path = self.files.dir.join(&entry.name);

@@ -13,6 +13,7 @@ use super::{read_position, sort_names, state_dir};
 use crate::backend::Backend;
 use crate::codec::crc32c_append;
 use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::scrub::ScrubPosition;
 use crate::{Result, StorageError};
 
 /// A received file is synced each time it has grown by this many bytes, because one large sync at the end would delay
@@ -79,6 +80,10 @@ impl Incoming {
     pub fn resume(&mut self) -> SnapshotPosition {
         self.written = self.files.disk.now();
         self.at
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.manifest.files.iter().take(self.at.file as usize).map(|file| file.bytes).sum::<u64>() + self.at.offset
     }
 
     /// Checks that `at` is the position that is expected next, and that `bytes` fit into the file at that position.
@@ -171,15 +176,16 @@ impl Received {
         &self.files.dir
     }
 
-    /// Checks that the last applied entry, the revision and the membership in `copy` match the manifest. `copy` is this
-    /// snapshot, opened as a database. `membership_row` is the key of the membership in the column family `meta`.
+    /// Reads all rows of `copy`, and checks that its last applied entry, revision and membership match the manifest.
+    /// `copy` is this snapshot, opened as a database. `membership_row` is the key of the membership in the column family
+    /// `meta`. The checksums in the manifest are not enough: the sender has computed them from its own files.
     pub(super) fn check(&self, copy: &dyn Backend, membership_row: &[u8]) -> Result<()> {
         let (position, membership) = read_position(copy, membership_row)?;
         let (applied, revision) = (Some(self.manifest.applied), self.manifest.revision);
         if (position.applied, position.current_revision) == (applied, revision)
             && membership.as_deref() == Some(&self.manifest.membership[..])
         {
-            return Ok(());
+            return ScrubPosition::default().read(copy, u64::MAX).map(drop);
         }
         let what = format!(
             "a snapshot holds entry {:?} and revision {}, its manifest says {applied:?} and {revision}",

@@ -100,7 +100,7 @@ fn reclaiming_space_fails_where_files_cannot_be_merged() {
         bytes[10] ^= 0x10;
         fs::write(&table, &bytes).unwrap();
     }
-    assert!(matches!(open(dir.path()).unwrap().reclaim(), Err(StorageError::Backend { .. })));
+    assert!(matches!(open(dir.path()).unwrap().reclaim(), Err(StorageError::Corrupt { .. })));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_flipped_byte_in_the_manifest_is_an_error() {
 fn without_current_a_store_is_not_taken_for_a_new_one() {
     let dir = filled();
     fs::remove_file(dir.path().join("CURRENT")).unwrap();
-    let Err(StorageError::Format { what, .. }) = open(dir.path()) else { panic!("not refused") };
+    let Err(StorageError::Lost { what, .. }) = open(dir.path()) else { panic!("not refused") };
     assert!(what.contains("CURRENT"), "{what}");
 }
 

@@ -1,6 +1,8 @@
 //! Snapshots of the state: made, transferred piece by piece and installed; interrupted, damaged and crashed at every
 //! step. Real backends where their files matter, the simulated disk where crashes do.
 
+mod replacement;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

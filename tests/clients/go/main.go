@@ -1,5 +1,5 @@
 // Exercises a server through etcd's own Go client. Prints "ok NAME" for each check and ends with 1 at the first that
-// fails. Argument: the stage (basic, maintenance, auth, tls or tls-auth). Environment: ENDPOINT; for TLS also CA, CERT, KEY.
+// fails. Argument: the stage (basic, maintenance, auth, tls, tls-auth or once). Environment: ENDPOINT; for TLS also CA, CERT, KEY.
 package main
 
 import (
@@ -30,6 +30,7 @@ func main() {
 			{"election", election}, {"stm", stm}, {"cluster", cluster},
 		},
 		"maintenance": {{"maintenance", maintenance}},
+		"once":        {{"once", once}},
 		"auth": {
 			{"login", login}, {"permissions", permissions}, {"wrong-password", wrongPassword}, {"no-user", noUser},
 			{"auth-management", management}, {"token-renewal", tokenRenewal},

@@ -1,15 +1,15 @@
 //! Self-repair and the scrub: what starts a repair, what it keeps and reports, and where it ends.
 
-use std::fs;
+use std::{fs, time::Duration};
 
-use daymark_tests::process::Program;
+use daymark_tests::{process::Program, syscalls::Injection};
 
 use super::{
     Outcome, Store,
     files::{Fault, Part, Target},
     until,
 };
-use crate::long_use::metric;
+use crate::{commands::fleet::daymark, long_use::metric};
 
 const SCRUB: &str = "--daymark-scrub-interval=1ms";
 
@@ -75,6 +75,7 @@ async fn the_fourth_repair_of_a_day_is_refused() {
     assert!(store.members.log(2).contains("is not repaired any more"));
 }
 
+/// The sender finds its damage, and needs a repair itself.
 #[tokio::test]
 async fn a_damaged_snapshot_replaces_nothing() {
     let mut store = flushed(2, &[]).await;
@@ -83,15 +84,69 @@ async fn a_damaged_snapshot_replaces_nothing() {
     flip_a_bit(&store, 0);
     delete_current(&store, 1);
     store.members.spawn(1);
-    let refusal = store.last_words(1);
-    assert!(refusal.contains("no other member has sent an intact one") && refusal.contains("checksum"), "{refusal}");
-    assert!(table.exists());
+    for place in [1, 0] {
+        let refusal = store.last_words(place);
+        assert!(refusal.contains("no other member has sent an intact one"), "{refusal}");
+    }
+    assert!(table.exists() && store.members.log(0).contains("checksum"));
     // With the bit restored, the next start completes the repair.
-    store.members.kill(0);
     flip_a_bit(&store, 0);
     store.members.spawn(0);
     store.members.spawn(1);
     assert_eq!(store.outcome(1, 0).await, Outcome::Repaired);
+}
+
+/// Nothing but the snapshot for the repair reads the leader's damaged block.
+#[tokio::test]
+async fn a_source_with_damage_of_its_own_is_repaired_too() {
+    let mut store = flushed(3, &[]).await;
+    let leader = store.members.wait_leader().await;
+    let damaged = (leader + 1) % 3;
+    store.members.terminate(damaged).await;
+    flip_a_bit(&store, leader);
+    delete_current(&store, damaged);
+    store.members.spawn(damaged);
+    until("both repairs", || store.repairs(damaged) == 1 && store.repairs(leader) == 1).await;
+    for place in [damaged, leader] {
+        assert_eq!(store.outcome(place, 0).await, Outcome::Repaired);
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_sector_is_repaired() {
+    let mut store = flushed(3, &[SCRUB]).await;
+    let (pid, table) = (store.members.pid(2).expect("it runs"), Target::Table.find(&store.members.data_dir(2)));
+    let Some(_unreadable) = Injection::unreadable("an_unreadable_sector_is_repaired", pid, &table) else { return };
+    until("the repair", || store.repairs(2) == 1).await;
+    assert_eq!(store.outcome(2, 0).await, Outcome::Repaired);
+}
+
+/// Each of the other two hangs once, so one of them is asked first.
+#[tokio::test]
+async fn a_repair_passes_over_a_source_whose_disk_hangs() {
+    let mut store = flushed(3, &[]).await;
+    for (repairs, hung) in [0, 1].into_iter().enumerate() {
+        store.members.terminate(2).await;
+        store.write(5).await;
+        delete_current(&store, 2);
+        let (pid, for_ever) = (store.members.pid(hung).expect("it runs"), Duration::from_secs(600));
+        let Some(_hangs) = Injection::slow_syncs("a_repair_passes_over_a_source", pid, for_ever) else { return };
+        store.members.spawn(2);
+        assert_eq!(store.outcome(2, repairs).await, Outcome::Repaired);
+    }
+}
+
+/// An operator may replace the member without waiting for its repair.
+#[tokio::test]
+async fn a_damaged_member_that_was_removed_stops_in_order() {
+    let mut store = flushed(3, &[]).await;
+    store.members.terminate(2).await;
+    store.write(1).await;
+    delete_current(&store, 2);
+    daymark(&["member", "remove", "m2", "--command-timeout=30s", "--endpoints", &store.members.endpoint(0)], &[])
+        .expect(0, &[]);
+    store.members.spawn(2);
+    assert_eq!(store.members.wait_end(2).code(), Some(0), "{}", store.members.log_tail(2));
 }
 
 #[tokio::test]

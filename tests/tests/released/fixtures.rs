@@ -53,7 +53,7 @@ impl Release {
             skip::missing_tool(test, &binary.display().to_string(), remedy);
             return None;
         }
-        Some(Program { binary, dialect: Dialect::Daymark, resolv_conf: None })
+        Some(Program { binary, dialect: Dialect::Daymark, mount: None })
     }
 
     fn path(&self, name: &str) -> PathBuf {

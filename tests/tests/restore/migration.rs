@@ -213,7 +213,7 @@ fn etcd_3_4_moves_to_daymark_under_load() {
     if !binary.is_file() {
         return skip::missing_tool("etcd_3_4_moves_to_daymark_under_load", "etcd 3.4", "run ./test.sh");
     }
-    runtime().block_on(migrates(&Program { binary, dialect: Dialect::Etcd35, resolv_conf: None }, &Program::daymark()));
+    runtime().block_on(migrates(&Program { binary, dialect: Dialect::Etcd35, mount: None }, &Program::daymark()));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A snapshot that its receiver asks for. A member whose state is damaged calls [`fetch_state`] before its Raft node
+//! A snapshot that its receiver asks for. A member whose state is damaged calls [`ask_for_state`] before its Raft node
 //! starts, and any other member answers with [`give`]. A state holds only committed entries, so the sender need not
 //! lead, and no quorum is needed.
 //!
@@ -6,22 +6,23 @@
 //!  receiver                                  sender
 //!    Want: last released entry         ->      makes a snapshot, and sends Busy meanwhile
 //!                                      <-    Offer: vote, manifest       or Refused: why
-//!    Have                              ->
+//!    Have: file, offset                ->      continues there
 //!                                      <-    Data, and finally End
 //! ```
 
-use bytes::Buf;
+use bytes::{Buf, BytesMut};
 
-use daymark_storage::snapshot::{Manifest, Replacement, SnapshotPosition};
+use daymark_storage::snapshot::{Manifest, Replacement};
 use daymark_storage::wal::{Identity, Vote, Wal};
 use daymark_storage::{LogId, StorageError};
 
-use super::{BUSY, DATA, END, Failure, HAVE, OFFER, REFUSED};
-use super::{busy_while, in_time, read_frame, send_files, take_position, take_vote, unexpected, write_frame};
+use super::{DATA, END, Failure, HAVE, OFFER, REFUSED};
+use super::{busy_while, in_time, put_position, read_frame, read_past_busy, send_files};
+use super::{take_position, take_vote, unexpected, write_frame};
 use crate::log_store::durably;
 use crate::runtime;
 use crate::shared::Shared;
-use crate::transport::hello::{self, Hello, Kind, PROTOCOL};
+use crate::transport::hello::{self, Hello, Kind, PROTOCOL, Refusal};
 use crate::transport::interface::PeerStream;
 use crate::transport::message::{VOTE_BYTES, Wire};
 use crate::transport::snapshot_rate::Pace;
@@ -30,56 +31,97 @@ use crate::types::{RaftVote, wal_vote};
 /// The kind of the first frame. The number is part of the wire format.
 const WANT: u8 = 8;
 
-/// Fetches the state of the member `from`, to which `stream` leads, into `replacement`. The state continues `log`: it
-/// has all entries that the log has released. Returns the sender's vote, for [`fit_log`], or a text for the log.
-///
-/// Blocks on the disk, so the runtime must have nothing else to do.
-pub async fn fetch_state(
+/// Why a member has not sent its state.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// It knows that the asking member was removed from the cluster.
+    #[error("this member was removed from the cluster")]
+    Removed,
+    /// The disk of the asking member has failed, or is too small.
+    #[error("{0}")]
+    Storage(StorageError),
+    /// The connection has failed, or the other member cannot help.
+    #[error("{0}")]
+    Source(String),
+}
+
+impl From<Failure> for FetchError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Storage(error) => Self::Storage(error),
+            other => Self::Source(other.to_string()),
+        }
+    }
+}
+
+/// A snapshot that another member has made, and is ready to send for some seconds.
+pub struct Offered {
+    stream: PeerStream,
+    vote: Vote,
+    manifest: Manifest,
+}
+
+/// Asks the member `from`, to which `stream` leads, for a state that continues `log`: one that has all entries that the
+/// log has released. Waits as long as that member says that it works on it, which it also does if its disk hangs.
+pub async fn ask_for_state(
     stream: PeerStream,
     identity: Identity,
     from: u64,
     log: &Wal,
-    replacement: &mut Replacement,
-) -> Result<Vote, String> {
+) -> Result<Offered, FetchError> {
     let Identity { cluster_id, member_id: sender } = identity;
     let hello =
         Hello { protocol: PROTOCOL, kind: Ok(Kind::Fetch), cluster_id, sender, target: from, version: String::new() };
-    let opened = in_time(async { hello::handshake(stream, &hello).await.map_err(std::io::Error::other) }).await;
-    let (reader, writer) = opened.map_err(|error| error.to_string())?;
-    let mut stream = reader.into_stream(writer).map_err(|error| error.to_string())?;
-    let least = log.released().unwrap_or_default();
-    receive(&mut stream, cluster_id, least, replacement).await.map_err(|failure| failure.to_string())
+    let failed = |error: &dyn std::error::Error| FetchError::Source(error.to_string());
+    let greeted =
+        in_time(async { Ok(hello::handshake(stream, &hello).await) }).await.map_err(|error| failed(&error))?;
+    let (reader, writer) = greeted.map_err(|error| match error.refusal_of(&hello) {
+        Some(Refusal::Removed) => FetchError::Removed,
+        _ => failed(&error),
+    })?;
+    let stream = reader.into_stream(writer).map_err(|error| failed(&error))?;
+    Ok(want(stream, cluster_id, log.released().unwrap_or_default()).await?)
 }
 
-async fn receive(
-    stream: &mut PeerStream,
-    cluster_id: u64,
-    least: LogId,
-    replacement: &mut Replacement,
-) -> Result<Vote, Failure> {
-    write_frame(stream, WANT, &[least.term.to_le_bytes(), least.index.to_le_bytes()].concat()).await?;
-    let mut offer = loop {
-        match read_frame(stream).await? {
-            (BUSY, _) => {}
-            (OFFER, offer) if offer.len() >= VOTE_BYTES => break offer,
-            (kind, payload) => return Err(unexpected(kind, &payload)),
-        }
+async fn want(mut stream: PeerStream, cluster_id: u64, least: LogId) -> Result<Offered, Failure> {
+    write_frame(&mut stream, WANT, &[least.term.to_le_bytes(), least.index.to_le_bytes()].concat()).await?;
+    let mut offer = match read_past_busy(&mut stream).await? {
+        (OFFER, offer) if offer.len() >= VOTE_BYTES => offer,
+        (kind, payload) => return Err(unexpected(kind, &payload)),
     };
     let vote = wal_vote(&take_vote(offer.split_to(VOTE_BYTES))?);
     let manifest = Manifest::decode(&offer).map_err(|_| Failure::Protocol("a manifest that cannot be read"))?;
     if manifest.cluster_id != cluster_id || manifest.applied < least || vote.term < manifest.applied.term {
         return Err(Failure::Protocol("a snapshot that does not fit this member's log"));
     }
-    replacement.begin(manifest)?;
-    write_frame(stream, HAVE, &[0; 12]).await?;
-    loop {
-        match read_frame(stream).await? {
-            (DATA, mut payload) => {
-                let at = take_position(&mut payload).ok_or(Failure::Protocol("data without a place"))?;
-                replacement.write(at, &payload)?;
+    Ok(Offered { stream, vote, manifest })
+}
+
+impl Offered {
+    /// Receives the snapshot into `replacement`, or the rest if that has its beginning. Returns the sender's vote, for
+    /// [`fit_log`]. Blocks on the disk, so the runtime must have nothing else to do.
+    pub async fn receive(mut self, replacement: &mut Replacement) -> Result<Vote, FetchError> {
+        self.receive_files(replacement).await?;
+        Ok(self.vote)
+    }
+
+    async fn receive_files(&mut self, replacement: &mut Replacement) -> Result<(), Failure> {
+        let (mut due, mut have) = (Some(replacement.resume(&self.manifest)?), BytesMut::new());
+        put_position(&mut have, due.unwrap_or_default());
+        write_frame(&mut self.stream, HAVE, &have).await?;
+        loop {
+            match read_frame(&mut self.stream).await? {
+                (DATA, mut payload) => {
+                    let at = take_position(&mut payload).ok_or(Failure::Protocol("data without a place"))?;
+                    // A member of 0.3.0 always sends everything.
+                    if due.take().is_some_and(|due| due != at) {
+                        replacement.begin(self.manifest.clone())?;
+                    }
+                    replacement.write(at, &payload)?;
+                }
+                (END, _) => return Ok(()),
+                (kind, payload) => return Err(unexpected(kind, &payload)),
             }
-            (END, _) => return Ok(vote),
-            (kind, payload) => return Err(unexpected(kind, &payload)),
         }
     }
 }
@@ -100,7 +142,7 @@ pub async fn fit_log(log: &Wal, applied: LogId, theirs: Vote) -> Result<(), Stor
     Ok(())
 }
 
-/// Answers [`fetch_state`] of the member `peer`. `vote` returns this member's vote. Errors are logged.
+/// Answers [`ask_for_state`] of the member `peer`. `vote` returns this member's vote. Errors are logged.
 pub(crate) async fn give(mut stream: PeerStream, shared: &Shared, peer: &str, vote: impl FnOnce() -> RaftVote) {
     if let Err(failure) = send(&mut stream, shared, peer, vote).await {
         tracing::warn!(peer, error = %failure, "a member with a damaged state got no snapshot");
@@ -128,14 +170,15 @@ async fn send(
     let made =
         busy_while(stream, snapshots.run_in_background(move |store| store.snapshot(Some(least), random))).await?;
     write_frame(stream, OFFER, &[&vote().encode()[..], &made.manifest.encode()].concat()).await?;
-    match read_frame(stream).await? {
-        (HAVE, _) => made.note_taken(),
+    let at = match read_frame(stream).await? {
+        (HAVE, mut payload) => take_position(&mut payload).ok_or(Failure::Protocol("a place that cannot be read"))?,
         (kind, payload) => return Err(unexpected(kind, &payload)),
-    }
+    };
+    made.note_taken();
     let (applied, bytes) = (made.manifest.applied, made.manifest.total_bytes());
     tracing::info!(peer, %applied, bytes, "sending a snapshot to a member whose state is damaged");
     let pace = Pace::new(bytes, peer, shared.log.as_ref());
-    send_files(stream, snapshots, &made, SnapshotPosition::default(), pace).await?;
+    send_files(stream, snapshots, &made, at, pace).await?;
     Ok(write_frame(stream, END, b"").await?)
 }
 

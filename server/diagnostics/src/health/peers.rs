@@ -37,6 +37,8 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
             findings.extend(of_member(survey, member, after_certificates).map(|it| it.about(member.listed.id)));
         }
     }
+    findings.extend(too_far(survey));
+    findings.extend(survey.members.iter().filter_map(|member| one_way(survey, member)));
     for stray in &survey.strays {
         // Without a member list, a missing member cannot be matched with its endpoint. Its finding exists already.
         let is_told =
@@ -127,6 +129,38 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// Reports members that are too far from each other for their election timeout.
+fn too_far(survey: &Survey) -> Option<Finding> {
+    let (member, series) = survey
+        .answers()
+        .find_map(|(member, report)| Some((member, report.metrics.series("daymark_quorum_too_far_seconds").next()?)))?;
+    let (cause, remedy) = series.label("cause").split_once(": ")?;
+    let summary = "The members are too far apart for their election timeout.".to_owned();
+    let cause =
+        format!("{} reports: {cause}. A leader loses its quorum again and again, and writes wait.", member.label());
+    Some(Warning.of("too-far", summary, cause, sentence(remedy)))
+}
+
+/// Reports a member that works with others only because it connects to them.
+fn one_way(survey: &Survey, member: &Member) -> Option<Finding> {
+    let is_it = |series: &&Series| series.label("kind") == "one-way" && series.id("id") == Some(member.listed.id);
+    let (reporter, series) = survey
+        .answers()
+        .find_map(|(reporter, report)| Some((reporter, report.metrics.series(UNREACHABLE).find(is_it)?)))?;
+    let (name, other) = (member.label(), reporter.label());
+    let why =
+        Some(series.label("cause")).filter(|why| !why.is_empty()).map(|why| format!(" ({why})")).unwrap_or_default();
+    let finding = Warning.of(
+        "one-way",
+        format!("{other} cannot connect to {name}."),
+        format!(
+            "They work together over connections that {name} opens{why}. Two such members cannot reach each other."
+        ),
+        format!("Let the peer URLs of {name} lead to it from the other members: check firewall, NAT and names."),
+    );
+    Some(finding.about(member.listed.id))
 }
 
 fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {

@@ -4,6 +4,7 @@
 //! otherwise. They return `None` if neither source has the value.
 
 use daymark_api::etcdserverpb as pb;
+use daymark_core::messages::is_disk_error;
 use daymark_tls::Time;
 
 use super::metrics::Metrics;
@@ -146,7 +147,7 @@ impl Report {
     /// Whether the member refuses writes for lack of disk space.
     pub fn is_disk_full(&self) -> bool {
         self.metrics.value("daymark_disk_writes_refused") == Some(1.0)
-            || self.status.iter().flat_map(|status| &status.errors).any(|error| error.contains("the disk is"))
+            || self.status.iter().flat_map(|status| &status.errors).any(|error| is_disk_error(error))
     }
 
     /// For a replica: how many seconds ago it was last known to be current.

@@ -2,6 +2,9 @@
 //! near its quota, the alarm CORRUPT, and other errors in a member's status. This module makes no calls itself. It
 //! evaluates a [`Survey`], which holds each member's status and metrics.
 
+use daymark_core::error::Error;
+use daymark_core::messages::is_disk_error;
+
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, size};
 use super::remedies;
@@ -29,8 +32,9 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
             remedies::CORRUPT,
         ));
     }
-    let is_explained =
-        |error: &&String| ["alarm:", "no leader", "the disk is"].iter().any(|known| error.contains(known));
+    let is_explained = |error: &&String| {
+        error.contains(" alarm:") || Error::of_text(error) == Some(Error::NoLeader) || is_disk_error(error)
+    };
     for (member, report) in survey.answers() {
         for error in report.status.iter().flat_map(|status| &status.errors).filter(|error| !is_explained(error)) {
             let summary = format!("{} reports an error.", member.label());

@@ -159,8 +159,8 @@ fn report(space: DiskSpace, at: Option<&Directory>) {
 pub fn trouble(published: &Published) -> Option<String> {
     let refused = match published.disk_space() {
         DiskSpace::Ok => return None,
-        DiskSpace::Low => "the disk is nearly full: writes that add data are refused",
-        DiskSpace::Exhausted => "the disk is full: all writes but compactions are refused",
+        DiskSpace::Low => daymark_core::messages::DISK_LOW,
+        DiskSpace::Exhausted => daymark_core::messages::DISK_FULL,
     };
     let free_mib = published.free_bytes().min(published.log_free_bytes()) >> 20;
     Some(format!("memberID:{} {refused} ({free_mib} MiB free)", published.member_id))

@@ -13,6 +13,7 @@ pub mod formats;
 pub mod full_leader;
 pub mod key_counts;
 mod lease_times;
+mod left_behind;
 pub mod lessor;
 pub mod merges;
 pub mod peer_monitor;

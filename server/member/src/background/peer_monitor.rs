@@ -4,20 +4,25 @@
 //! - A snapshot from the leader takes long to arrive.
 //! - A peer belongs to another cluster. The cause and the remedy also appear in the metrics.
 //! - A peer's clock differs from this member's clock.
+//! - The other members are too far away for the election timeout.
 //!
-//! Each problem is logged when it appears, and again at long intervals.
+//! Each problem is logged when it appears, and again at long intervals. The task also stops a replica that a restore
+//! has left behind.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use daymark_core::failure::OnFatal;
 use daymark_core::limits::{WAIT_LOG_INTERVAL, WAIT_LOGGED_AFTER};
 use daymark_core::messages::member_name;
 use daymark_core::values::duration_text;
 use daymark_raft::{Handle, Unreachable};
 use daymark_state::published::Published;
+use daymark_state::published::members::Role;
 use hashbrown::HashMap;
 use tokio::time::Instant;
 
+use super::left_behind;
 use crate::bootstrap::cluster_mismatch::{self, ClusterInfo, LocalMember};
 use crate::peers::ask;
 use crate::peers::tls::PeerTls;
@@ -45,6 +50,8 @@ pub struct PeerMonitor {
     pub me: LocalMember,
     /// The election timeout.
     pub election: Duration,
+    /// Ends the process of a member that is not part of the cluster any more.
+    pub on_removed: OnFatal,
 }
 
 /// The time at which each problem was logged last.
@@ -60,6 +67,9 @@ enum Subject {
     /// The remedy for a member of another cluster. It changes when one of the clusters begins to serve.
     OtherCluster(u64, String),
     Clock(u64),
+    TooFar,
+    /// Asking whether this replica is left behind.
+    LeftBehind,
 }
 
 impl LogTimes {
@@ -75,7 +85,7 @@ impl LogTimes {
 }
 
 impl PeerMonitor {
-    /// Checks the other members at intervals and logs problems. Never returns.
+    /// Checks the other members at intervals and logs problems, until this member has to stop.
     pub async fn run(self) {
         let (mut logged, mut led) = (LogTimes::default(), Instant::now());
         let mut receiving_since = None;
@@ -99,6 +109,16 @@ impl PeerMonitor {
             }
             self.follow_snapshot(&mut receiving_since, &mut logged);
             self.compare_clocks(&mut logged);
+            self.check_distance(&mut logged);
+            if self.published.role() == Role::Replica
+                && self.raft.is_leaderless()
+                && logged.is_due(Subject::LeftBehind, ASK_INTERVAL)
+                && let Some(why) =
+                    left_behind::check(&self.published, &self.raft, self.tls.as_deref(), 2 * self.election).await
+                && self.raft.is_leaderless()
+            {
+                return (self.on_removed)(why.into());
+            }
         }
     }
 
@@ -172,6 +192,14 @@ impl PeerMonitor {
                 }
             }
             return;
+        }
+    }
+
+    fn check_distance(&self, logged: &mut LogTimes) {
+        if let Some(too_far) = self.raft.too_far()
+            && logged.is_due(Subject::TooFar, REMINDER)
+        {
+            tracing::warn!("a leader cannot stay in office: {too_far}");
         }
     }
 

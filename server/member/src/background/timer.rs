@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use daymark_core::failure::Failure;
 use daymark_state::published::Published;
 use daymark_storage::Result;
 
@@ -30,20 +31,20 @@ impl Running {
 
 /// Starts a thread called `name` that calls `step` repeatedly, with a pause of `interval` after each call. The pause is
 /// longer while `published`, the member's shared state, shows that the member is idle. If `step` fails, the thread
-/// passes the error text to `on_fatal` and ends.
+/// passes the error to `on_fatal` and ends.
 pub fn start(
     name: &str,
     interval: Duration,
     published: Arc<Published>,
     mut step: impl FnMut() -> Result<()> + Send + 'static,
-    on_fatal: Box<dyn FnOnce(String) + Send>,
+    on_fatal: Box<dyn FnOnce(Failure) + Send>,
 ) -> std::io::Result<Running> {
     let stop = Arc::new(AtomicBool::new(false));
     let stopping = stop.clone();
     let join = thread::Builder::new().name(name.into()).spawn(move || {
         while !stopping.load(Ordering::SeqCst) {
             if let Err(error) = step() {
-                return on_fatal(error.to_string());
+                return on_fatal(error.into());
             }
             published.activity.pause_thread(interval);
         }

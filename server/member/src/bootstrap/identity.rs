@@ -138,7 +138,7 @@ pub fn removed(member_id: u64) -> StartError {
         "to take part again, delete its data directory, add it with `daymark member add` and start it with \
          --initial-cluster-state=existing",
     );
-    StartError { is_removal: true, ..error }
+    StartError { kind: daymark_core::failure::Cause::Removed, ..error }
 }
 
 fn log_is_empty(recovered: &Recovered) -> bool {

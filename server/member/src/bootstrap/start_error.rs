@@ -4,9 +4,11 @@
 
 use std::fmt;
 
+pub use daymark_core::failure::{Cause, Failure};
 use daymark_net::listen::listener::BindError;
 use daymark_net::listen::tls::files::TlsError;
 use daymark_storage::StorageError;
+use rustix::io::Errno;
 
 /// Why a member did not start.
 #[derive(Debug)]
@@ -15,14 +17,13 @@ pub struct StartError {
     pub cause: String,
     /// What the operator should do about it.
     pub remedy: String,
-    /// Whether the member was removed from its cluster. The process then exits with 0, so that a supervisor does not
-    /// restart it.
-    pub is_removal: bool,
+    /// What kind of thing has failed.
+    pub kind: Cause,
 }
 
 impl StartError {
     pub fn new(cause: impl fmt::Display, remedy: impl fmt::Display) -> Self {
-        Self { cause: cause.to_string(), remedy: remedy.to_string(), is_removal: false }
+        Self { cause: cause.to_string(), remedy: remedy.to_string(), kind: Cause::Other }
     }
 }
 
@@ -36,7 +37,7 @@ impl std::error::Error for StartError {}
 
 impl From<BindError> for StartError {
     fn from(error: BindError) -> Self {
-        Self::new(&error, error.remedy())
+        Self { kind: error.errno().map_or(Cause::Other, Cause::System), ..Self::new(&error, error.remedy()) }
     }
 }
 
@@ -48,50 +49,40 @@ impl From<TlsError> for StartError {
 
 impl From<StorageError> for StartError {
     fn from(error: StorageError) -> Self {
-        let remedy = match &error {
-            StorageError::InUse { .. } => "stop the other process or choose another --data-dir",
-            StorageError::Format { what, .. } if LOST_PARTS.iter().any(|lost| what.contains(lost)) => {
-                return Self::new(error, format!("nothing is repaired by guessing: {REPLACE}"));
-            }
-            StorageError::Format { .. } => "choose another --data-dir or the version that wrote this one",
-            _ => match (of_system(&error.to_string()), &error) {
-                (Some(remedy), _) => remedy,
-                (None, StorageError::Io { .. }) => "make the directory readable and writable for this user",
-                _ => return Self::new(error, format!("nothing is repaired by guessing: {REPLACE}")),
-            },
+        let remedy = match (&error, error.errno().and_then(of_system)) {
+            (_, Some(remedy)) => remedy.to_owned(),
+            (StorageError::InUse { .. }, _) => "stop the other process or choose another --data-dir".into(),
+            (StorageError::Format { .. }, _) => "choose another --data-dir or the version that wrote this one".into(),
+            (StorageError::Io { .. }, _) => "make the directory readable and writable for this user".into(),
+            _ => format!("nothing is repaired by guessing: {REPLACE}"),
         };
-        Self::new(error, remedy)
+        let Failure { facts, cause } = error.into();
+        Self { cause: facts, remedy, kind: cause }
     }
 }
 
-/// Words of the errors for a database that has lost a part of itself.
-pub(crate) const LOST_PARTS: [&str; 3] = ["No such file or directory", "CURRENT is missing", "it has no family"];
-
-/// The remedy for an error of the operating system, which may be part of another error's text.
-fn of_system(text: &str) -> Option<&'static str> {
-    const REMEDIES: [(&str, &str); 7] = [
-        ("no space left", "free space on that file system"),
-        ("disk quota exceeded", "free space, or raise the disk quota of this user"),
-        (
-            "read-only file system",
-            "make it writable (mount -o remount,rw); if the system has made it read-only, see why in its log (dmesg)",
-        ),
-        ("permission denied", "make the directory readable and writable for this user, as by chown -R"),
-        ("too many open files", "raise the limit of open files (ulimit -n, LimitNOFILE= of a systemd unit)"),
-        ("input/output error", "see in the system's log (dmesg) what is wrong with the disk, and replace it"),
-        ("not a directory", "choose another --data-dir: a file has that name"),
-    ];
-    let text = text.to_lowercase();
-    REMEDIES.iter().find(|(words, _)| text.contains(words)).map(|(_, remedy)| *remedy)
+/// The remedy for an error of the operating system.
+fn of_system(errno: Errno) -> Option<&'static str> {
+    Some(match errno {
+        Errno::NOSPC => "free space on that file system",
+        Errno::ROFS => {
+            "make it writable (mount -o remount,rw); if the system has made it read-only, see why in its log (dmesg)"
+        }
+        Errno::ACCESS => "make the directory readable and writable for this user, as by chown -R",
+        Errno::MFILE | Errno::NFILE => "raise the limit of open files (ulimit -n, LimitNOFILE= of a systemd unit)",
+        Errno::IO => "see in the system's log (dmesg) what is wrong with the disk, and replace it",
+        Errno::NOTDIR => "choose another --data-dir: a file has that name",
+        _ => return None,
+    })
 }
 
-/// Returns the remedy for a running member that has stopped because of a fatal error. `facts` is the text of the error.
-pub fn remedy_of_stop(facts: &str) -> String {
+/// Returns the remedy for a running member that has stopped because of a fatal error.
+pub fn remedy_of_stop(cause: &Cause) -> String {
     const AGAIN: &str = "start the member again: it has everything that was acknowledged";
-    match of_system(facts) {
-        Some(remedy) => format!("{remedy}; then {AGAIN}"),
-        None if facts.contains("corrupt data") => format!("nothing is repaired by guessing: {REPLACE}"),
-        None => format!(
+    match cause {
+        Cause::System(errno) if let Some(remedy) = of_system(*errno) => format!("{remedy}; then {AGAIN}"),
+        Cause::Damage(_) => format!("nothing is repaired by guessing: {REPLACE}"),
+        _ => format!(
             "{AGAIN}; if it stops for the same reason, this is a fault of Daymark: report this line, and {REPLACE}"
         ),
     }
@@ -106,10 +97,11 @@ pub(crate) const REPLACE: &str = "replace this member: find its id with `daymark
 impl From<daymark_raft::StartError> for StartError {
     fn from(error: daymark_raft::StartError) -> Self {
         use daymark_raft::StartError as Raft;
-        match &error {
-            Raft::StateBehindLog { .. } | Raft::LogBehindState { .. } | Raft::VoteBehindLog { .. } => {
-                Self::new(&error, format!("restore the data directory as a whole, as it was last; else {REPLACE}"))
-            }
+        let restore = format!("restore the data directory as a whole, as it was last; else {REPLACE}");
+        match error {
+            Raft::StateBehindLog { .. } => Self { kind: Cause::StateBehindLog, ..Self::new(error, restore) },
+            Raft::LogBehindState { .. } | Raft::VoteBehindLog { .. } => Self::new(error, restore),
+            Raft::Storage(error) => error.into(),
             _ => Self::new(&error, "choose a data directory that belongs to this member"),
         }
     }
@@ -131,7 +123,10 @@ mod tests {
             (of_system(30), "make it writable"),
             (of_system(13), "make the directory readable and writable"),
             (of_system(24), "raise the limit of open files"),
-            (StorageError::Backend { what: "IO error: /d/db/LOCK: Permission denied".into() }, "make the directory"),
+            (
+                StorageError::System { path: "/d".into(), errno: Errno::ACCESS, what: "LOCK".into() },
+                "make the directory",
+            ),
             (StorageError::Invariant { what: "x".into() }, "nothing is repaired by guessing"),
         ] {
             let error = StartError::from(error);
@@ -141,18 +136,17 @@ mod tests {
 
     #[test]
     fn a_stopped_member_has_a_remedy() {
-        for (facts, remedy) in [
+        for (error, remedy) in [
+            (StorageError::Full { path: "/d/wal".into() }, "free space on that file system; then start"),
+            (StorageError::io("writing", Path::new("/d"), Errno::ROFS.into()), "make it writable"),
+            (StorageError::corrupt(Path::new("/d/x"), 7, "y"), "nothing is repaired by guessing: replace this member"),
             (
-                "log: no space left for /d/wal: free space on its file system",
-                "free space on that file system; then start",
+                StorageError::Invariant { what: "the key `no space left, corrupt data`".into() },
+                "start the member again",
             ),
-            ("upkeep: backend: IO error: No space left on device", "free space"),
-            ("log: writing failed on /d: Read-only file system (os error 30)", "make it writable"),
-            ("apply: corrupt data in /d/x at offset 7: y", "nothing is repaired by guessing: replace this member"),
-            ("panicked at x.rs:1: y", "start the member again: it has everything that was acknowledged; if it stops"),
         ] {
-            let told = remedy_of_stop(facts);
-            assert!(told.starts_with(remedy), "{facts}: {told}");
+            let told = remedy_of_stop(&Failure::from(error.clone()).cause);
+            assert!(told.starts_with(remedy), "{error}: {told}");
         }
     }
 }

@@ -90,6 +90,7 @@ impl Frontend {
             }
             let now = Instant::now();
             batcher.expire(now);
+            batcher.set_distance(self.shared.raft.commit_distance());
             self.recorder.tick(now);
             batcher.set_keys_max(self.deletes.keys_per_batch());
             self.engine.borrow_mut().on_tick();

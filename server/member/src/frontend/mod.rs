@@ -24,6 +24,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
 use daymark_core::command::{Identity, Kind, MemberAttributes};
 use daymark_core::error::Error;
+use daymark_core::failure::OnFatal;
 use daymark_core::request::{Context, Reply, Request, Sink, StreamRequest};
 use daymark_diagnostics::load::recorder::Recorder;
 use daymark_raft::Handle;
@@ -77,7 +78,7 @@ pub struct Shared {
     pub snapshots: Arc<Snapshots>,
     pub work: SharedWork,
     /// Stops the member after a fatal error, which the argument describes. May be called more than once.
-    pub on_fatal: Arc<dyn Fn(&str) + Send + Sync>,
+    pub on_fatal: OnFatal,
 }
 
 /// The locks and limits through which the net threads coordinate expensive work. Each [`LongWork`] runs one kind of
@@ -328,8 +329,8 @@ impl Frontend {
     /// Stops the member after an internal error: the backend could not be read, so its later answers cannot be trusted
     /// either.
     pub fn stop_if_broken(&self, error: &Error) {
-        if let Error::Internal(facts) = error {
-            (self.shared.on_fatal)(facts);
+        if let Error::Internal(failure) = error {
+            (self.shared.on_fatal)((**failure).clone());
         }
     }
 
@@ -581,7 +582,7 @@ impl Frontend {
     /// Revokes expired leases while this member leads. Only one net thread runs this task.
     pub async fn run_lessor(&self) {
         let error = self.leases.run_lessor().await;
-        (self.shared.on_fatal)(&error.to_string());
+        (self.shared.on_fatal)(error.into());
     }
 
     /// Periodically proposes the current time to Raft while this member leads. A bookmark is a named, replicated
@@ -590,7 +591,7 @@ impl Frontend {
     pub async fn run_bookmark_ticks(&self) {
         let Shared { published, raft, settings, .. } = &*self.shared;
         let error = bookmark_ticks::run(published, raft, &self.pool, &self.proposer, settings.quota_bytes).await;
-        (self.shared.on_fatal)(&error.to_string());
+        (self.shared.on_fatal)(error.into());
     }
 
     /// Raises the format of the data while this member leads, once all members know the new one. Only one net thread
@@ -598,7 +599,7 @@ impl Frontend {
     pub async fn run_formats(&self) {
         let (Shared { published, raft, settings, .. }, Self { reader, pool, proposer, .. }) = (&*self.shared, self);
         let error = Formats { published, raft, reader, pool, proposer, election: settings.election }.run().await;
-        (self.shared.on_fatal)(&error.to_string());
+        (self.shared.on_fatal)(error.into());
     }
 
     /// Raises the alarm NOSPACE if writes that other members have received take the data beyond this member's quota.

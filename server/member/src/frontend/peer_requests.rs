@@ -39,6 +39,10 @@ impl Frontend {
                 let applied = tokio::time::timeout(self.shared.settings.election, self.reader.wait_applied(index));
                 applied.await.map(|()| PeerReply::Applied).map_err(|_| Error::TimedOut)
             }
+            PeerRequest::HasMember { id } => {
+                let has = |()| PeerReply::HasMember(self.shared.published.members.load().get(id).is_some());
+                self.reader.read_barrier().await.map(has)
+            }
             // The router passes on what is inside.
             PeerRequest::InTenant(..) => Err(Error::TenantChanged),
             PeerRequest::Report => Ok(PeerReply::Report(report())),

@@ -161,11 +161,17 @@ pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Ex
     for peer in shared.raft.unreachable().into_iter().filter(|peer| published.member_name(peer.member_id).is_some()) {
         let (kind, (cause, remedy)) = match peer.is_of_other_cluster {
             true => ("other-cluster", published.diagnosis.other_cluster(peer.member_id).unwrap_or_default()),
+            false if peer.is_one_way => ("one-way", (peer.why, String::new())),
             false => ("no-connection", (peer.why, String::new())),
         };
         let (cause, remedy) = if is_open { (cause, remedy) } else { Default::default() };
         let id = format!("{:x}", peer.member_id);
         unreachable.row(&[("id", &id), ("kind", &kind), ("cause", &cause), ("remedy", &remedy)], 1);
+    }
+    let mut too_far =
+        out.gauges("daymark_quorum_too_far_seconds", "a round trip that is too long for the election timeout");
+    if let Some(found) = shared.raft.too_far() {
+        too_far.row(&[("cause", &found.to_string())], found.round_trip.as_secs_f64());
     }
 }
 

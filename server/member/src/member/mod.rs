@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use daymark_core::failure::{Cause, Failure, OnFatal};
 use daymark_core::limits;
 use daymark_core::machine;
 use daymark_core::values::Url;
@@ -106,10 +107,6 @@ pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// itself, so further threads make a write more expensive.
 const NET_THREADS_DEFAULT_MAX: usize = 4;
 
-/// A callback that stops the process. Its argument describes the reason. Any thread may call the callback, and several
-/// failures may lead to several calls.
-pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
-
 /// What a member waits for while it checks `--initial-cluster`.
 const PEERS: &str = "the addresses and the answers of the other members";
 
@@ -134,15 +131,15 @@ impl Member {
     pub fn start(
         config: &Config,
         find_founders: FindFounders,
-        on_fatal: StopProcess,
-        on_removed: StopProcess,
+        on_fatal: OnFatal,
+        on_removed: OnFatal,
     ) -> Result<Self, StartError> {
         Self::start_on(Medium::Disk, config, find_founders, on_fatal, on_removed)
     }
 
     /// Starts a one-member cluster for tests. The member keeps its log and its state in memory and has no port for
     /// other members. Stopping this member does not wait for running client calls.
-    pub fn start_in_memory(mut config: Config, on_fatal: StopProcess) -> Result<Self, StartError> {
+    pub fn start_in_memory(mut config: Config, on_fatal: OnFatal) -> Result<Self, StartError> {
         if config.discovery.is_some() || !config.cluster_is_new || config.initial_cluster.len() > 1 {
             return Err(StartError::new("a member in memory is always alone", "remove the flags of a cluster"));
         }
@@ -154,8 +151,8 @@ impl Member {
         medium: Medium,
         config: &Config,
         find_founders: FindFounders,
-        on_fatal: StopProcess,
-        on_removed: StopProcess,
+        on_fatal: OnFatal,
+        on_removed: OnFatal,
     ) -> Result<Self, StartError> {
         let (for_clients, for_operators) = (Listeners::of_clients(config)?, Listeners::of_operators(config)?);
         let for_peers = listener::bind(&config.listen_peer, Role::Peer, config.socket)?;
@@ -191,7 +188,8 @@ impl Member {
         let founders = identity::names_of_others(&bootstrap, identity.member_id);
 
         start_log.wait_for(format!("the disk, to read the state in {}", config.data_dir.display()));
-        let mailboxes: Vec<_> = (0..net_threads).map(|_| Mailbox::new(APPLIED_BYTES_MAX)).collect();
+        let applied_bytes_max = limits::queue_bytes(APPLIED_BYTES_MAX, machine::memory_bytes());
+        let mailboxes: Vec<_> = (0..net_threads).map(|_| Mailbox::new(applied_bytes_max)).collect();
         let (cluster_id, member_id) = (identity.cluster_id, identity.member_id);
         let tokens = Tokens::new(config.auth_token.clone(), config.auth_token_ttl);
         let published = Published::with_tokens(storage.keyspace.clone(), cluster_id, member_id, mailboxes, tokens);
@@ -208,7 +206,7 @@ impl Member {
         let thread_failed = |error: std::io::Error| StartError::new(error, "raise the limit of threads of this user");
         let (queue, apply_thread) = apply::start(applier, fatal(&on_fatal, "apply")).map_err(thread_failed)?;
         let wal_fatal = fatal(&on_fatal, "log");
-        let wal_thread = wal::run(storage.worker, move |error| wal_fatal(error.to_string()));
+        let wal_thread = wal::run(storage.worker, move |error| wal_fatal(error.into()));
         let bootstrap = identity::raft_bootstrap(config, &storage.recovered, bootstrap);
         let (calls, asked) = peers::serve::calls(published.clone(), matches!(bootstrap, Bootstrap::New { .. }));
         let dialer = Arc::new(PeerDialer::new(addresses(&published), peer_tls.clone(), Arc::default()));
@@ -220,7 +218,7 @@ impl Member {
             bootstrap,
             applied: progress,
             peers: PeerOptions { dialer: dialer.clone(), calls, version: daymark_core::version::VERSION.into() },
-            snapshots: Some(storage::state_snapshots(config, &disk, cluster_id, &storage.keyspace)),
+            snapshots: Some(storage::state_snapshots(config, &disk, cluster_id, &storage.keyspace, on_fatal.clone())),
         };
         let raft = daymark_raft::start(options, Box::new(queue), raft_ended(&on_fatal, &on_removed))?;
         storage::renew_pairing(config, &*disk, identity);
@@ -236,6 +234,7 @@ impl Member {
             tls: peer_tls.clone(),
             me: identity::local_member(config),
             election: config.election,
+            on_removed: on_removed.clone(),
         };
         let peer_http = HttpHandover::default();
         let certificates = OwnCertificates { clients: tls, peers: peer_tls };
@@ -257,7 +256,7 @@ impl Member {
         let mut of_tenants = TenantUpkeep::new(published.clone(), registry.clone());
         let key_counts = move || key_counts.step().and_then(|()| of_tenants.step());
         let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(key_counts))?;
-        let mut scrub = repair::Scrub::new(config, published.clone());
+        let mut scrub = repair::Scrub::new(config, published.clone(), raft.clone());
         let scrub = (medium != Medium::Memory)
             .then(|| repeat("scrub", repair::SCRUB_STEP_INTERVAL, Box::new(move || scrub.step())))
             .transpose()?;
@@ -387,7 +386,10 @@ fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, StartError> {
         revision,
         "starting initial corruption check; reading all records, which takes a while if there are many"
     );
-    corruption::hash_at_start(keyspace).map_err(check_failed)
+    corruption::hash_at_start(keyspace).map_err(|error| {
+        let failure = Failure::from(error);
+        StartError { kind: failure.cause, ..check_failed(failure.facts) }
+    })
 }
 
 /// The second half of that check, before clients are served.
@@ -473,17 +475,19 @@ pub fn memory_budget(config: &Config) -> u64 {
     limits::memory_budget(config.memory_budget_bytes, machine::memory_bytes())
 }
 
-fn fatal(on_fatal: &StopProcess, part: &'static str) -> Box<dyn FnOnce(String) + Send> {
+fn fatal(on_fatal: &OnFatal, part: &'static str) -> Box<dyn FnOnce(Failure) + Send> {
     let on_fatal = on_fatal.clone();
-    Box::new(move |facts| on_fatal(&format!("{part}: {facts}")))
+    Box::new(move |failure| on_fatal(failure.in_part(part)))
 }
 
 /// Raft also ends when another member reports that this one was removed.
-fn raft_ended(on_fatal: &StopProcess, on_removed: &StopProcess) -> Box<dyn FnOnce(End) + Send> {
+fn raft_ended(on_fatal: &OnFatal, on_removed: &OnFatal) -> Box<dyn FnOnce(End) + Send> {
     let (failed, removed) = (fatal(on_fatal, "raft"), on_removed.clone());
     Box::new(move |end| match end {
-        End::Removed { .. } => removed(&end.to_string()),
-        End::Failed(facts) => failed(facts),
+        End::Removed { .. } => removed(end.to_string().into()),
+        End::Failed { facts, storage } => {
+            failed(Failure { facts, cause: storage.map_or(Cause::Other, |error| Failure::from(error).cause) });
+        }
     })
 }
 

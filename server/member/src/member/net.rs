@@ -15,6 +15,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
 use daymark_core::command::{FounderName, Kind, MemberAttributes};
 use daymark_core::error::Error;
+use daymark_core::failure::OnFatal;
 use daymark_core::limits;
 use daymark_core::machine;
 use daymark_core::metrics::Metrics;
@@ -35,7 +36,7 @@ use super::certificates::OwnCertificates;
 use super::console::Console;
 use super::report::Reporter;
 use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
-use super::{StopProcess, metrics, storage, texts};
+use super::{metrics, storage, texts};
 use crate::background::peer_monitor::PeerMonitor;
 use crate::background::{compactor, corruption, full_leader, lessor};
 use crate::bootstrap::identity;
@@ -75,9 +76,9 @@ pub(super) struct Parts<'a> {
     /// The task that monitors the other members. The first net thread takes it, leaving `None`, and runs it.
     pub(super) peer_monitor: Mutex<Option<PeerMonitor>>,
     /// Called after a fatal error.
-    pub(super) on_fatal: StopProcess,
+    pub(super) on_fatal: OnFatal,
     /// Called when this member has been removed from the cluster.
-    pub(super) on_removed: StopProcess,
+    pub(super) on_removed: OnFatal,
 }
 
 /// Receives one result: `Ok` once the name and the client URLs of this member are published, or the error that
@@ -93,7 +94,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         max_request_bytes: config.max_request_bytes,
         response_bytes_max: limits::RESPONSE_BYTES_MAX,
         max_txn_ops: config.max_txn_ops,
-        delete_memory_bytes_max: limits::delete_memory(machine::memory_bytes()),
+        delete_memory_bytes_max: limits::large_work_memory(machine::memory_bytes()),
         election: config.election,
         quota_bytes: config.quota_backend_bytes.map_or(-1, |bytes| bytes as i64),
         bcrypt_cost: config.bcrypt_cost,
@@ -159,7 +160,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let watch = WatchOptions {
         ring_bytes_max: parts.ring_bytes as usize,
         fragment_bytes: config.max_request_bytes + limits::MESSAGE_OVERHEAD_BYTES,
-        backlog_bytes_max: WATCH_BACKLOG_BYTES_MAX,
+        backlog_bytes_max: limits::queue_bytes(WATCH_BACKLOG_BYTES_MAX, machine::memory_bytes()),
         progress_interval: config.watch_progress_interval,
     };
     let options = NetOptions {
@@ -209,7 +210,9 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
             for (interval, depth) in corruption_checks.iter().copied() {
                 let cluster = CheckedCluster(frontend.maintenance.clone());
                 let on_fatal = frontend.shared.on_fatal.clone();
-                tokio::task::spawn_local(async move { on_fatal(corruption::run(cluster, interval, depth).await) });
+                tokio::task::spawn_local(
+                    async move { on_fatal(corruption::run(cluster, interval, depth).await.into()) },
+                );
             }
         }
         router
@@ -248,12 +251,12 @@ async fn join_and_maintain(
 }
 
 /// Stops a member that has applied its own removal, after its clients have had time to receive the answer.
-async fn end_when_removed(published: Arc<Published>, on_removed: StopProcess) {
+async fn end_when_removed(published: Arc<Published>, on_removed: OnFatal) {
     while !published.was_removed() {
         published.activity.pause(limits::STREAM_CHECK_INTERVAL).await;
     }
     tokio::time::sleep(daymark_raft::limits::REMOVED_GRACE).await;
-    on_removed(&identity::removed(published.member_id).to_string());
+    on_removed(identity::removed(published.member_id).to_string().into());
 }
 
 /// Waits until this member has applied what the cluster knows, and publishes its name and client URLs. Tries as often

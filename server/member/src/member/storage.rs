@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use daymark_core::failure::{Failure, OnFatal};
 use daymark_core::limits::{self, MemorySplit};
 use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::published::Published;
@@ -191,10 +192,13 @@ pub(super) fn state_snapshots(
     disk: &Arc<dyn Disk>,
     cluster_id: u64,
     keyspace: &Arc<Keyspace>,
+    on_fatal: OnFatal,
 ) -> Arc<SnapshotStore> {
     let dir = member_dir(config);
     let reserve_bytes = directory(&**disk, dir.clone()).reserve_bytes;
-    SnapshotStore::new(disk.clone(), dir, cluster_id, keyspace.clone(), MEMBERSHIP, reserve_bytes)
+    let store = SnapshotStore::new(disk.clone(), dir, cluster_id, keyspace.clone(), MEMBERSHIP, reserve_bytes);
+    store.on_damage(move |error| on_fatal(Failure::from(error).in_part("snapshot")));
+    store
 }
 
 /// Creates the service that exports snapshots to clients (`etcdctl snapshot save`). The service keeps its temporary

@@ -29,7 +29,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connect::{Addresses, KEEPALIVE_INTERVAL, KEEPALIVE_TIME};
+use super::connect::{Addresses, KEEPALIVE_INTERVAL, KEEPALIVE_TIME, limit_unsent};
 use super::dial::PeerDialer;
 use super::offers::{self, FIRST_BYTES_TIMEOUT, Offers};
 use super::tls::PeerTls;
@@ -62,7 +62,7 @@ impl TryFrom<AcceptedSocket> for PeerSocket {
 
     fn try_from(socket: AcceptedSocket) -> io::Result<Self> {
         match socket {
-            AcceptedSocket::Tcp(stream) => TcpStream::from_std(stream).map(Self::Tcp),
+            AcceptedSocket::Tcp(stream) => TcpStream::from_std(stream).inspect(limit_unsent).map(Self::Tcp),
             AcceptedSocket::Unix(stream) => UnixStream::from_std(stream).map(Self::Unix),
         }
     }
@@ -72,7 +72,7 @@ impl PeerAcceptor {
     /// Creates the acceptor of the member `own_id`. The acceptor shares the peer URLs, the TLS configuration and the
     /// offered connections with `dialer`, which opens this member's outgoing connections.
     pub fn new(raft: Handle, dialer: &PeerDialer, own_id: u64, http: HttpHandover) -> Arc<Self> {
-        let PeerDialer { addresses, tls, offers } = dialer;
+        let PeerDialer { addresses, tls, offers, .. } = dialer;
         let (addresses, tls, offers) = (addresses.clone(), tls.clone(), offers.clone());
         let pending = EvictionQueue::new(limits::PENDING_PEERS_MAX);
         let rejections = RejectionLog::new("peer");

@@ -3,14 +3,16 @@
 //! ([`cluster_info`]), or to check that its peers belong to no other cluster before it bootstraps a new one
 //! ([`founders`]). Each request opens its own connection and closes it after the answer.
 
+use std::io;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use daymark_client::dial::tcp::first_of;
 use futures_util::future::join_all;
 use tokio::runtime::Runtime;
 
-use super::connect::dial_url;
+use super::connect::dial_urls;
 use super::tls::PeerTls;
 use super::wire;
 use crate::bootstrap::cluster_mismatch::{self, ClusterInfo};
@@ -27,7 +29,7 @@ pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(5);
 /// The pause between two requests for the member list.
 pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Asks the peers at `urls` one after the other, and returns the first answer, or `None` if no peer answers. Blocks the
+/// Asks the peers at `urls`, each a moment after the one before, and returns the first answer, or `None` if no peer answers. Blocks the
 /// calling thread.
 ///
 /// `members` is the number of members that the caller expects, or `None` to accept any answer. If the answer lists more
@@ -36,15 +38,13 @@ pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
 pub fn cluster_info(urls: &[String], members: Option<usize>, config: &Config) -> Option<ClusterInfo> {
     let (runtime, tls) = runtime_and_tls(config)?;
     let first_answer = || {
-        runtime.block_on(async {
-            for url in urls {
-                match ask(url, tls.as_deref(), ASK_TIMEOUT).await {
-                    Ok(cluster) => return Some(cluster),
-                    Err(why) => tracing::warn!(url, why, "a peer did not say who takes part"),
-                }
-            }
-            None
-        })
+        let asked = urls.iter().map(async |url| {
+            let answer = ask(url, tls.as_deref(), ASK_TIMEOUT).await;
+            answer
+                .inspect_err(|why| tracing::warn!(url, why, "a peer did not say who takes part"))
+                .map_err(io::Error::other)
+        });
+        runtime.block_on(first_of(asked.collect())).ok()
     };
     let named: Vec<String> =
         config.initial_cluster.iter().flat_map(|(_, urls)| urls).map(ToString::to_string).collect();
@@ -118,11 +118,11 @@ fn until_known(
 }
 
 /// Asks the peer at `url` which cluster it belongs to. `tls` is needed only if the URL requires TLS. `timeout` applies
-/// to connecting and to the answer separately. The error is a text for the log. Must run on a Tokio runtime with I/O
+/// to each step but the lookup. The error is a text for the log. Must run on a Tokio runtime with I/O
 /// and timers enabled.
 pub async fn ask(url: &str, tls: Option<&PeerTls>, timeout: Duration) -> Result<ClusterInfo, String> {
-    let dialed = tokio::time::timeout(timeout, dial_url(url, tls)).await;
-    let stream = dialed.map_err(|_| "it took too long to connect".to_owned())?.map_err(|error| error.to_string())?;
+    let dialed = dial_urls(&[url.to_owned()], tls, timeout, 0, None).await;
+    let stream = dialed.map_err(|error| error.to_string().replacen(&format!("{url}: "), "", 1))?;
     let asked = daymark_raft::ask(stream, wire::encode_cluster_question(), timeout).await;
     let answer = asked.map_err(|error| error.to_string())?;
     wire::decode_cluster(answer).map_err(str::to_owned)

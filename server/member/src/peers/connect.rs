@@ -1,16 +1,17 @@
-//! Opens one connection to a peer URL, over TCP or a unix socket, and performs the TLS handshake if the URL's scheme
-//! asks for it. [`dial_url`] opens the connections for Raft (module `dial`) and for requests for the member list
-//! (module `ask`).
+//! Opens one connection to a member, over TCP or a unix socket, and performs the TLS handshake if the URL's scheme asks
+//! for it. [`dial_urls`] opens the connections for Raft (module `dial`), for requests for the member list (module `ask`)
+//! and for repairs. Each step has a limit of its own, and the error names the step.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use daymark_client::dial::tcp::{Tcp, first_of};
 use daymark_core::values::{self, Url};
-use daymark_net::listen::handshake::{HANDSHAKE_TIMEOUT, took_too_long};
+use daymark_net::listen::handshake::took_too_long;
 use daymark_net::listen::listener::set_options;
 use daymark_net::listen::tls::errors::explain_peer;
-use daymark_raft::PeerStream;
+use daymark_raft::{BoxFuture, PeerStream};
 use daymark_tls::Secure;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, UnixStream};
@@ -19,9 +20,11 @@ use tokio_rustls::TlsConnector;
 
 use super::tls::PeerTls;
 
-/// The timeout for opening a connection, not counting the TLS handshake. Raft usually gives up earlier, after twice the
-/// election timeout.
+/// The limit for connecting to one address where no election timeout is known.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bytes that the system holds for a connection beyond those in flight. With its default of megabytes, a narrow link
+/// would take nothing for many seconds, which looks like a member that has stopped reading.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// How long a connection between members may be idle before the system sends TCP keepalive probes. A connection that
 /// carries Raft's heartbeats is normally not idle for that long.
 pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
@@ -31,12 +34,33 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A callback that returns the id and the peer URLs of every member that is currently known.
 pub type Addresses = Arc<dyn Fn() -> Vec<(u64, Vec<String>)> + Send + Sync>;
 
-/// Opens a connection to a peer URL. Fails if the URL requires TLS and `tls` is `None`. Must run on a Tokio runtime
-/// with I/O and timers enabled.
-pub async fn dial_url(url: &str, tls: Option<&PeerTls>) -> io::Result<PeerStream> {
-    let url = values::parse_url(url).map_err(io::Error::other)?;
-    let connecting = timeout(CONNECT_TIMEOUT, connect(&url)).await;
-    let stream = connecting.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+/// A replacement for a connection to a URL that needs TLS, on a member without certificates.
+pub type WithoutTls<'a> = &'a (dyn Fn(Url) -> BoxFuture<io::Result<PeerStream>> + Sync);
+
+/// Opens a connection to whichever of a member's peer URLs answers first. `patience` limits each round trip. `turn` says
+/// how many URLs, and then addresses, go from the front to the end. The error names all URLs; its kind is
+/// `ConnectionRefused` if all of them refused. Must run on a Tokio runtime with I/O and timers enabled.
+pub async fn dial_urls(
+    urls: &[String],
+    tls: Option<&PeerTls>,
+    patience: Duration,
+    turn: usize,
+    without_tls: Option<WithoutTls<'_>>,
+) -> io::Result<PeerStream> {
+    let count = urls.len().max(1);
+    let attempts = urls.iter().cycle().skip(turn % count).take(urls.len()).map(|text| async move {
+        let url = values::parse_url(text).map_err(io::Error::other)?;
+        let dialed = match without_tls.filter(|_| url.scheme.is_secure() && tls.is_none()) {
+            Some(replacement) => replacement(url).await,
+            None => dial_url(&url, tls, patience, turn / count).await,
+        };
+        dialed.map_err(|error| io::Error::new(error.kind(), format!("{text}: {error}")))
+    });
+    first_of(attempts.collect()).await
+}
+
+async fn dial_url(url: &Url, tls: Option<&PeerTls>, patience: Duration, turn: usize) -> io::Result<PeerStream> {
+    let stream = connect(url, patience, turn).await?;
     if !url.scheme.is_secure() {
         return Ok(stream);
     }
@@ -45,19 +69,24 @@ pub async fn dial_url(url: &str, tls: Option<&PeerTls>) -> io::Result<PeerStream
     let host = url.host_and_port().map_or("localhost", |(host, _)| host).to_owned();
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
     let connector = TlsConnector::from(tls.fresh().await.client.clone());
-    let handshake = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
+    // TLS 1.2 needs two round trips.
+    let handshake = timeout(2 * patience, connector.connect(name, stream)).await;
     let secure = handshake.map_err(|_| took_too_long())?.map_err(explain_peer)?;
     Ok(Box::new(Secure::new(secure, explain_peer)))
 }
 
-/// Opens a connection to the address of `url`, without a timeout. Never uses TLS, even if the scheme asks for it.
-pub(super) async fn connect(url: &Url) -> io::Result<PeerStream> {
-    match url.host_and_port() {
-        None => Ok(Box::new(UnixStream::connect(&url.address).await?)),
-        Some((host, port)) => {
-            let stream = TcpStream::connect((host, port)).await?;
-            set_options(&stream, KEEPALIVE_TIME, KEEPALIVE_INTERVAL)?;
-            Ok(Box::new(stream))
-        }
-    }
+/// Opens a connection to an address of `url`. Never uses TLS, even if the scheme asks for it.
+pub(super) async fn connect(url: &Url, patience: Duration, turn: usize) -> io::Result<PeerStream> {
+    let Some((host, port)) = url.host_and_port() else { return Ok(Box::new(UnixStream::connect(&url.address).await?)) };
+    // The handshake shows who answers, so an old address does no harm, and members outlast their name servers.
+    let tcp = Tcp { patience: Some(patience), turn, addresses_age_max: Duration::MAX };
+    let stream = tcp.connect(host, port).await?;
+    set_options(&stream, KEEPALIVE_TIME, KEEPALIVE_INTERVAL)?;
+    limit_unsent(&stream);
+    Ok(Box::new(stream))
+}
+
+/// Sets [`UNSENT_BYTES_MAX`]. Sandboxes such as gVisor may refuse, and the connection works without it.
+pub(super) fn limit_unsent(stream: &TcpStream) {
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }

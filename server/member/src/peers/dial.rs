@@ -1,14 +1,16 @@
 //! Opens Raft's outgoing connections. The Raft crate knows other members only by their ids, and calls its [`Dialer`]
 //! when it needs a connection. [`PeerDialer`] implements that trait: it looks up the member's peer URLs and tries them
-//! one after the other.
+//! side by side.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
-use daymark_core::values;
 use daymark_raft::{BoxFuture, Dialer, PeerStream};
+use parking_lot::Mutex;
 
-use super::connect::{Addresses, dial_url};
+use super::connect::{Addresses, dial_urls};
 use super::offers::Offers;
 use super::tls::PeerTls;
 
@@ -21,43 +23,36 @@ pub struct PeerDialer {
     /// Connections that other members have opened for this one to use. If a URL requires TLS and `tls` is `None`, the
     /// dialer takes one of these connections and does not open its own.
     pub(super) offers: Arc<Offers>,
+    /// How often a connection for each member has led elsewhere.
+    dead_ends: Mutex<HashMap<u64, usize>>,
 }
 
 impl PeerDialer {
     pub fn new(addresses: Addresses, tls: Option<Arc<PeerTls>>, offers: Arc<Offers>) -> Self {
-        Self { addresses, tls, offers }
+        Self { addresses, tls, offers, dead_ends: Mutex::default() }
     }
 }
 
 impl Dialer for PeerDialer {
-    /// Tries each peer URL in turn. The error names them all; its kind is `ConnectionRefused` if all of them refused.
-    fn dial(&self, member_id: u64) -> BoxFuture<io::Result<PeerStream>> {
+    fn dial(&self, member_id: u64, patience: Duration) -> BoxFuture<io::Result<PeerStream>> {
         let found = (self.addresses)().into_iter().find(|(id, _)| *id == member_id);
         let urls = found.map(|(_, urls)| urls).unwrap_or_default();
         let (tls, offers) = (self.tls.clone(), self.offers.clone());
+        let turn = self.dead_ends.lock().get(&member_id).copied().unwrap_or(0);
+        let take_offer = move |url| -> BoxFuture<_> {
+            let offers = offers.clone();
+            Box::pin(async move { offers.take(member_id, &url).await })
+        };
         Box::pin(async move {
-            let mut errors = Vec::new();
-            let mut kind = if urls.is_empty() { io::ErrorKind::NotConnected } else { io::ErrorKind::ConnectionRefused };
-            for url in &urls {
-                let dialed = match values::parse_url(url) {
-                    Ok(url) if url.scheme.is_secure() && tls.is_none() => offers.take(member_id, &url).await,
-                    _ => dial_url(url, tls.as_deref()).await,
-                };
-                match dialed {
-                    Ok(stream) => return Ok(stream),
-                    Err(error) => {
-                        if error.kind() != io::ErrorKind::ConnectionRefused {
-                            kind = io::ErrorKind::NotConnected;
-                        }
-                        errors.push(format!("{url}: {error}"));
-                    }
-                }
+            if urls.is_empty() {
+                return Err(io::Error::other(format!("no peer URL is known of member {member_id:x}")));
             }
-            if errors.is_empty() {
-                errors.push(format!("no peer URL is known of member {member_id:x}"));
-            }
-            Err(io::Error::new(kind, errors.join("; ")))
+            dial_urls(&urls, tls.as_deref(), patience, turn, Some(&take_offer)).await
         })
+    }
+
+    fn note_dead_end(&self, member_id: u64) {
+        *self.dead_ends.lock().entry(member_id).or_default() += 1;
     }
 
     fn members(&self) -> Vec<u64> {

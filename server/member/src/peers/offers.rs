@@ -1,8 +1,8 @@
 //! Keeps a cluster connected while its peer URLs change from `http` to `https`, one member at a time. A member without
 //! certificates cannot connect to a member that already requires TLS. So the member with TLS opens an unencrypted
 //! connection in the opposite direction, and "offers" this connection. The member without certificates keeps the
-//! connection in [`Offers`], and later uses it in place of an outgoing one. In etcd, too, two members can communicate
-//! even if only one of them can connect to the other.
+//! connection in [`Offers`], and later uses it in place of an outgoing one. Members of 0.3.0 know only this way, and
+//! none of Raft's reverse connections.
 //!
 //! An offer is 16 bytes: `DAYMOFFR` and the id of the offering member. The receiving member takes the offer by sending
 //! one byte, and then begins the usual protocol between members.
@@ -86,7 +86,7 @@ impl Offers {
                     None if has_looked => arrived.await,
                     None => {
                         // This connection only tests whether the other member is running. It is refused if not.
-                        drop(connect(url).await?);
+                        drop(connect(url, CONNECT_TIMEOUT, 0).await?);
                         has_looked = true;
                     }
                 }
@@ -157,7 +157,7 @@ fn members_needing_offers(own_id: u64, is_secure: bool, members: &[(u64, Vec<Str
 
 /// Offers one connection and returns it once it is taken.
 async fn offer(own_id: u64, url: &Url) -> io::Result<PeerStream> {
-    let mut stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(url)).await??;
+    let mut stream = connect(url, CONNECT_TIMEOUT, 0).await?;
     stream.write_all(&[&MAGIC[..], &own_id.to_le_bytes()].concat()).await?;
     match stream.read_u8().await? {
         TAKEN => Ok(stream),
@@ -209,7 +209,7 @@ mod tests {
             assert_eq!(&text, b"hello");
         }
         // An offer that was closed.
-        let withdrawn = connect(&url).await.expect("connected");
+        let withdrawn = connect(&url, CONNECT_TIMEOUT, 0).await.expect("connected");
         let (stream, _) = listener.accept().await.expect("a connection");
         drop(withdrawn);
         assert!(offers.keep(stream, &addresses).await.is_err());

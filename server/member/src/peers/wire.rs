@@ -44,6 +44,7 @@ const QUOTA: u8 = 14;
 const APPLIED: u8 = 15;
 /// A tenant's id, and then a whole question.
 const IN_TENANT: u8 = 16;
+const HAS_MEMBER: u8 = 17;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -56,6 +57,7 @@ const KEYSPACE_FORMAT_REPLY: u8 = 7;
 const REPORT_REPLY: u8 = 8;
 const LOAD_REPLY: u8 = 9;
 const APPLIED_REPLY: u8 = 10;
+const HAS_MEMBER_REPLY: u8 = 11;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -88,6 +90,7 @@ pub fn encode_request(request: &PeerRequest) -> Bytes {
         PeerRequest::DiskSpace => out.put_u8(DISK_SPACE),
         PeerRequest::Quota { added_bytes } => put_numbers(&mut out, QUOTA, &[*added_bytes]),
         PeerRequest::Applied { index } => put_numbers(&mut out, APPLIED, &[*index]),
+        PeerRequest::HasMember { id } => put_numbers(&mut out, HAS_MEMBER, &[*id]),
         PeerRequest::InTenant(id, inner) => {
             put_numbers(&mut out, IN_TENANT, &[*id]);
             put_bytes(&mut out, &encode_request(inner));
@@ -127,6 +130,7 @@ pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
         DISK_SPACE => PeerRequest::DiskSpace,
         QUOTA => PeerRequest::Quota { added_bytes: take(from)? },
         APPLIED => PeerRequest::Applied { index: take(from)? },
+        HAS_MEMBER => PeerRequest::HasMember { id: take(from)? },
         IN_TENANT => {
             let (id, inner) = (take(from)?, take_bytes(from)?);
             if !matches!(inner.get(1), Some(&(LEASE_RENEW | LEASE_TIME_TO_LIVE | HASH))) {
@@ -190,6 +194,7 @@ pub fn encode_reply(reply: &PeerReply) -> Bytes {
         }
         PeerReply::DiskSpace { is_ok } => put_numbers(&mut out, DISK_SPACE_REPLY, &[u64::from(*is_ok)]),
         PeerReply::Format(version) => put_numbers(&mut out, KEYSPACE_FORMAT_REPLY, &[*version]),
+        PeerReply::HasMember(has) => put_numbers(&mut out, HAS_MEMBER_REPLY, &[u64::from(*has)]),
         PeerReply::Applied => out.put_u8(APPLIED_REPLY),
         PeerReply::Report(text) => {
             out.put_u8(REPORT_REPLY);
@@ -227,6 +232,7 @@ pub fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
         }),
         DISK_SPACE_REPLY => PeerReply::DiskSpace { is_ok: take(from)? != 0 },
         KEYSPACE_FORMAT_REPLY => PeerReply::Format(take(from)?),
+        HAS_MEMBER_REPLY => PeerReply::HasMember(take(from)? != 0),
         APPLIED_REPLY => PeerReply::Applied,
         REPORT_REPLY => PeerReply::Report(take_text(from)?),
         LOAD_REPLY => PeerReply::Load(take_bytes(from)?),
@@ -402,7 +408,7 @@ mod tests {
         ] {
             assert_eq!(decode_reply(encode_reply(&reply)), Ok(reply));
         }
-        let broken = encode_reply(&PeerReply::Refused(Error::Internal("the disk".into())));
+        let broken = encode_reply(&PeerReply::Refused(Error::internal("the disk")));
         assert_eq!(decode_reply(broken), Ok(PeerReply::Refused(Error::TimedOut)), "nothing of its inside is told");
     }
 

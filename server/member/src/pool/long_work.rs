@@ -46,7 +46,7 @@ pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + 
     spawned.map_err(|error| Error::File(format!("the thread \"reclaim\" could not be started: {error}")))?;
     match result.await {
         Ok(result) => result,
-        Err(_) => Err(Error::Internal("the thread \"reclaim\" has panicked".into())),
+        Err(_) => Err(Error::internal("the thread \"reclaim\" has panicked")),
     }
 }
 

@@ -124,10 +124,10 @@ impl Pool {
     /// Fails with `TooManyRequests` if a read of the current caller would wait until its deadline.
     pub fn admit(&self) -> Result<(), Error> {
         let Some(Caller { deadline: Some(deadline) }) = Caller::current() else { return Ok(()) };
-        let time_left = deadline.saturating_duration_since(Instant::now());
+        let now = Instant::now();
         self.own_turn.iter().chain([&self.turns]).try_for_each(|turns| {
             let (queued, backlog) = &*turns.queue.lock();
-            backlog.admit(*queued, time_left)
+            backlog.admit(*queued, deadline.saturating_duration_since(now), now)
         })
     }
 
@@ -154,7 +154,7 @@ impl Pool {
         match job.await {
             Ok(result) => result,
             Err(error) if error.is_cancelled() => Err(Error::Stopped),
-            Err(error) => Err(Error::Internal(error.to_string())),
+            Err(error) => Err(Error::internal(error.to_string())),
         }
     }
 }

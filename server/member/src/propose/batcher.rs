@@ -12,6 +12,9 @@
 //!
 //! K is `COMMAND_BATCHES_IN_FLIGHT_MAX`. While K batches are in flight (proposed but not answered), new
 //! commands join the open batch. So batches grow with the load, without a timer.
+//!
+//! Between distant members a batch spends its time on the wire, and waiting for it gains nothing. Further batches then
+//! follow at short intervals, for as long as the earlier ones are answered on time; see the module `distance`.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -34,6 +37,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::COMMAND_BATCH_COUNT_MAX;
+use super::distance::Distance;
 
 /// Command batches of one net thread that are proposed and not answered: one is written to the log while the previous
 /// one is applied. Later commands join the next batch, so batches grow with the load. A lone client never waits for an
@@ -64,7 +68,7 @@ pub struct Batcher {
     work: Notify,
 }
 
-/// Invariant: `in_flight` has at most `COMMAND_BATCHES_IN_FLIGHT_MAX` batches.
+/// Invariant: `in_flight` has at most `COMMAND_BATCHES_IN_FLIGHT_MAX` batches, unless `distance` allows more.
 #[derive(Default)]
 struct Batches {
     open: Batch,
@@ -76,6 +80,7 @@ struct Batches {
     /// The bytes of `open` and `full`.
     waiting_bytes: usize,
     in_flight: VecDeque<InFlight>,
+    distance: Distance,
     next_number: u64,
     /// When the first command of this turn arrived. All commands of a turn use this time, which saves reading the
     /// clock.
@@ -102,6 +107,8 @@ struct InFlight {
     number: u64,
     callers: Vec<Caller>,
     since: Option<Instant>,
+    /// Known only between distant members.
+    proposed: Option<Instant>,
 }
 
 /// The caller of one command.
@@ -192,6 +199,11 @@ impl Batcher {
         self.keys_max.set(keys);
     }
 
+    /// Sets how long the network delays the commit of a batch.
+    pub fn set_distance(&self, delay: Duration) {
+        self.state.borrow_mut().distance.set(delay);
+    }
+
     /// Sets whether the cluster has no leader. Call this whenever the leader may have changed. Without a leader,
     /// commands wait in the batcher and not in Raft, because only the batcher knows whether their callers still wait.
     /// If a caller gives up during this wait, its command must not be proposed later. The command could overwrite what
@@ -228,7 +240,8 @@ impl Batcher {
         }
         // The write is answered after those in flight, those that wait, and its own batch.
         let batches = state.in_flight.len() + state.full.len() + 1;
-        state.backlog.admit(batches, time_left.map_or(self.timeout, |left| left.min(self.timeout)))
+        let now = state.turn.unwrap_or_else(Instant::now).into_std();
+        state.backlog.admit(batches, time_left.map_or(self.timeout, |left| left.min(self.timeout)), now)
     }
 
     /// Adds a command to the open batch, and returns a future for the result of applying it. Fails with
@@ -311,7 +324,11 @@ impl Batcher {
     /// Proposes the open batch at the end of each turn that has added commands. Never returns.
     pub async fn run(&self) {
         loop {
-            self.work.notified().await;
+            let open_due = self.state.borrow().open_due();
+            match open_due {
+                Some(due) => drop(tokio::time::timeout_at(due, self.work.notified()).await),
+                None => self.work.notified().await,
+            }
             // The tasks that were ready have run by now. Under load, what their sockets have got meanwhile belongs to
             // the same turn. A lone command does not wait for that system call.
             if self.state.borrow().open.callers.len() > 1 {
@@ -393,14 +410,29 @@ impl Batches {
         self.full.push_back(batch);
     }
 
+    /// Whether another batch may be in flight.
+    fn has_room(&self) -> bool {
+        let is_on_time = || self.distance.allows_more(self.in_flight.len(), self.in_flight[0].proposed);
+        !self.is_leaderless && (self.in_flight.len() < COMMAND_BATCHES_IN_FLIGHT_MAX || is_on_time())
+    }
+
+    /// If the open batch waits only for the interval between distant batches: when that ends.
+    fn open_due(&self) -> Option<Instant> {
+        let is_further = self.in_flight.len() >= COMMAND_BATCHES_IN_FLIGHT_MAX && !self.open.callers.is_empty();
+        self.distance.next_due().filter(|_| is_further && self.has_room())
+    }
+
     /// The number, the bytes and the clock of the next batch that may be proposed.
     fn seal(&mut self, ends_turn: bool) -> Option<(u64, Vec<u8>, Option<Arc<BatchClock>>)> {
-        if self.is_leaderless || self.in_flight.len() >= COMMAND_BATCHES_IN_FLIGHT_MAX {
+        if !self.has_room() {
             return None;
         }
         let Batch { bytes, callers, since, clock, .. } = match self.next_full() {
             Some(batch) => batch,
-            None if ends_turn && !self.open.callers.is_empty() => {
+            None if ends_turn
+                && !self.open.callers.is_empty()
+                && self.open_due().is_none_or(|due| due <= Instant::now()) =>
+            {
                 self.backlog.pause();
                 self.open.take()
             }
@@ -409,7 +441,7 @@ impl Batches {
         self.waiting_bytes -= bytes.len();
         let number = self.next_number;
         self.next_number += 1;
-        self.in_flight.push_back(InFlight { number, callers, since });
+        self.in_flight.push_back(InFlight { number, callers, since, proposed: self.distance.note_proposed() });
         Some((number, bytes, clock))
     }
 
@@ -419,10 +451,11 @@ impl Batches {
         while let Some(mut batch) = self.full.pop_front() {
             let (now, bytes) = (Instant::now().into_std(), batch.bytes.len());
             let waited = batch.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since.into_std()));
+            let ahead = (self.in_flight.len() + 1).max(COMMAND_BATCHES_IN_FLIGHT_MAX);
             let has_time = |deadline: std::time::Instant| {
                 let left = deadline.saturating_duration_since(now);
                 // The pace may be old. It refuses nobody who has not been waiting.
-                left >= waited || self.backlog.admit(COMMAND_BATCHES_IN_FLIGHT_MAX, left).is_ok()
+                left >= waited || self.backlog.admit(ahead, left, now).is_ok()
             };
             fail_all(batch.retain(|caller| caller.terms.deadline.is_none_or(has_time)), &Error::TooManyRequests);
             self.waiting_bytes -= bytes - batch.bytes.len();
@@ -466,380 +499,4 @@ impl Future for Submitted {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::rc::Rc;
-
-    use bytes::Bytes;
-    use daymark_api::etcdserverpb as pb;
-    use daymark_raft::ProposeError;
-    use futures_util::FutureExt;
-
-    use super::*;
-    use daymark_core::request::Reply;
-
-    type Sent = Rc<RefCell<Vec<CommandBatch>>>;
-
-    const TIMEOUT: Duration = Duration::from_secs(7);
-
-    fn batcher() -> (Rc<Batcher>, Arc<Mailbox>, Sent) {
-        let (mailbox, sent) = (Mailbox::new(1 << 20), Sent::default());
-        let to = sent.clone();
-        let propose = Box::new(move |batch| to.borrow_mut().push(batch));
-        (Rc::new(Batcher::new(mailbox.clone(), TIMEOUT, propose)), mailbox, sent)
-    }
-
-    fn submit(batcher: &Batcher, value_bytes: usize) -> Submitted {
-        let put = pb::PutRequest { key: "k".into(), value: vec![0; value_bytes].into(), ..Default::default() };
-        batcher.submit(Kind::Put, 1, None, &put, None).expect("admitted")
-    }
-
-    /// How many commands each proposed batch has.
-    fn counts(sent: &Sent) -> Vec<usize> {
-        let commands = |batch: &CommandBatch| Bytes::copy_from_slice(&batch.payload[BATCH_HEADER_BYTES..]);
-        sent.borrow().iter().map(|batch| command::commands(commands(batch)).filter(Result::is_ok).count()).collect()
-    }
-
-    fn replies(batch: u64, revisions: &[i64]) -> BatchReplies {
-        let reply = |revision: &i64| {
-            let header = Some(pb::ResponseHeader { revision: *revision, ..Default::default() });
-            Answer::from(Ok(Reply::Put(pb::PutResponse { header, prev_kv: None })))
-        };
-        BatchReplies { batch, results: Ok(revisions.iter().map(reply).collect()) }
-    }
-
-    fn revision(result: Option<CommandResult>) -> Option<i64> {
-        match result? {
-            Ok(Reply::Put(put)) => put.header.map(|header| header.revision),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// Runs the tasks of one turn, as the loop of the net thread does.
-    async fn tick() {
-        for _ in 0..4 {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    fn run(test: impl AsyncFnOnce()) {
-        let runtime = tokio::runtime::Builder::new_current_thread().build();
-        runtime.expect("a runtime").block_on(tokio::task::LocalSet::new().run_until(test()));
-    }
-
-    #[test]
-    fn a_batch_writes_no_more_keys_than_there_is_memory_for() {
-        run(async || {
-            let (batcher, _mailbox, sent) = batcher();
-            batcher.set_keys_max(3);
-            let _singles: Vec<_> = (0..5).map(|_| submit(&batcher, 1)).collect();
-            let txn = pb::TxnRequest::default();
-            let _large = batcher.submit(Kind::Txn, 10, None, &txn, None).expect("alone it may");
-            let _last = submit(&batcher, 1);
-            assert_eq!(counts(&sent), [3, 2]);
-            let state = batcher.state.borrow();
-            assert_eq!((state.full.len(), state.full[0].callers.len(), state.open.callers.len()), (1, 1, 1));
-        });
-    }
-
-    #[test]
-    fn a_backlog_refuses_only_callers_that_would_be_late() {
-        run(async || {
-            let (batcher, _mailbox, _sent) = batcher();
-            batcher.set_keys_max(1);
-            let _queued: Vec<_> = (0..1000).map(|_| submit(&batcher, 1)).collect();
-            let admit = |millis| {
-                let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
-                let _current = backlog::Caller { deadline }.enter();
-                batcher.admit().map(drop)
-            };
-            assert_eq!(admit(1), Ok(()), "a queue that stands still has no pace");
-            for batch in 0..10 {
-                std::thread::sleep(Duration::from_millis(1));
-                batcher.handle_replies(replies(batch, &[1]));
-                batcher.seal(false);
-            }
-            assert_eq!(admit(500), Err(Error::TooManyRequests));
-            assert_eq!(batcher.admit(), Ok(None), "the member's own commands");
-            batcher.state.borrow_mut().full.truncate(1);
-            assert_eq!(admit(5000), Ok(()));
-        });
-    }
-
-    #[test]
-    fn a_command_that_reaches_the_head_of_a_backlog_too_late_is_not_proposed() {
-        run(async || {
-            let (batcher, _mailbox, sent) = batcher();
-            batcher.set_keys_max(2);
-            let within = |millis| {
-                let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
-                let terms = Terms { reserved: None, deadline };
-                batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted")
-            };
-            let _ahead: Vec<_> = (0..10).map(|_| submit(&batcher, 1)).collect();
-            let mut behind = [1, 1, 1, 60_000, 60_000].map(within);
-            for batch in 0..4 {
-                std::thread::sleep(Duration::from_millis(2));
-                batcher.handle_replies(replies(batch, &[1, 2]));
-                batcher.seal(false);
-            }
-            assert_eq!(counts(&sent), [2, 2, 2, 2, 2, 1]);
-            let answers = behind.each_mut().map(|submitted| submitted.now_or_never().map(Result::err));
-            let refused = || Some(Some(Error::TooManyRequests));
-            assert_eq!(answers, [refused(), refused(), refused(), None, None]);
-            let state = batcher.state.borrow();
-            assert_eq!(state.waiting_bytes, state.open.bytes.len());
-        });
-    }
-
-    #[test]
-    fn commands_of_one_tick_share_a_batch_and_get_their_own_answers() {
-        run(async || {
-            let (batcher, _mailbox, sent) = batcher();
-            let running = batcher.clone();
-            tokio::task::spawn_local(async move { running.run().await });
-            tick().await;
-            let (mut a, mut b) = (submit(&batcher, 1), submit(&batcher, 2));
-            assert_eq!(sent.borrow().len(), 0, "not before the end of the tick");
-            tick().await;
-            assert_eq!(counts(&sent), [2]);
-            assert!((&mut a).now_or_never().is_none());
-            batcher.handle_replies(replies(0, &[5, 6]));
-            assert_eq!(revision((&mut b).now_or_never()), Some(6));
-            assert_eq!(revision((&mut a).now_or_never()), Some(5));
-        });
-    }
-
-    #[test]
-    fn batches_grow_while_as_many_as_allowed_are_in_flight() {
-        run(async || {
-            let (batcher, _mailbox, sent) = batcher();
-            let running = batcher.clone();
-            tokio::task::spawn_local(async move { running.run().await });
-            let mut callers = Vec::new();
-            for _ in 0..COMMAND_BATCHES_IN_FLIGHT_MAX + 3 {
-                callers.push(submit(&batcher, 1));
-                tick().await;
-            }
-            assert_eq!(sent.borrow().len(), COMMAND_BATCHES_IN_FLIGHT_MAX);
-            batcher.handle_replies(replies(0, &[2]));
-            tick().await;
-            assert_eq!(counts(&sent).last().copied(), Some(3));
-        });
-    }
-
-    #[test]
-    fn a_full_batch_does_not_wait_for_the_end_of_the_tick() {
-        let (batcher, _mailbox, sent) = batcher();
-        let _big: Vec<_> = (0..5).map(|_| submit(&batcher, 300 << 10)).collect();
-        assert_eq!(counts(&sent), [4]);
-        let _many: Vec<_> = (0..COMMAND_BATCH_COUNT_MAX).map(|_| submit(&batcher, 1)).collect();
-        assert_eq!(counts(&sent).last().copied(), Some(COMMAND_BATCH_COUNT_MAX));
-    }
-
-    #[test]
-    fn callers_that_go_away_leave_nothing_behind() {
-        let (batcher, _mailbox, _sent) = batcher();
-        for round in 0..100 {
-            let (gone, mut stays) = (submit(&batcher, 1), submit(&batcher, 1));
-            assert!((&mut stays).now_or_never().is_none());
-            drop(gone);
-            batcher.seal(true);
-            batcher.handle_replies(replies(round, &[2, 3]));
-            match round % 2 {
-                0 => assert_eq!(revision((&mut stays).now_or_never()), Some(3)),
-                _ => drop(stays),
-            }
-        }
-        let state = batcher.state.borrow();
-        assert_eq!((state.waiting_bytes, state.in_flight.len()), (0, 0));
-    }
-
-    /// Other clients may have written since.
-    #[test]
-    fn what_was_given_up_while_there_was_no_leader_is_not_proposed() {
-        let (batcher, _mailbox, sent) = batcher();
-        batcher.set_leaderless(true);
-        let a_whole_batch: Vec<_> = (0..4).map(|_| submit(&batcher, 300 << 10)).collect();
-        let (gone, mut stays) = (submit(&batcher, 1), submit(&batcher, 2));
-        drop((a_whole_batch, gone));
-        batcher.seal(true);
-        assert_eq!(sent.borrow().len(), 0, "there is nobody to take them");
-
-        batcher.set_leaderless(false);
-        batcher.seal(true);
-        let commands = Bytes::copy_from_slice(&sent.borrow()[0].payload[BATCH_HEADER_BYTES..]);
-        let value_bytes = |command| match command {
-            Ok((None, command::Command::Put(put))) => put.value.len(),
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(command::commands(commands).map(value_bytes).collect::<Vec<_>>(), [2]);
-        batcher.handle_replies(replies(0, &[5]));
-        assert_eq!(revision((&mut stays).now_or_never()), Some(5));
-        let state = batcher.state.borrow();
-        assert_eq!((sent.borrow().len(), state.waiting_bytes, state.full.len()), (1, 0, 0));
-    }
-
-    #[test]
-    fn reservations_last_until_the_command_is_answered() {
-        let (batcher, _mailbox, sent) = batcher();
-        let reserved = Rc::new(());
-        let submit_with_it = || {
-            let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-            batcher.submit(Kind::Put, 1, None, &put, Some(Box::new(reserved.clone()))).expect("admitted")
-        };
-        drop(submit_with_it());
-        batcher.seal(true);
-        assert_eq!((sent.borrow().len(), Rc::strong_count(&reserved)), (1, 2), "it is done without its caller");
-        batcher.handle_replies(replies(0, &[2]));
-        assert_eq!(Rc::strong_count(&reserved), 1);
-
-        batcher.set_leaderless(true);
-        drop(submit_with_it());
-        assert_eq!(Rc::strong_count(&reserved), 2);
-        batcher.set_leaderless(false);
-        batcher.seal(true);
-        assert_eq!((sent.borrow().len(), Rc::strong_count(&reserved)), (1, 1));
-    }
-
-    #[test]
-    fn a_batch_is_given_up_when_nobody_waits_for_it_any_more() {
-        let (batcher, _mailbox, sent) = batcher();
-        let is_given_up = |place: usize, at: Instant| {
-            batcher.expire(at);
-            sent.borrow()[place].waiter.is_given_up()
-        };
-        let (gone, stays) = (submit(&batcher, 1), submit(&batcher, 1));
-        batcher.seal(true);
-        drop(gone);
-        assert!(!is_given_up(0, Instant::now()));
-        drop(stays);
-        assert!(is_given_up(0, Instant::now()));
-        let _late = submit(&batcher, 1);
-        batcher.seal(true);
-        assert!(!is_given_up(1, Instant::now()));
-        assert!(is_given_up(1, Instant::now() + TIMEOUT * 2));
-    }
-
-    #[test]
-    fn a_batch_that_raft_fails_tells_every_caller_why() {
-        let (batcher, mailbox, sent) = batcher();
-        let (mut a, mut b) = (submit(&batcher, 1), submit(&batcher, 1));
-        batcher.seal(true);
-        sent.borrow_mut().pop().expect("proposed").waiter.fail(ProposeError::LeaderChanged);
-        batcher.handle_replies(mailbox.pop_replies().expect("told"));
-        for caller in [&mut a, &mut b] {
-            assert!(matches!(caller.now_or_never(), Some(Err(Error::LeaderChanged))));
-        }
-    }
-
-    #[test]
-    fn who_waits_too_long_is_told_and_a_late_answer_is_dropped() {
-        let (batcher, _mailbox, _sent) = batcher();
-        let begin = Instant::now();
-        let (mut proposed, mut waiting) = (submit(&batcher, 1), submit(&batcher, 1));
-        batcher.expire(begin + TIMEOUT);
-        assert!((&mut waiting).now_or_never().is_none(), "just in time");
-        batcher.seal(true);
-        batcher.expire(Instant::now() + TIMEOUT * 2);
-        assert!(matches!((&mut proposed).now_or_never(), Some(Err(Error::TimedOut))));
-        batcher.handle_replies(replies(0, &[2, 3]));
-        assert!(matches!((&mut waiting).now_or_never(), Some(Err(Error::TimedOut))));
-        let mut never_sealed = submit(&batcher, 1);
-        batcher.expire(Instant::now() + TIMEOUT * 2);
-        assert!(matches!((&mut never_sealed).now_or_never(), Some(Err(Error::TimedOut))));
-        let state = batcher.state.borrow();
-        assert_eq!((state.waiting_bytes, state.in_flight.len()), (0, 0));
-    }
-
-    #[test]
-    fn who_waits_in_vain_for_a_leader_is_told_otherwise_than_who_was_proposed() {
-        let (batcher, _mailbox, _sent) = batcher();
-        let mut proposed = submit(&batcher, 1);
-        batcher.seal(true);
-        batcher.set_leaderless(true);
-        let mut waiting = submit(&batcher, 1);
-        batcher.expire(Instant::now() + TIMEOUT * 2);
-        assert!(matches!((&mut proposed).now_or_never(), Some(Err(Error::TimedOut))));
-        assert!(matches!((&mut waiting).now_or_never(), Some(Err(Error::DeadlineExceeded))));
-    }
-
-    #[test]
-    fn who_comes_late_does_not_time_out_with_those_who_came_first() {
-        let (batcher, _mailbox, sent) = batcher();
-        let mut callers = Vec::new();
-        for _ in 0..COMMAND_BATCHES_IN_FLIGHT_MAX {
-            callers.push(submit(&batcher, 1));
-            batcher.seal(true);
-        }
-        let mut first = submit(&batcher, 1);
-        // Half of the timeout passes without an answer.
-        let mut state = batcher.state.borrow_mut();
-        state.open.since = state.open.since.map(|since| since - TIMEOUT / 2);
-        state.turn = None;
-        drop(state);
-        let (mut late, mut later) = (submit(&batcher, 1), submit(&batcher, 1));
-        assert_eq!(sent.borrow().len(), COMMAND_BATCHES_IN_FLIGHT_MAX);
-        batcher.expire(Instant::now() + TIMEOUT * 3 / 4);
-        assert!(matches!((&mut first).now_or_never(), Some(Err(Error::TimedOut))));
-        assert!((&mut late).now_or_never().is_none() && (&mut later).now_or_never().is_none());
-        let state = batcher.state.borrow();
-        assert_eq!((state.full.len(), state.open.callers.len()), (0, 2), "they share the next batch");
-    }
-
-    /// Otherwise more and more batches would wait, until every write timed out.
-    #[test]
-    fn on_a_slow_disk_batches_are_not_closed_faster_than_they_are_taken() {
-        let (batcher, _mailbox, sent) = batcher();
-        let (mut callers, mut answered) = (Vec::new(), 0);
-        // There are 70 writes in the time of a timeout, and a sync takes a seventh of that time.
-        for command in 1..700 {
-            let mut state = batcher.state.borrow_mut();
-            state.open.since = state.open.since.map(|since| since - TIMEOUT / 70);
-            state.turn = None;
-            drop(state);
-            callers.push(submit(&batcher, 1));
-            batcher.seal(true);
-            if command % 10 == 0 {
-                let count = counts(&sent)[answered];
-                batcher.handle_replies(replies(answered as u64, &vec![2; count]));
-                answered += 1;
-            }
-        }
-        assert_eq!(batcher.state.borrow().full.len(), 0);
-    }
-
-    #[test]
-    fn too_many_waiting_bytes_are_refused() {
-        let (batcher, _mailbox, _sent) = batcher();
-        let mut callers = Vec::new();
-        let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
-        let refused = loop {
-            match batcher.submit(Kind::Put, 1, None, &put, None) {
-                Ok(caller) => callers.push(caller),
-                Err(error) => break error,
-            }
-            assert!(callers.len() < 200);
-        };
-        assert_eq!(refused, Error::TooManyRequests);
-        let revoke = pb::LeaseRevokeRequest { id: 1 };
-        let refused = batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None).err();
-        assert_eq!(refused, Some(Error::TooManyRequests), "no better than the others");
-    }
-
-    #[test]
-    fn revokes_are_taken_when_others_are_refused_if_the_member_says_so_but_not_for_ever() {
-        let batcher = Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).with_revokes_first(true);
-        let mut callers = Vec::new();
-        let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
-        while let Ok(caller) = batcher.submit(Kind::Put, 1, None, &put, None) {
-            callers.push(caller);
-            assert!(callers.len() < 200);
-        }
-        let revoke = pb::LeaseRevokeRequest { id: 1 };
-        let first = batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None);
-        assert!(first.is_ok(), "a revoke passes");
-        assert!(batcher.submit(Kind::Put, 1, None, &put, None).is_err(), "nothing else does");
-        batcher.state.borrow_mut().waiting_bytes += limits::REVOKES_WAITING_BYTES_MAX;
-        assert!(batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None).is_err(), "bounded as well");
-    }
-}
+mod tests;

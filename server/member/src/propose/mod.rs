@@ -8,6 +8,7 @@
 
 pub mod batcher;
 pub mod deletes;
+mod distance;
 
 use std::any::Any;
 use std::rc::Rc;

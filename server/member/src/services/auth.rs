@@ -59,7 +59,7 @@ impl Auth {
             Request::UserList(_) => Ok(self.user_list()),
             Request::RoleGet(request) => self.role_get(&request),
             Request::RoleList(_) => Ok(self.role_list()),
-            other => Err(Error::Internal(format!("{other:?} is not a request of the auth service"))),
+            other => Err(Error::internal(format!("{other:?} is not a request of the auth service"))),
         }
     }
 
@@ -117,7 +117,7 @@ impl Auth {
     async fn assign_token(&self, assign: AssignToken) -> Result<pb::AuthenticateResponse, Error> {
         match self.proposer.propose(Kind::AssignToken, None, &assign).await? {
             Reply::Authenticate(response) => Ok(response),
-            other => Err(Error::Internal(format!("a login was answered with {other:?}"))),
+            other => Err(Error::internal(format!("a login was answered with {other:?}"))),
         }
     }
 

@@ -101,8 +101,11 @@ impl Maintenance {
                 return Err(Error::NoSpaceToMerge);
             }
             published.size.sample(&published.keyspace);
-            // If this fails, the old files are still there. If the whole backend has failed, the next write fails, too.
-            published.keyspace.reclaim().map_err(|error| Error::File(error.to_string()))?;
+            // If this fails, the old files are still there. Only damage stops the member, for its repair.
+            published.keyspace.reclaim().map_err(|error| match error.damaged_path() {
+                Some(_) => error.into(),
+                None => Error::File(error.to_string()),
+            })?;
             Ok(published.size.measure(&published.keyspace)?)
         };
         self.defragmentations.run(work).await?;

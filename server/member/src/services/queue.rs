@@ -359,7 +359,7 @@ impl Queues {
         match entering.await {
             Ok(entered) => entered,
             Err(error) if error.is_cancelled() => Err(Error::Stopped),
-            Err(error) => Err(Error::Internal(error.to_string())),
+            Err(error) => Err(Error::internal(error.to_string())),
         }
     }
 

@@ -281,7 +281,7 @@ mod tests {
     /// The client of etcd tries again only at this code, and not if there is no leader.
     #[test]
     fn who_cannot_be_identified_now_is_told_to_come_back() {
-        let internal = Error::Internal("broken".into());
+        let internal = Error::internal("broken");
         for error in [Error::Stopped, Error::NoLeader, Error::TooManyRequests, Error::NoSpace, internal] {
             let Refusal::Unidentified(told) = Refusal::from(error.clone()) else { panic!("{error} is no denial") };
             assert!(told.code() == Code::Unavailable && told != Error::NoLeader, "{error} is told as {told}");

@@ -138,7 +138,7 @@ impl Original {
     /// The parts with the leases, users and roles, and the one that finishes. These have no history, so they are today's.
     fn tables(&self) -> Result<Vec<v1::FillTenantRequest>, Error> {
         fn decoded<M: Message + Default>(rows: std::collections::BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Vec<M>, Error> {
-            rows.values().map(|row| M::decode(&row[..]).map_err(|error| Error::Internal(error.to_string()))).collect()
+            rows.values().map(|row| M::decode(&row[..]).map_err(|error| Error::internal(error.to_string()))).collect()
         }
         let (tables, mut leases) = (self.pin.tables()?, Vec::new());
         lease::visit_records(&tables, &mut |lease| {

@@ -178,7 +178,7 @@ impl Router {
                 let compared = match is_replica {
                     true => corruption::check_replica(&cluster, source).await.map(|may_serve| {
                         if !may_serve {
-                            (shared.on_fatal)(corruption::REPLICA_DIFFERS);
+                            (shared.on_fatal)(corruption::REPLICA_DIFFERS.into());
                         }
                     }),
                     false => {

@@ -110,39 +110,45 @@ impl MessageReader {
 
     fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Framed, Error>>> {
         loop {
-            match self.take_message() {
+            // A large message may have arrived without being asked for. It gets no further without its memory.
+            match self.ask_for_memory(cx).and_then(|may_go_on| if may_go_on { self.take_message() } else { Ok(None) }) {
                 Ok(Some(message)) => return Poll::Ready(Some(Ok(message))),
                 Ok(None) => {}
                 Err(error) => return Poll::Ready(Some(Err(error))),
-            }
-            if let Err(error) = self.ask_for_memory(cx) {
-                return Poll::Ready(Some(Err(error)));
             }
             match self.body.poll_data(cx) {
                 Poll::Ready(Some(Ok(chunk))) => self.push(chunk),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) if self.buffer.is_empty() => return Poll::Ready(None),
+                Poll::Ready(None) if self.request.waits_for_memory() => {
+                    return self.poll_wait(cx).map(|error| Some(Err(error)));
+                }
                 Poll::Ready(None) => return Poll::Ready(Some(Err(Error::Protocol("unexpected EOF".into())))),
                 Poll::Pending => return self.poll_wait(cx).map(|error| Some(Err(error))),
             }
         }
     }
 
-    /// Opens the window for a large message once there is memory for it.
-    fn ask_for_memory(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
-        let Some((_, length)) = self.prefix()? else { return Ok(()) };
+    /// Opens the window for a large message once there is memory for it. Returns false until then.
+    fn ask_for_memory(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
+        let Some((_, length)) = self.prefix()? else { return Ok(true) };
         let window = STREAM_WINDOW_BYTES as usize;
         let body_bytes = PREFIX_BYTES + length;
         if self.single_message_bytes.is_none() || body_bytes <= window || self.request.has_memory() {
-            return Ok(());
+            return Ok(true);
         }
-        if let Poll::Ready(memory) = self.request.poll_memory(body_bytes, cx) {
-            memory?;
-            self.body.open_window(body_bytes - window);
-            // All space is reserved at once, because a buffer that grows is copied.
-            self.buffer.reserve(body_bytes - self.buffer.len().min(body_bytes));
+        let Poll::Ready(memory) = self.request.poll_memory(body_bytes, cx) else {
+            self.body.withdraw_advance();
+            return Ok(false);
+        };
+        memory?;
+        self.body.open_window(body_bytes - window);
+        if self.request.is_memory_ample() {
+            self.body.advance_windows(body_bytes);
         }
-        Ok(())
+        // All space is reserved at once, because a buffer that grows is copied.
+        self.buffer.reserve(body_bytes - self.buffer.len().min(body_bytes));
+        Ok(true)
     }
 
     /// Called while the reader waits for more data. Returns an error if the request is refused because other requests

@@ -241,6 +241,16 @@ impl RecvStream {
         self.0.send(|streams| streams.open_window(self.0.stream, bytes));
     }
 
+    /// Lets later requests of the connection send a body of `body_bytes` without waiting for [`Self::open_window`].
+    pub fn advance_windows(&self, body_bytes: usize) {
+        self.0.send(|streams| streams.advance_windows(body_bytes));
+    }
+
+    /// Undoes [`Self::advance_windows`].
+    pub fn withdraw_advance(&self) {
+        self.0.send(|streams| streams.withdraw_advance());
+    }
+
     /// Whether the service has read the whole body.
     pub fn is_end_stream(&self) -> bool {
         let state = self.0.state.borrow();

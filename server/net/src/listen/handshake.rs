@@ -3,14 +3,15 @@
 //!
 //! A handshake takes much CPU time, and thousands of clients may connect at once. A write passes its net thread several
 //! times, and would wait behind handshakes each time. So each net thread has a `HandshakeQueue`, which limits how many
-//! handshakes are in progress and computes them on a [`HandshakeThread`] of lower priority.
+//! handshakes are in progress and computes them on a [`HandshakeThread`]. That of a crowd has a lower priority.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use daymark_core::allowance::Allowance;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
@@ -30,7 +31,10 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most handshakes of one net thread that are in progress, some 50 kB each. The others wait. If a handshake takes
 /// 250 ms because the clients are far away, this allows a thousand a second, which is as many as a core can compute.
 const IN_PROGRESS_MAX: usize = 256;
-/// Niceness of the threads for the handshakes of clients: a busy core gives them a quarter of its time.
+/// So many handshakes of one net thread run at normal priority, and one more in each interval: 2 % of a core.
+const ORDINARY_HANDSHAKES: u32 = 32;
+const ORDINARY_INTERVAL: Duration = Duration::from_millis(50);
+/// Niceness of the threads for further handshakes of clients: a busy core gives them a quarter of its time.
 const CLIENTS_NICE: i32 = 5;
 
 /// Performs the server's side of the handshake with the client at the address `peer`. Returns the encrypted socket and,
@@ -118,15 +122,22 @@ impl HandshakeThread {
 pub(crate) struct HandshakeQueue {
     /// Handshakes that may be in progress. The others wait in order and take no more than a socket.
     in_progress: Semaphore,
-    /// Started for the first handshake.
-    thread: OnceCell<HandshakeThread>,
+    ordinary: RefCell<Allowance>,
+    /// The thread for ordinary handshakes, and that for crowds. Each is started when it is first needed.
+    threads: [OnceCell<HandshakeThread>; 2],
     /// How long a handshake may be in progress.
     timeout: Duration,
 }
 
 impl Default for HandshakeQueue {
     fn default() -> Self {
-        Self { in_progress: Semaphore::new(IN_PROGRESS_MAX), thread: OnceCell::new(), timeout: HANDSHAKE_TIMEOUT }
+        let ordinary = RefCell::new(Allowance::new(ORDINARY_HANDSHAKES, ORDINARY_INTERVAL));
+        Self {
+            in_progress: Semaphore::new(IN_PROGRESS_MAX),
+            ordinary,
+            threads: Default::default(),
+            timeout: HANDSHAKE_TIMEOUT,
+        }
     }
 }
 
@@ -158,11 +169,13 @@ impl HandshakeQueue {
     }
 
     fn thread(&self) -> io::Result<&HandshakeThread> {
-        if let Some(thread) = self.thread.get() {
+        let is_crowd = !self.ordinary.borrow_mut().take(Instant::now());
+        let slot = &self.threads[usize::from(is_crowd)];
+        if let Some(thread) = slot.get() {
             return Ok(thread);
         }
-        let started = HandshakeThread::start("client-tls", CLIENTS_NICE)?;
-        Ok(self.thread.get_or_init(|| started))
+        let started = HandshakeThread::start("client-tls", if is_crowd { CLIENTS_NICE } else { 0 })?;
+        Ok(slot.get_or_init(|| started))
     }
 }
 
@@ -212,6 +225,19 @@ mod tests {
             for handshake in handshakes {
                 handshake.await.expect("no panic").expect("through");
             }
+        });
+    }
+
+    #[test]
+    fn only_a_crowd_runs_at_low_priority() {
+        run(async {
+            let own_nice = || rustix::process::getpriority_process(Some(rustix::thread::gettid())).expect("its own");
+            let (queue, mut nices) = (HandshakeQueue::default(), Vec::new());
+            for _ in 0..1000 {
+                nices.push(queue.run(async move { Ok(own_nice()) }).await.expect("its turn comes"));
+            }
+            assert_eq!(nices[..ORDINARY_HANDSHAKES as usize], [own_nice(); ORDINARY_HANDSHAKES as usize]);
+            assert!(nices.iter().any(|nice| *nice >= CLIENTS_NICE), "{nices:?}");
         });
     }
 

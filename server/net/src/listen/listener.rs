@@ -143,6 +143,14 @@ pub struct BindError {
 }
 
 impl BindError {
+    /// The error number of the operating system, if it has refused.
+    pub fn errno(&self) -> Option<rustix::io::Errno> {
+        match self.cause.kind() {
+            io::ErrorKind::AddrInUse => Some(rustix::io::Errno::ADDRINUSE),
+            _ => rustix::io::Errno::from_io_error(&self.cause),
+        }
+    }
+
     /// Returns advice for the operator on how to fix the error.
     pub fn remedy(&self) -> &'static str {
         match self.cause.kind() {

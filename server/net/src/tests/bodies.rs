@@ -56,6 +56,23 @@ fn more_large_requests_than_there_is_room_for_are_all_served() {
     });
 }
 
+/// Between regions, the wait for a window would be a round trip more for each of them.
+#[test]
+fn further_large_requests_need_not_wait_for_a_window() {
+    with_server(async |server| {
+        let client = server.connect().await;
+        let put = frame(&pb::PutRequest { value: vec![7; 1_000_000].into(), ..put_request("k") });
+        assert_eq!(client.raw("/etcdserverpb.KV/Put", &[], put.clone()).await.expect("an answer").code, 0);
+        let mut send = client.send.clone().ready().await.expect("ready");
+        let (response, mut stream) = send.send_request(Client::head("/etcdserverpb.KV/Put", &[]), false).expect("sent");
+        stream.reserve_capacity(put.len());
+        eventually("the window is open before the first byte", || stream.capacity() > STREAM_WINDOW_BYTES as usize)
+            .await;
+        stream.send_data(put, true).expect("sent");
+        assert_eq!(answer(response.await.expect("headers")).await.expect("answer").code, 0);
+    });
+}
+
 /// Their clients may be dead.
 #[test]
 fn large_requests_that_stop_keep_no_small_ones_out() {

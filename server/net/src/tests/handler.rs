@@ -72,7 +72,7 @@ impl Handler for FakeHandler {
             Request::Put(put) => match &put.key[..] {
                 b"error" => Err(Error::EmptyKey),
                 b"missing lease" => Err(Error::LeaseNotFound),
-                b"odd" => Err(Error::Internal("50% ünderway\n".into())),
+                b"odd" => Err(Error::internal("50% ünderway\n")),
                 b"never" => std::future::pending().await,
                 // The thread pool has work that ignores the end.
                 b"deaf" => {
@@ -93,7 +93,7 @@ impl Handler for FakeHandler {
                 }
                 b"who" => {
                     let name = context.certificate_name.clone().unwrap_or("nobody".into());
-                    Err(Error::Internal(name.to_string()))
+                    Err(Error::internal(name.to_string()))
                 }
                 b"previous" => {
                     tokio::time::sleep(Duration::from_millis(30)).await;
@@ -103,7 +103,7 @@ impl Handler for FakeHandler {
                 }
                 b"token" => {
                     let text = String::from_utf8_lossy(context.token.as_deref().unwrap_or_default()).into_owned();
-                    Err(Error::Internal(format!("{text} {} {:?}", context.requires_leader, context.client_api_version)))
+                    Err(Error::internal(format!("{text} {} {:?}", context.requires_leader, context.client_api_version)))
                 }
                 _ => {
                     let header = pb::ResponseHeader { revision: put.value.len() as i64, ..Default::default() };

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 
+use daymark_core::failure::Failure;
 use daymark_raft::{Applied, Apply, Committed, Installed};
 use daymark_storage::snapshot::Received;
 use daymark_storage::{Result, StorageError};
@@ -26,7 +27,7 @@ enum Task {
     Apply(VecDeque<Committed>),
     Install(Received, Installed),
     /// The applier has failed on Raft's thread, for this reason.
-    Fail(String),
+    Fail(Failure),
 }
 
 struct Shared {
@@ -76,21 +77,23 @@ impl Apply for ApplyQueue {
 }
 
 /// Starts the thread, and returns its queue and its join handle. If the applier fails or panics, the thread calls
-/// `on_fatal` with the error or panic message, and ends.
+/// `on_fatal` with the error or the panic, and ends.
 pub fn start(
     applier: Applier,
-    on_fatal: Box<dyn FnOnce(String) + Send>,
+    on_fatal: Box<dyn FnOnce(Failure) + Send>,
 ) -> std::io::Result<(ApplyQueue, JoinHandle<()>)> {
     let applied = applier.applied();
-    let (queue, tasks) = mpsc::unbounded_channel();
+    let (queue, mut tasks) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared { applier: Mutex::new(applier), unfinished: AtomicUsize::new(0) });
     let own = shared.clone();
-    let join = thread::Builder::new().name("apply".into()).spawn(move || run(&own, tasks).unwrap_or_else(on_fatal))?;
+    // The queue stays open until the failure is reported. Otherwise Raft could end first, without knowing the cause.
+    let join =
+        thread::Builder::new().name("apply".into()).spawn(move || run(&own, &mut tasks).unwrap_or_else(on_fatal))?;
     Ok((ApplyQueue { queue, shared, applied }, join))
 }
 
 /// Runs tasks until raft drops its end of the queue.
-fn run(shared: &Shared, mut queue: UnboundedReceiver<Task>) -> std::result::Result<(), String> {
+fn run(shared: &Shared, queue: &mut UnboundedReceiver<Task>) -> std::result::Result<(), Failure> {
     while let Some(first) = queue.blocking_recv() {
         // The loop takes only what is queued now. Entries that arrive later go to the next write batch, so that they do
         // not delay the replies of this one.
@@ -116,10 +119,10 @@ fn run(shared: &Shared, mut queue: UnboundedReceiver<Task>) -> std::result::Resu
 }
 
 /// Runs `work`, and returns the message of its error or panic.
-fn guarded<T>(work: impl FnOnce() -> Result<T>) -> std::result::Result<T, String> {
+fn guarded<T>(work: impl FnOnce() -> Result<T>) -> std::result::Result<T, Failure> {
     match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(panic) => Err(format!("apply panicked: {}", panic_text(&*panic))),
+        Ok(result) => result.map_err(Failure::from),
+        Err(panic) => Err(format!("apply panicked: {}", panic_text(&*panic)).into()),
     }
 }
 

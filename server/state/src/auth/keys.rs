@@ -147,7 +147,7 @@ impl Keys {
             }
             _ => return Err(Error::TokenVerifyOnly),
         };
-        signature.ok_or_else(|| Error::Internal("a token could not be signed".into()))
+        signature.ok_or_else(|| Error::internal("a token could not be signed"))
     }
 
     /// Whether `signature` is a valid signature of `message` with this key.

@@ -17,11 +17,12 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
+use daymark_core::allowance::Allowance;
 use daymark_core::error::Error;
 use daymark_core::threads;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
 /// bcrypt ignores the rest of a longer password; etcd refuses to hash one.
@@ -32,8 +33,11 @@ const COSTS: RangeInclusive<u32> = 4..=31;
 const COST_DEFAULT: u32 = 10;
 /// There is one thread for each four cores, but at least one and at most this many.
 const THREADS_MAX: usize = 4;
-/// Niceness of these threads: a busy core gives them a tenth of its time. With less, nobody could log in
-/// to a busy member.
+/// So many checks run at normal priority, and one more in each interval: 7 % of a core at the default cost.
+const ORDINARY_CHECKS: u32 = 8;
+const ORDINARY_INTERVAL: Duration = Duration::from_secs(1);
+/// Niceness of the threads for further checks: a busy core gives them a tenth of its time. With less, nobody could log
+/// in to a busy member.
 const THREAD_NICE: i32 = 10;
 /// How long a login waits for the other logins of its user, and then again for a thread. Clients have given up by then.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -52,6 +56,7 @@ pub struct Passwords(Arc<Shared>);
 
 struct Shared {
     threads: Arc<Semaphore>,
+    ordinary: Mutex<Allowance>,
     /// The users that are logging in. The key is the bcrypt hash of the password.
     users: Mutex<BTreeMap<String, Weak<User>>>,
     /// Distributes unknown names over [`UNKNOWN_USERS_MAX`] hashes. It is random, so nobody can tell which names
@@ -80,7 +85,8 @@ impl Passwords {
     /// Checks at most `count` passwords at a time, whatever the size of the machine.
     pub fn with_threads(count: usize) -> Self {
         let threads = Arc::new(Semaphore::new(count));
-        Self(Arc::new(Shared { threads, users: Mutex::default(), unknown: RandomState::new() }))
+        let ordinary = Mutex::new(Allowance::new(ORDINARY_CHECKS, ORDINARY_INTERVAL));
+        Self(Arc::new(Shared { threads, ordinary, users: Mutex::default(), unknown: RandomState::new() }))
     }
 
     /// Returns the bcrypt hash of a password. A `cost` that bcrypt does not accept is replaced by the default, 10.
@@ -95,7 +101,7 @@ impl Passwords {
             return Err(Error::PasswordTooLong);
         }
         let hashed = self.run(move || bcrypt::hash_with_result(&*password.0, effective_cost(cost))).await?;
-        let parts = hashed.map_err(|error| Error::Internal(format!("bcrypt: {error}")))?;
+        let parts = hashed.map_err(|error| Error::internal(format!("bcrypt: {error}")))?;
         // etcd writes this version.
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
@@ -151,16 +157,17 @@ impl Passwords {
         user
     }
 
-    /// Runs `slow` on a thread of low priority. If all threads are busy, it waits for one.
+    /// Runs `slow` on a thread of its own, in a flood at low priority. If all threads are busy, it waits for one.
     async fn run<T: Send + 'static>(&self, slow: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let permit = in_time(self.0.threads.clone().acquire_owned()).await?;
         let (reply, answer) = oneshot::channel();
-        let thread = threads::spawn_thread("password", lower_priority, move || {
+        let is_ordinary = self.0.ordinary.lock().take(Instant::now().into_std());
+        let thread = threads::spawn_thread("password", if is_ordinary { || () } else { lower_priority }, move || {
             // The caller may have left.
             let _ = reply.send(slow());
             drop(permit);
         });
-        thread.map_err(|error| Error::Internal(format!("cannot start a thread for a password: {error}")))?;
+        thread.map_err(|error| Error::internal(format!("cannot start a thread for a password: {error}")))?;
         answer.await.map_err(|_| Error::Stopped)
     }
 }
@@ -226,6 +233,19 @@ mod tests {
                 let clients = (0..LOGINS_PER_USER_MAX).map(|_| passwords.verify(secret(password), hash.clone()));
                 assert!(join_all(clients).await.iter().all(|result| result == &Ok(is_right)), "{password}");
             }
+        });
+    }
+
+    #[test]
+    fn only_a_flood_runs_at_low_priority() {
+        on_runtime(async {
+            let own_nice = || rustix::process::getpriority_process(Some(rustix::thread::gettid())).expect("its own");
+            let (passwords, mut nices) = (Passwords::default(), Vec::new());
+            for _ in 0..100 {
+                nices.push(passwords.run(own_nice).await.expect("a thread"));
+            }
+            assert_eq!(nices[..ORDINARY_CHECKS as usize], [own_nice(); ORDINARY_CHECKS as usize]);
+            assert!(nices.iter().any(|nice| *nice >= THREAD_NICE), "{nices:?}");
         });
     }
 

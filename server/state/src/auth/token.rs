@@ -216,7 +216,7 @@ impl Tokens {
     /// turned off.
     pub fn issue_jwt(&self, user: &str, auth_revision: u64, now: SystemTime) -> Result<String, Error> {
         match &self.kind {
-            Kind::Simple(_) => Err(Error::Internal("a signed token was asked for, but tokens are simple".into())),
+            Kind::Simple(_) => Err(Error::internal("a signed token was asked for, but tokens are simple")),
             Kind::Jwt { jwt, .. } => jwt.sign_in(self.tenant, user, auth_revision, now),
             Kind::Off => Err(Error::AuthenticationFailed),
         }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use daymark_core::error::Error;
+use daymark_core::failure::Failure;
 use daymark_core::request::Backlog;
 use daymark_storage::StorageError;
 use daymark_storage::mvcc::{Event, Keyspace, ReadError};
@@ -455,13 +456,17 @@ impl Engine {
     /// again. If the pool has stopped, the member is already stopping.
     fn fail(&mut self, watchers: VecDeque<SlotKey>, error: &ReadError) {
         tracing::error!(%error, watchers = watchers.len(), "history for watchers cannot be read");
+        let failure = match error {
+            ReadError::Storage(error) => Failure::from(error.clone()),
+            other => other.to_string().into(),
+        };
         if !matches!(error, ReadError::Storage(StorageError::Stopped)) {
-            (self.on_fatal)(&error.to_string());
+            (self.on_fatal)(failure.clone());
         }
         for key in watchers {
             if let Some(watcher) = self.watchers.get(key) {
                 let stream = watcher.stream;
-                self.end(stream, Err(Error::Internal(error.to_string())));
+                self.end(stream, Err(Error::internal(failure.clone())));
             }
         }
     }

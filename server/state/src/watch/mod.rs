@@ -35,6 +35,7 @@ use std::time::Duration;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Error;
+use daymark_core::failure::OnFatal;
 use daymark_core::request::{Backlog, Context, Sink};
 use daymark_storage::mvcc::Keyspace;
 use hashbrown::HashMap;
@@ -161,7 +162,7 @@ pub struct Engine {
     /// Counts the unread bytes of all streams.
     backlog: Arc<Backlog>,
     /// Stops the member and reports the reason.
-    on_fatal: Arc<dyn Fn(&str) + Send + Sync>,
+    on_fatal: OnFatal,
     /// Counts the events that are sent. The owner sets it before the first stream.
     pub on_events: OnEvents,
     // The net thread changes these fields.
@@ -272,7 +273,7 @@ impl Engine {
     }
 
     /// Sets the callback that stops the member if history cannot be read. The callback receives the reason.
-    pub fn on_fatal(&mut self, call: Arc<dyn Fn(&str) + Send + Sync>) {
+    pub fn on_fatal(&mut self, call: OnFatal) {
         self.on_fatal = call;
     }
 

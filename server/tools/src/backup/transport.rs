@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use daymark_client::config::Tls;
 use daymark_client::dial::Stream;
+use daymark_client::dial::tcp::Tcp;
 use daymark_tls::{Authorities, Verifier};
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
@@ -25,7 +26,6 @@ use object_store::client::{
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use url::Url;
@@ -154,7 +154,7 @@ impl Transport {
         let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
         // RFC 6761 reserves these names for this machine, but not every resolver knows that.
         let address = if name.ends_with(".localhost") { "localhost" } else { name };
-        let stream = TcpStream::connect((address, port)).await.map_err(|error| unreachable(host, error))?;
+        let stream = Tcp::default().connect(address, port).await.map_err(|error| unreachable(host, error))?;
         stream.set_nodelay(true).map_err(|error| unreachable(host, error))?;
         let stream: Stream = match tls {
             None => Box::new(stream),

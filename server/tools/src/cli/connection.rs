@@ -117,7 +117,7 @@ impl Connection {
             let answer = self.in_time(client.cluster().member_list(before_change)).await?;
             let (cluster_id, mut members) = (answer.header.map(|header| header.cluster_id), answer.members);
             members.sort_by_key(member_name);
-            Ok::<_, ClientError>((cluster_id, Contact { endpoint: endpoint.clone(), client, members }))
+            Ok::<_, ClientError>((cluster_id, Contact { endpoint: endpoint.clone(), cluster_id, client, members }))
         };
         let questions = self.endpoints().iter().map(|endpoint| Box::pin(ask(endpoint)));
         let ((cluster_id, first), others) = select_ok(questions).await?;
@@ -134,6 +134,7 @@ impl Connection {
 /// A member that has just answered [`Connection::members`], together with its answer.
 pub struct Contact {
     pub endpoint: String,
+    pub cluster_id: Option<u64>,
     /// A client that talks only to this member.
     pub client: Client,
     /// All members of the cluster, ordered by name.

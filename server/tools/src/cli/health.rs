@@ -9,6 +9,7 @@ use anyhow::{anyhow, bail};
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
+use daymark_core::error::Error;
 use daymark_core::messages::member_name;
 use daymark_core::text;
 use futures_util::future::join_all;
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::connection::{Connection, ConnectionArgs};
 use super::{http, output};
+use crate::source::server_error;
 
 #[derive(Args)]
 pub struct HealthArgs {
@@ -90,7 +92,7 @@ async fn check_by_grpc(connection: &Connection, endpoint: &str) -> anyhow::Resul
     match alarms.map(|answer| answer.alarms.first().map(pb::AlarmMember::alarm)) {
         Ok(None) => Ok(()),
         Ok(Some(alarm)) => bail!("the alarm {} is active", alarm.as_str_name()),
-        Err(error) if error.to_string().contains("user name is empty") => {
+        Err(error) if server_error(&error) == Some(Error::UserNameEmpty) => {
             bail!("this port has no page /health: give --user, or an address of --listen-client-http-urls")
         }
         Err(error) => Err(error.into()),

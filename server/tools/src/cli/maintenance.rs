@@ -8,12 +8,14 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
+use daymark_core::error::Error;
 use daymark_core::messages::member_name;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
 use super::connection::{Connection, ConnectionArgs, Contact};
 use super::output::{self, Form};
+use crate::source::server_error;
 
 #[derive(Args)]
 pub struct AlarmArgs {
@@ -87,7 +89,7 @@ impl CompactArgs {
             // The answer waits for the removal, because a defragmentation that follows would free less without it.
             let text = match client.kv().compact(revision, true).await {
                 Ok(_) => format!("Compacted the history before revision {revision}.\n"),
-                Err(error) if error.to_string().contains("has been compacted") => {
+                Err(error) if server_error(&error) == Some(Error::Compacted) => {
                     format!("The history before revision {revision} is compacted already.\n")
                 }
                 Err(error) => return Err(error.into()),
@@ -130,7 +132,7 @@ impl DefragArgs {
                         format!("Defragmented {member}: {} before, {} now.\n", BinaryBytes(before), BinaryBytes(after))
                     }
                     // Every other member would refuse this user, too.
-                    Err(error) if error.to_string().contains("permission denied") => return Err(error.into()),
+                    Err(error) if server_error(&error) == Some(Error::PermissionDenied) => return Err(error.into()),
                     Err(error) => {
                         is_done = false;
                         list.push(json!({ "member": member, "error": error.to_string() }));

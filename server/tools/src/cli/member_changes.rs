@@ -3,11 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use crate::source::server_error;
 use anyhow::{anyhow, bail};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
 use daymark_client::cluster::Cluster;
 use daymark_core::error::Code;
+use daymark_core::error::Error;
 use daymark_core::values::parse_urls;
 
 /// A cluster refuses a change until all members have been connected for 5 s, and a promotion until the learner has
@@ -31,9 +33,9 @@ pub async fn settled<T>(change: impl AsyncFn() -> Result<T, ClientError>) -> any
         if is_unimplemented(&error) {
             bail!("the member that was asked knows no replicas: upgrade all members to Daymark 0.3.0 or later");
         }
-        let remedy = match error.to_string() {
-            text if text.contains("in sync with leader") => "the learner has not caught up with the leader",
-            text if text.contains("unhealthy cluster") || text.contains("not enough started members") => {
+        let remedy = match server_error(&error) {
+            Some(Error::LearnerNotReady) => "the learner has not caught up with the leader",
+            Some(Error::Unhealthy | Error::NotEnoughStartedMembers) => {
                 "the change would endanger the quorum, because members are down or have never started"
             }
             _ => return Err(error.into()),

@@ -82,11 +82,9 @@ impl MemberArgs {
 impl Command {
     async fn execute(&self, connection: &Connection, form: Form) -> anyhow::Result<()> {
         if let Self::EnsureReplica(arguments) = self
-            && let Some(id) = arguments.owner()?
+            && let Some(owner) = arguments.owner()?
         {
-            // Nobody is asked, so that this also works while the voters cannot be reached.
-            let text = format!("The data directory belongs to member {id:x}.\n");
-            return form.print(&text, &json!({ "id": format!("{id:x}"), "added": false }));
+            return arguments.keep(owner, connection, form).await;
         }
         // `member list` must work without a quorum, so only the changes read the list linearizably.
         let Contact { client, members, .. } = connection.members(!matches!(self, Self::List)).await?;

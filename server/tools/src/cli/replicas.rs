@@ -12,9 +12,10 @@ use daymark_core::messages::member_name;
 use daymark_core::text;
 use daymark_core::values::parse_url;
 use daymark_storage::disk::RealDisk;
-use daymark_storage::wal::Wal;
+use daymark_storage::wal::{Identity, Wal};
 use serde_json::json;
 
+use super::connection::{Connection, Contact};
 use super::member_changes::{settled, url};
 use super::output::Form;
 
@@ -32,10 +33,29 @@ pub struct EnsureArgs {
 }
 
 impl EnsureArgs {
-    /// The id of the member whose log is in the directories, if there is one.
-    pub fn owner(&self) -> anyhow::Result<Option<u64>> {
+    /// The member whose log is in the directories, if there is one.
+    pub fn owner(&self) -> anyhow::Result<Option<Identity>> {
         let wal_dir = self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"));
-        Ok(Wal::identity_on_disk(&RealDisk::new(), &wal_dir)?.map(|identity| identity.member_id))
+        Ok(Wal::identity_on_disk(&RealDisk::new(), &wal_dir)?)
+    }
+
+    /// Fails if the cluster does not have `owner`, whose data the directory holds. Passes if no quorum answers, so that
+    /// a replica can start while the voters cannot be reached.
+    pub async fn keep(&self, owner: Identity, connection: &Connection, form: Form) -> anyhow::Result<()> {
+        let Identity { cluster_id, member_id: id } = owner;
+        if let Ok(Contact { cluster_id: Some(theirs), members, endpoint, .. }) = connection.members(true).await {
+            let wal_dir = self.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect::<String>();
+            // Nothing is deleted here: after a mistake with the voters, this may be the last copy of the data.
+            ensure!(
+                theirs == cluster_id && members.iter().any(|member| member.id == id),
+                "the data directory belongs to member {id:x}, which the cluster at {endpoint} does not have: it was \
+                 removed, or the cluster was restored or founded anew; if its data is not needed, empty {}{wal_dir} and \
+                 repeat this command",
+                self.data_dir.display()
+            );
+        }
+        let text = format!("The data directory belongs to member {id:x}.\n");
+        form.print(&text, &json!({ "id": format!("{id:x}"), "added": false }))
     }
 
     /// Leaves the cluster with a replica that has these peer URLs and has never started.

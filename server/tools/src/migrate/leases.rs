@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use daymark_client::{Client, ClientError};
+use daymark_core::error::Error as ServerError;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -75,7 +76,7 @@ impl Leases {
             let granted = match self.new.lease().grant(ttl_secs, id).await {
                 Ok(lease) => Some(lease.ttl),
                 // The answer to an earlier attempt was lost.
-                Err(error) if source::says(&error, "already exists") => None,
+                Err(error) if source::server_error(&error) == Some(ServerError::LeaseExists) => None,
                 Err(error) => return Err(error),
             };
             self.renewals.lock().insert(id, Renewal::now(granted));
@@ -157,7 +158,7 @@ impl Leases {
     /// Revokes the lease `id` in the new cluster, if it exists, and stops renewing it.
     pub async fn revoke(&self, id: i64) -> Result<(), ClientError> {
         match self.new.lease().revoke(id).await {
-            Err(error) if !source::says(&error, "not found") => return Err(error),
+            Err(error) if source::server_error(&error) != Some(ServerError::LeaseNotFound) => return Err(error),
             _ => self.renewals.lock().remove(&id),
         };
         Ok(())

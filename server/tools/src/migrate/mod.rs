@@ -30,6 +30,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 use daymark_client::{Client, ClientError, Config, tenant::is_unknown};
+use daymark_core::error::Error as ServerError;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
@@ -358,7 +359,7 @@ impl Clusters {
             match error.downcast_ref::<ClientError>() {
                 Some(cause) if source::is_compacted(cause) => return Ok(false),
                 Some(_) if is_transient(&error) => errln!("comparing again: {error:#}"),
-                Some(cause) if !source::says(cause, "future revision") => return Err(error),
+                Some(cause) if source::server_error(cause) != Some(ServerError::FutureRevision) => return Err(error),
                 _ => return Err(error.context(START_AGAIN)),
             }
             sleep(REPORT_INTERVAL).await;

@@ -11,6 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use daymark_api::authpb::{self, permission::Type};
 use daymark_client::auth::{Access, Auth};
 use daymark_client::{Client, KeyRange};
+use daymark_core::error::Error as ServerError;
 use daymark_state::apply::state::auth::StoredAuth;
 use prost::Message;
 
@@ -69,7 +70,9 @@ impl Users {
         copy.await.context("could not copy users and roles")?;
         // Both calls are refused, or change nothing, if the state is right already.
         let switched = if wanted.is_enabled { new.enable().await } else { new.disable().await };
-        switched.or_else(|error| if source::says(&error, "not enabled") { Ok(()) } else { Err(error) })?;
+        switched.or_else(|error| {
+            if source::server_error(&error) == Some(ServerError::AuthNotEnabled) { Ok(()) } else { Err(error) }
+        })?;
         *self = Self::copied(wanted);
         Ok(())
     }

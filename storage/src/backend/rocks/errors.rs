@@ -4,13 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rocksdb::ErrorKind;
+use rustix::io::Errno;
 
-use crate::error::StorageError;
+use crate::error::{StorageError, UNREADABLE};
 
 /// Converts an error of RocksDB.
 pub(super) fn explain(dir: &Path, error: rocksdb::Error) -> StorageError {
     let message = error.to_string();
-    let refused = |kind| StorageError::io("opening or writing a file", dir, io::Error::new(kind, message.clone()));
     match error.kind() {
         ErrorKind::Corruption => {
             let (path, offset) = place_of_damage(&message).unwrap_or((dir.into(), 0));
@@ -20,9 +20,26 @@ pub(super) fn explain(dir: &Path, error: rocksdb::Error) -> StorageError {
         // A caller that waited for a failed flush gets this error, too, as "incomplete".
         ErrorKind::IOError | ErrorKind::Incomplete if is_full(&message) => StorageError::Full { path: dir.into() },
         ErrorKind::IOError if is_in_use(&message) => StorageError::InUse { path: dir.into() },
-        ErrorKind::IOError if message.contains("Permission denied") => refused(io::ErrorKind::PermissionDenied),
-        ErrorKind::IOError if message.contains("Read-only file system") => refused(io::ErrorKind::ReadOnlyFilesystem),
-        _ => StorageError::Backend { what: format!("{}: {message}", dir.display()) },
+        _ => of_system(dir, message),
+    }
+}
+
+/// Converts a message that ends with the system's text for an error number. RocksDB keeps no more of that number.
+pub(super) fn of_system(dir: &Path, what: String) -> StorageError {
+    let others = [Errno::NOENT, Errno::ACCESS, Errno::ROFS, Errno::MFILE, Errno::NFILE, Errno::NOTDIR];
+    let is_named = |errno: &Errno| {
+        let text = io::Error::from(*errno).to_string();
+        what.contains(&format!(": {}", text.split(" (os error").next().unwrap_or_default()))
+    };
+    // The operation follows "While", as in "While pread offset 0 len 9: /data/1.sst: Input/output error".
+    let operation = what.split(": ").find(|part| part.starts_with("While ")).unwrap_or_default();
+    let (path, is_read) = (dir.into(), operation.contains("read"));
+    match UNREADABLE.into_iter().chain(others).find(is_named) {
+        Some(errno) if errno == Errno::NOENT || is_read && UNREADABLE.contains(&errno) => {
+            StorageError::Lost { path, what }
+        }
+        Some(errno) => StorageError::System { path, errno, what },
+        None => StorageError::Backend { what: format!("{}: {what}", dir.display()) },
     }
 }
 
@@ -50,4 +67,28 @@ pub(super) fn place_of_damage(message: &str) -> Option<(PathBuf, u64)> {
     let (_, file) = before.rsplit_once(" in ")?;
     let offset = after.split(|c: char| !c.is_ascii_digit()).next()?;
     Some((file.into(), offset.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The messages are those of RocksDB's `env/io_posix.cc` and `env/fs_posix.cc`.
+    #[test]
+    fn only_a_failed_read_or_a_missing_file_is_damage() {
+        for (message, is_damage, errno) in [
+            ("IO error: While pread offset 0 len 9: /d/1.sst: Input/output error", true, None),
+            ("IO error: While reading file sequentially: /d/MANIFEST-1: Input/output error", true, None),
+            ("IO error: While open a file for random read: /d/1.sst: Structure needs cleaning", true, None),
+            ("IO error: No such file or directory: While open a file for random read: /d/1.sst", true, None),
+            ("IO error: While appending to file: /ready/1.sst: Input/output error", false, Some(Errno::IO)),
+            ("IO error: While fsync: /d/1.sst: Input/output error", false, Some(Errno::IO)),
+            ("IO error: While open a file for random read: /d/1.sst: Too many open files", false, Some(Errno::MFILE)),
+            ("IO error: While open a file for random read: /d/1.sst: Permission denied", false, Some(Errno::ACCESS)),
+            ("Invalid argument: something else", false, None),
+        ] {
+            let error = of_system(Path::new("/d"), message.into());
+            assert_eq!((error.damaged_path().is_some(), error.errno()), (is_damage, errno), "{message}");
+        }
+    }
 }

@@ -72,6 +72,7 @@ impl std::ops::Deref for Database {
 /// missing, and an empty family if one is missing. Both would lose keys silently.
 pub(super) fn check(dir: &Path) -> Result<&'static [Family]> {
     let format = |what: String| Err(StorageError::Format { path: dir.into(), what });
+    let lost = |what: String| Err(StorageError::Lost { path: dir.into(), what });
     let list = fs::read_dir(dir).map_err(|source| StorageError::io("listing the directory", dir, source))?;
     let mut has_current = false;
     let mut has_tables = false;
@@ -82,7 +83,7 @@ pub(super) fn check(dir: &Path) -> Result<&'static [Family]> {
     }
     match (has_current, has_tables) {
         (false, false) => Ok(&Family::ALL),
-        (false, true) => format("the file CURRENT is missing; restore the member from its peers or a snapshot".into()),
+        (false, true) => lost("the file CURRENT is missing; restore the member from its peers or a snapshot".into()),
         (true, _) => {
             let found = Db::list_cf(&Options::default(), dir).map_err(|error| explain(dir, error))?;
             let known = |name: &str| Family::STORED.iter().any(|family| family.name() == name);
@@ -93,7 +94,7 @@ pub(super) fn check(dir: &Path) -> Result<&'static [Family]> {
             match Family::ALL.into_iter().find(|family| !has(*family)) {
                 // RocksDB creates one family after the other. Without tables, the creation was
                 // interrupted before anything was written.
-                Some(family) if has_tables => format(format!("it has no family {}", family.name())),
+                Some(family) if has_tables => lost(format!("it has no family {}", family.name())),
                 _ if has(Family::Tenants) => Ok(&Family::STORED),
                 _ => Ok(&Family::ALL),
             }

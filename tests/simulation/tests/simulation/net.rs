@@ -14,15 +14,20 @@ use daymark_storage::sim_disk::SimDisk;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 
 use super::journal;
 
 /// What the buffers of a connection hold in one direction.
 const WAY_BYTES: usize = 256 << 10;
 
+/// What a narrow link carries in one piece.
+const PIECE_BYTES: usize = 8 << 10;
+
 /// Where a hello has the kind of its connection, and the kind for appends; see `docs/formats/peer.md`.
 const KIND_AT: usize = 19;
+const HELLO_AT: usize = 8;
+const HELLO: &[u8] = b"\x01DAYMARKP";
 const APPENDS: u8 = 1;
 
 /// The network. Clones are the same one.
@@ -40,6 +45,12 @@ struct Inner {
     cut: BTreeSet<(u64, u64)>,
     /// From and to: connections are refused.
     refused: BTreeSet<(u64, u64)>,
+    /// From and to: attempts to connect get no answer. Connections that the other one opens work both ways.
+    dropped: BTreeSet<(u64, u64)>,
+    /// What a member needs to look up an address.
+    lookups: BTreeMap<u64, Duration>,
+    /// From and to.
+    narrow: BTreeMap<(u64, u64), Narrow>,
     /// Members at which nothing arrives on the connections for appends.
     clogged: BTreeSet<u64>,
     loses_packets: bool,
@@ -51,6 +62,19 @@ struct Inner {
     next: u64,
     /// Who waits for a cut to be mended or a host to come back.
     waiting: Vec<Waker>,
+}
+
+/// One direction of a link whose connections share one queue.
+struct Narrow {
+    bytes_per_second: u32,
+    free_at: Instant,
+}
+
+/// What a firewall does with an attempt to connect.
+#[derive(Copy, Clone, Debug)]
+pub enum Firewall {
+    Drops,
+    Rejects,
 }
 
 enum Host {
@@ -82,6 +106,12 @@ struct Way {
 }
 
 impl Way {
+    /// All that is under way arrives now.
+    fn hurry(&mut self) {
+        self.under_way.iter_mut().for_each(|(due, _)| *due = Instant::now());
+        self.last = None;
+    }
+
     fn wakers(&mut self) -> impl Iterator<Item = Waker> {
         self.reader.take().into_iter().chain(self.writer.take())
     }
@@ -102,6 +132,9 @@ impl Net {
             disks: BTreeMap::new(),
             cut: BTreeSet::new(),
             refused: BTreeSet::new(),
+            dropped: BTreeSet::new(),
+            lookups: BTreeMap::new(),
+            narrow: BTreeMap::new(),
             clogged: BTreeSet::new(),
             loses_packets: true,
             dialed: 0,
@@ -181,6 +214,27 @@ impl Net {
         self.break_between(one, other);
     }
 
+    /// `from` cannot connect to `to`, and loses the connections that it has opened. Those of the other direction work.
+    pub fn firewall(&self, from: u64, to: u64, firewall: Firewall) {
+        self.change(|inner| {
+            inner.break_all(|ends| *ends == [from, to]);
+            match firewall {
+                Firewall::Drops => inner.dropped.insert((from, to)),
+                Firewall::Rejects => inner.refused.insert((from, to)),
+            }
+        });
+    }
+
+    /// Each attempt of this member to connect begins with a lookup that takes so long.
+    pub fn slow_lookups(&self, id: u64, time: Duration) {
+        self.change(|inner| inner.lookups.insert(id, time));
+    }
+
+    /// All that `from` sends to `to` passes one queue at this rate.
+    pub fn narrow(&self, from: u64, to: u64, bytes_per_second: u32) {
+        self.change(|inner| inner.narrow.insert((from, to), Narrow { bytes_per_second, free_at: Instant::now() }));
+    }
+
     /// Appends to this member get stuck. All other messages pass.
     pub fn clog(&self, to: u64) {
         self.change(|inner| inner.clogged.insert(to));
@@ -196,9 +250,16 @@ impl Net {
         self.lock().dialed
     }
 
-    /// No cuts, refusals, clogs and delays any more.
+    /// No cuts, firewalls, clogs, delays and queues any more.
     pub fn mend(&self) {
         self.change(|inner| {
+            for Connection { ends: [one, other], ways, .. } in inner.connections.values_mut() {
+                let both = ways.iter_mut().zip([(*one, *other), (*other, *one)]);
+                both.filter(|(_, link)| inner.narrow.contains_key(link)).for_each(|(way, _)| way.hurry());
+            }
+            inner.narrow.clear();
+            inner.lookups.clear();
+            inner.dropped.clear();
             inner.cut.clear();
             inner.refused.clear();
             inner.clogged.clear();
@@ -235,7 +296,8 @@ impl Inner {
 
     /// Whether `from` gets through to `to`, which needs both directions.
     fn reach(&mut self, from: u64, to: u64, context: &Context<'_>) -> Poll<io::Result<Handle>> {
-        let is_cut = self.cut.contains(&(from, to)) || self.cut.contains(&(to, from));
+        let is_cut =
+            self.cut.contains(&(from, to)) || self.cut.contains(&(to, from)) || self.dropped.contains(&(from, to));
         match self.hosts.get(&to) {
             _ if self.refused.contains(&(from, to)) => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
             Some(Host::Up(handle)) if !is_cut => Poll::Ready(Ok(handle.clone())),
@@ -297,14 +359,23 @@ impl Inner {
         if is_heard && (connection.is_broken || connection.closed[1 - side]) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        connection.kind = connection.kind.or(bytes.get(KIND_AT).copied());
+        // A reverse connection gets a second hello.
+        if bytes.get(HELLO_AT..).is_some_and(|rest| rest.starts_with(HELLO)) {
+            connection.kind = bytes.get(KIND_AT).copied();
+        }
         let way = &mut connection.ways[side];
-        let room = WAY_BYTES.saturating_sub(way.bytes).min(bytes.len());
+        let narrow = self.narrow.get_mut(&(from, to));
+        let piece_bytes = if narrow.is_some() { PIECE_BYTES } else { WAY_BYTES };
+        let room = WAY_BYTES.saturating_sub(way.bytes).min(bytes.len()).min(piece_bytes);
         if room == 0 && !bytes.is_empty() {
             way.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let due = (Instant::now() + latency).max(way.last.unwrap_or_else(Instant::now));
+        let sent_at = narrow.map_or_else(Instant::now, |link| {
+            link.free_at = link.free_at.max(Instant::now()) + Duration::from_secs(room as u64) / link.bytes_per_second;
+            link.free_at
+        });
+        let due = (sent_at + latency).max(way.last.unwrap_or_else(Instant::now));
         way.last = Some(due);
         way.bytes += room;
         way.under_way.push_back((due, bytes[..room].to_vec()));
@@ -321,13 +392,20 @@ struct Port {
 }
 
 impl Dialer for Port {
-    fn dial(&self, to: u64) -> BoxFuture<io::Result<PeerStream>> {
+    fn dial(&self, to: u64, patience: Duration) -> BoxFuture<io::Result<PeerStream>> {
         let (net, from) = (self.net.clone(), self.own);
         net.lock().dialed += 1;
         Box::pin(async move {
-            let latency = net.lock().latency(from, to);
-            sleep(latency).await;
-            let handle = poll_fn(|context| net.lock().reach(from, to, context)).await?;
+            let lookup = net.lock().lookups.get(&from).copied();
+            if let Some(time) = lookup {
+                sleep(time).await;
+            }
+            let connecting = async {
+                let latency = net.lock().latency(from, to);
+                sleep(latency).await;
+                poll_fn(|context| net.lock().reach(from, to, context)).await
+            };
+            let handle = timeout(patience, connecting).await??;
             let number = {
                 let mut inner = net.lock();
                 inner.next += 1;

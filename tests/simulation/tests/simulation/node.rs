@@ -138,6 +138,13 @@ impl Node {
         process.disk.fail_at(at);
     }
 
+    /// Damages a block of the state that only a snapshot reads; see [`Rot`](super::rows::Rot).
+    pub fn rot(&self, is_cached: bool) {
+        let Some(process) = self.process.borrow().clone() else { return };
+        journal::tell(format_args!("the state of {} rots", self.id));
+        process.fault.rot.begin(is_cached);
+    }
+
     /// Whether the process has ended for a fault of its disk. [`Node::kill`] has to follow.
     pub fn has_failed(&self) -> bool {
         let process = self.process.borrow();
@@ -194,6 +201,7 @@ impl Node {
             self.kill();
             return self.start();
         }
+        process.fault.rot.end();
         process.disk.fail_at(0);
         process.fault.at.store(u64::MAX, Ordering::Relaxed);
     }

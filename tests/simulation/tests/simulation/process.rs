@@ -15,13 +15,14 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use super::journal::{self, fail};
-use super::machine;
+use super::rows::Rot;
 use super::serving::Serving;
+use super::{machine, tally};
 
 /// Ends the process, with the reason.
 pub type StopProcess = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// For what a member may end by itself: its disk fails, or it is removed.
+/// For what a member may end by itself: its disk fails, its state is damaged, or it is removed.
 pub struct Fault {
     member: u64,
     disk: SimDisk,
@@ -29,6 +30,7 @@ pub struct Fault {
     pub at: AtomicU64,
     pub may_be_removed: AtomicBool,
     pub has_ended_it: AtomicBool,
+    pub rot: Arc<Rot>,
 }
 
 impl Fault {
@@ -41,6 +43,18 @@ impl Fault {
         match self.may_be_removed.load(Ordering::Relaxed) {
             true => self.has_ended_it.store(true, Ordering::Relaxed),
             false => fail(format_args!("member {} ends, and nobody has removed it: {facts}", self.member)),
+        }
+    }
+
+    /// The member has found damage in its state. The end of its process stands for the repair: the next one has the same
+    /// rows, and no damage.
+    pub fn repair(&self, facts: &str) {
+        match self.rot.is_there() {
+            true => {
+                tally::count("faults", "damage found by a sender");
+                self.has_ended_it.store(true, Ordering::Relaxed);
+            }
+            false => self.end(facts),
         }
     }
 
@@ -74,7 +88,7 @@ impl Process {
     pub fn new(member: u64, disk: SimDisk, may_be_removed: bool) -> Rc<Self> {
         let (at, has_ended_it) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
         let may_be_removed = AtomicBool::new(may_be_removed);
-        let fault = Fault { member, disk: disk.clone(), at, may_be_removed, has_ended_it };
+        let fault = Fault { member, disk: disk.clone(), at, may_be_removed, has_ended_it, rot: Arc::default() };
         Rc::new(Self {
             work: RefCell::default(),
             disk,

@@ -16,12 +16,47 @@ use daymark_storage::disk::{Disk, OpenMode};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::{Result, StorageError};
 
+use super::journal::fail;
+use super::tally;
+
 const FILES: [&str; 2] = ["rows-0", "rows-1"];
 /// Number of the flush, length and checksum of the rows.
 const HEADER_BYTES: usize = 24;
 
+/// In the number of a flush: these rows have a damaged block.
+const ROTTEN: u64 = 1 << 63;
+
+/// Damage in a block of a member's state that its requests do not read. Each checkpoint has that block, too, and its
+/// files have the right length. Only who reads all rows of a checkpoint finds it.
+#[derive(Default)]
+pub struct Rot {
+    is_there: AtomicBool,
+    /// The member still has the intact block in its cache, for one checkpoint. So the receiver has to find the damage.
+    is_cached: AtomicBool,
+}
+
+impl Rot {
+    pub fn begin(&self, is_cached: bool) {
+        self.is_there.store(true, Ordering::Relaxed);
+        self.is_cached.store(is_cached, Ordering::Relaxed);
+    }
+
+    pub fn end(&self) {
+        self.is_there.store(false, Ordering::Relaxed);
+        self.is_cached.store(false, Ordering::Relaxed);
+    }
+
+    pub fn is_there(&self) -> bool {
+        self.is_there.load(Ordering::Relaxed)
+    }
+}
+
 /// A state in a directory.
 pub struct Rows {
+    /// Of the member that has opened these rows.
+    rot: Arc<Rot>,
+    /// These rows are a checkpoint with a damaged block.
+    is_rotten: AtomicBool,
     model: Arc<MemBackend>,
     disk: SimDisk,
     dir: PathBuf,
@@ -32,7 +67,7 @@ pub struct Rows {
 
 impl Rows {
     /// What is in `dir`; nothing if that is not there yet.
-    pub fn open(disk: &SimDisk, dir: &Path) -> Result<Arc<Self>> {
+    fn open(disk: &SimDisk, dir: &Path, rot: &Arc<Rot>) -> Result<Arc<Self>> {
         disk.create_dir_all(dir)?;
         let found = FILES.iter().filter_map(|name| read(disk, &dir.join(name)).transpose());
         let found: Vec<(u64, Vec<u8>)> = found.collect::<Result<_>>()?;
@@ -51,14 +86,18 @@ impl Rows {
             model.write(&mut batch)?;
             model.flush()?;
         }
+        let (rot, is_rotten) = (rot.clone(), AtomicBool::new(flushes & ROTTEN != 0));
         let (flushes, is_retired) = (AtomicU64::new(flushes), AtomicBool::new(false));
-        Ok(Arc::new(Self { model, disk: disk.clone(), dir: dir.into(), flushes, is_retired }))
+        Ok(Arc::new(Self { rot, is_rotten, model, disk: disk.clone(), dir: dir.into(), flushes, is_retired }))
     }
 
     /// As [`Rows::open`], to go on with it. What was found may be in the disk's cache only, which takes pages for clean
     /// whose sync has failed: it is written again, in the same place.
-    pub fn open_to_write(disk: &SimDisk, dir: &Path) -> Result<Arc<Self>> {
-        let rows = Self::open(disk, dir)?;
+    pub fn open_to_write(disk: &SimDisk, dir: &Path, rot: &Arc<Rot>) -> Result<Arc<Self>> {
+        let rows = Self::open(disk, dir, rot)?;
+        if rows.is_rotten.load(Ordering::Relaxed) {
+            fail(format_args!("the damage of another member has become the state in {}", dir.display()));
+        }
         let flushes = rows.flushes.load(Ordering::Relaxed);
         if flushes > 0 {
             rows.store(dir, flushes)?;
@@ -150,6 +189,10 @@ impl Backend for Rows {
     }
 
     fn iterate(&self, family: Family, span: Span<'_>, direction: Direction) -> Result<Box<dyn Cursor + '_>> {
+        if self.is_rotten.load(Ordering::Relaxed) {
+            tally::count("faults", "reads of a damaged block");
+            return Err(StorageError::Corrupt { path: self.dir.clone(), offset: 0, what: "a block is damaged".into() });
+        }
         self.model.iterate(family, span, direction)
     }
 
@@ -205,14 +248,19 @@ impl Backend for Rows {
             return Err(StorageError::Invariant { what: format!("{} is there already", dir.display()) });
         }
         self.disk.create_dir_all(dir)?;
-        self.store(dir, 1)
+        self.store(dir, if self.rot.is_there() { ROTTEN | 1 } else { 1 })
     }
 
     fn open_copy(&self, dir: &Path, mode: CopyMode) -> Result<Arc<dyn Backend>> {
-        Ok(match mode {
-            CopyMode::ReadOnly => Self::open(&self.disk, dir)?,
-            CopyMode::ReadWrite => Self::open_to_write(&self.disk, dir)?,
-        })
+        if mode == CopyMode::ReadWrite {
+            return Ok(Self::open_to_write(&self.disk, dir, &self.rot)?);
+        }
+        let copy = Self::open(&self.disk, dir, &self.rot)?;
+        let is_own = dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snapshot-out-"));
+        if is_own && self.rot.is_cached.swap(false, Ordering::Relaxed) {
+            copy.is_rotten.store(false, Ordering::Relaxed);
+        }
+        Ok(copy)
     }
 
     fn retire(&self) {

@@ -106,7 +106,7 @@ impl Start {
         spawn_local(write_log(worker, log.clone(), process.clone(), pace, random.random(), on_fatal.clone()));
 
         let place = snapshot::recover(&*disk, Path::new(DIR))?;
-        let (keyspace, writer) = Keyspace::open(Rows::open_to_write(&disk, &place.dir)?)?;
+        let (keyspace, writer) = Keyspace::open(Rows::open_to_write(&disk, &place.dir, &process.fault.rot)?)?;
         let mailboxes = vec![Mailbox::new(APPLIED_BYTES_MAX)];
         let tokens = Tokens::new(setup.tokens.clone(), Duration::ZERO);
         let published = Published::with_tokens(keyspace.clone(), CLUSTER, id, mailboxes, tokens);
@@ -146,6 +146,9 @@ impl Start {
         let bootstrap = Bootstrap::from_recovered(&recovered, anew);
         let (calls, asked) = peers::serve::calls(published.clone(), matches!(bootstrap, Bootstrap::New { .. }));
         let settings = Settings { bcrypt_cost: BCRYPT_COST, ..Settings::default() };
+        let snapshots = SnapshotStore::new(disk.clone(), DIR, CLUSTER, keyspace.clone(), MEMBERSHIP, 0);
+        let damaged = process.fault.clone();
+        snapshots.on_damage(move |error| damaged.repair(&error.to_string()));
         let options = RaftOptions {
             identity,
             wal: log,
@@ -154,11 +157,11 @@ impl Start {
             bootstrap,
             applied: progress,
             peers: PeerOptions { dialer: net.dialer(id), calls, version: "simulated".into() },
-            snapshots: Some(SnapshotStore::new(disk.clone(), DIR, CLUSTER, keyspace.clone(), MEMBERSHIP, 0)),
+            snapshots: Some(snapshots),
         };
         let on_end = Box::new(move |end: End| match end {
             End::Removed { .. } => of_raft.remove(&end.to_string()),
-            End::Failed(facts) => of_raft.end(&facts),
+            End::Failed { facts, .. } => of_raft.end(&facts),
         });
         let (work, opened) = daymark_raft::simulate(options, Box::new(entrance), on_end)?;
         spawn_local(work);
@@ -197,7 +200,7 @@ impl Start {
             answers: Arc::default(),
             snapshots: Arc::new(Snapshots::new(disk, DIR.into(), 0)),
             work: SharedWork::default(),
-            on_fatal,
+            on_fatal: Arc::new(move |failure| on_fatal(&failure.facts)),
         };
         let watching = WatchOptions {
             ring_bytes_max: 1 << 20,

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::Cluster;
 use super::lies::Lie;
+use super::net::Firewall;
 use super::node::Node;
 use super::serving::Serving;
 use super::{journal, tally};
@@ -30,7 +31,7 @@ const CHANGE_MAX: Duration = Duration::from_secs(15);
 const SLOWNESS_MAX_MILLIS: u64 = 2_000;
 
 /// Kinds of trouble: the arms of [`Trouble::begin_one`].
-const KINDS: u32 = 21;
+const KINDS: u32 = 27;
 
 /// Has things go wrong, some at once.
 pub struct Trouble {
@@ -185,11 +186,61 @@ impl Trouble {
                 node.fill_disk((free_mib + 60) << 20);
                 cluster.truth().leases.may_lack_space = true;
             }
+            kind @ 21..=25 => self.disturb_network(kind, node.id, other.id),
+            26 => {
+                tally::count("faults", "damaged states");
+                let is_cached = self.random.random();
+                // Only a leader sends snapshots.
+                let leader = nodes.iter().find(|node| node.serving().is_some_and(|up| up.raft.status().is_leader));
+                leader.unwrap_or(node).rot(is_cached);
+            }
             _ => node.flush(),
         }
         if self.random.random_range(0..self.mended) == 0 {
             journal::tell("the network is mended");
             cluster.net.mend();
+        }
+    }
+
+    /// What real networks do, and loopback does not.
+    fn disturb_network(&mut self, kind: u32, id: u64, other: u64) {
+        let net = self.cluster.net.clone();
+        let all: Vec<u64> = self.cluster.nodes().iter().map(|node| node.id).collect();
+        let firewall = if self.random.random() { Firewall::Drops } else { Firewall::Rejects };
+        match kind {
+            21 => {
+                tally::count("faults", "one-way firewalls");
+                journal::tell(format_args!("a firewall {firewall:?} all connections to {id}"));
+                all.iter().for_each(|from| net.firewall(*from, id, firewall));
+            }
+            22 => {
+                tally::count("faults", "one-way firewalls");
+                let targets = if self.random.random() { all } else { vec![other] };
+                journal::tell(format_args!("a firewall {firewall:?} the connections of {id} to {targets:?}"));
+                targets.iter().for_each(|to| net.firewall(id, *to, firewall));
+            }
+            23 => {
+                let time = self.millis(200..10_000);
+                tally::count("faults", "slow lookups");
+                journal::tell(format_args!("a lookup takes {time:?} at {id}, which loses {other}"));
+                net.slow_lookups(id, time);
+                net.break_between(id, other);
+            }
+            24 => {
+                let one_way = self.millis(25..300);
+                tally::count("faults", "long links");
+                journal::tell(format_args!("all members are {one_way:?} apart"));
+                all.iter().for_each(|from| all.iter().for_each(|to| net.delay(*from, *to, one_way)));
+            }
+            _ => {
+                let bytes_per_second = 2_000 << self.random.random_range(0..8);
+                tally::count("faults", "narrow links");
+                journal::tell(format_args!("the links of {id} carry {bytes_per_second} bytes a second"));
+                for other in all {
+                    net.narrow(id, other, bytes_per_second);
+                    net.narrow(other, id, bytes_per_second);
+                }
+            }
         }
     }
 

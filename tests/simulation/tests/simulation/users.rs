@@ -247,6 +247,10 @@ impl User {
         let is_simple = cluster.setup.has_simple_tokens();
         let (is_explained, kind, why_not) = match result {
             _ if cluster.setup.lies(if result.is_ok() { Lie::StaleRefusal } else { Lie::StaleGrant }) => (true, "", ""),
+            // That lie shows in other refusals, too, but its control has to meet one check.
+            Err(Error::OldAuthRevision | Error::InvalidAuthToken) if cluster.setup.lies(Lie::StaleRefusal) => {
+                (true, "", "")
+            }
             Ok(_) => (
                 seen.iter().any(|it| may_be_valid(it) && has_right(it)),
                 "calls allowed",

@@ -1,29 +1,23 @@
-//! The repair itself, before a member starts: asks the other members in turn for a snapshot, and installs the first
-//! intact one in the place of the damaged state.
+//! The repair itself, before a member starts: gets an intact snapshot from the module `sources`, and installs it in the
+//! place of the damaged state.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use daymark_core::machine::unix_secs;
-use daymark_state::apply::state::members::MEMBERSHIP;
-use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
-use daymark_storage::backend::{Backend, CopyMode};
 use daymark_storage::disk::{Disk, RealDisk};
-use daymark_storage::snapshot::{Received, Replacement};
-use daymark_storage::wal::{self, Identity, Vote, Wal, WalOptions};
+use daymark_storage::snapshot::{self, Replacement};
+use daymark_storage::wal::{self, Wal, WalOptions};
 
-use super::notes::{DAMAGE_FILE, Notes, Peer};
+use super::notes::{DAMAGE_FILE, Notes};
+use super::sources::{Asking, NoSnapshot};
 use crate::background::disk_space::Directory;
+use crate::bootstrap::identity;
 use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::config::Config;
 use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, storage, wal_dir};
-use crate::peers::connect::dial_url;
 use crate::peers::tls::PeerTls;
-
-/// For how many election timeouts the other members are asked, once in each. They may be starting, too.
-const ELECTIONS_MAX: u32 = 60;
 
 /// Replaces the state, in which `damage` was found. Changes nothing if the log is damaged or does not belong to it.
 pub(super) fn replace_state(config: &Config, notes: &Notes, damage: &str) -> Result<(), StartError> {
@@ -51,18 +45,12 @@ pub(super) fn replace_state(config: &Config, notes: &Notes, damage: &str) -> Res
 
     tracing::warn!(damage, "repairing the state: asking the other members for a snapshot");
     let begun = Instant::now();
-    let fetched = runtime.block_on(fetch(config, identity, sources, tls.as_deref(), &log, &mut replacement));
-    let (received, vote) = fetched.map_err(|why| {
-        let note = notes.dir().join(DAMAGE_FILE);
-        StartError::new(
-            format!("the state is damaged ({damage}), and no other member has sent an intact one: {why}"),
-            format!(
-                "start the other members, and then this one again; to start with the state as it is, remove {}; else \
-                 {REPLACE}",
-                note.display()
-            ),
-        )
-    })?;
+    let asking = Asking { identity, log: &log, tls: tls.as_deref(), election: config.election };
+    let (received, vote) = match runtime.block_on(asking.fetch(sources, &mut replacement)) {
+        Ok(fetched) => fetched,
+        Err(NoSnapshot::Removed) => return Err(identity::removed(identity.member_id)),
+        Err(failure) => return Err(not_repaired(&*disk, notes, damage, &failure)),
+    };
     let (applied, bytes) = (received.manifest().applied, received.manifest().total_bytes());
     runtime.block_on(daymark_raft::fit_log(&log, applied, vote))?;
     drop(log);
@@ -76,44 +64,21 @@ pub(super) fn replace_state(config: &Config, notes: &Notes, damage: &str) -> Res
     Ok(())
 }
 
-/// Returns an intact snapshot and the vote of its sender, or else why each of `sources` has sent none.
-async fn fetch(
-    config: &Config,
-    identity: Identity,
-    sources: Vec<Peer>,
-    tls: Option<&PeerTls>,
-    log: &Wal,
-    replacement: &mut Replacement,
-) -> Result<(Received, Vote), String> {
-    let begun = Instant::now();
-    // Why each has failed, and whether its snapshot was bad. It would send the same one again.
-    let mut failures = vec![(String::new(), false); sources.len()];
-    loop {
-        for ((id, url), failure) in sources.iter().zip(&mut failures).filter(|(_, (_, is_bad))| !is_bad) {
-            let fetched = match dial_url(url, tls).await {
-                Ok(stream) => daymark_raft::fetch_state(stream, identity, *id, log, replacement).await,
-                Err(error) => Err(error.to_string()),
-            };
-            let (why, is_bad) = match fetched.map(|vote| (replacement.verify(MEMBERSHIP, open), vote)) {
-                Ok((Ok(received), vote)) => return Ok((received, vote)),
-                Ok((Err(error), _)) => (format!("{url}: {error}"), true),
-                Err(why) => (format!("{url}: {why}"), false),
-            };
-            if why != failure.0 {
-                tracing::warn!(error = why, "a member has sent no intact snapshot for the repair");
-            }
-            *failure = (why, is_bad);
+/// Explains why there is no new state, and what is left of the old one.
+fn not_repaired(disk: &dyn Disk, notes: &Notes, damage: &str, failure: &NoSnapshot) -> StartError {
+    let (error, first) = match failure {
+        NoSnapshot::Disk(error) => {
+            let cause = format!("the state is damaged ({damage}), and an intact one cannot be stored: {error}");
+            (cause, format!("{}, and start this member again", StartError::from(error.clone()).remedy))
         }
-        if failures.iter().all(|(_, is_bad)| *is_bad) || begun.elapsed() >= ELECTIONS_MAX * config.election {
-            return Err(failures.into_iter().map(|(why, _)| why).collect::<Vec<_>>().join("; "));
+        other => {
+            let cause = format!("the state is damaged ({damage}), and no other member has sent an intact one: {other}");
+            (cause, "start the other members, and then this one again".to_owned())
         }
-        tokio::time::sleep(config.election).await;
-    }
-}
-
-fn open(dir: &Path) -> daymark_storage::Result<Arc<dyn Backend>> {
-    Ok(RocksBackend::open_as(
-        RocksOptions { memory_budget_bytes: 8 << 20, ..RocksOptions::new(dir) },
-        CopyMode::ReadOnly,
-    )?)
+    };
+    let second = match snapshot::exists(disk, notes.dir()) {
+        Ok(false) => "this member has no state any more, so it cannot go on alone".to_owned(),
+        _ => format!("to start with the state as it is, remove {}", notes.dir().join(DAMAGE_FILE).display()),
+    };
+    StartError::new(error, format!("{first}; {second}; else {REPLACE}"))
 }

@@ -2,7 +2,7 @@
 //! and its vote. `main` passes every fatal error to [`Repair`], and calls it before each start.
 //!
 //! ```text
-//! damage at a start, in a read, in apply or in the scrub
+//! damage at a start, in a read, in apply, in a snapshot or in the scrub
 //!   -> write the file `repair-due` -> hand over leadership -> execute the program again, in the same process
 //!   -> fetch and verify a snapshot -> fit the log to it -> set the damaged state aside -> install -> start as always
 //! ```
@@ -14,6 +14,8 @@
 mod fetch;
 mod notes;
 mod scrub;
+#[cfg(feature = "rocksdb")]
+mod sources;
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -23,13 +25,14 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use daymark_core::failure::{Cause, Failure, OnFatal};
 use daymark_core::machine::unix_secs;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_raft::Handle;
 use parking_lot::Mutex;
 
-use super::{Member, StopProcess, hand_over};
-use crate::bootstrap::start_error::LOST_PARTS;
+use super::{Member, hand_over};
+use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use daymark_diagnostics::health::repairs::{LAST_REPAIR, REPAIRS_MAX, REPAIRS_PERIOD_SECS};
 use notes::Notes;
@@ -47,7 +50,7 @@ pub struct Repair {
     config: Config,
     notes: Notes,
     /// Ends the process.
-    stop: StopProcess,
+    stop: OnFatal,
     /// Set once the member serves.
     raft: OnceLock<Handle>,
     /// Whether the restart is under way. Further errors follow from the first one.
@@ -57,7 +60,7 @@ pub struct Repair {
 
 impl Repair {
     /// `stop` gets the errors that are not repaired.
-    pub fn new(config: &Config, stop: StopProcess) -> Arc<Self> {
+    pub fn new(config: &Config, stop: OnFatal) -> Arc<Self> {
         let (config, notes) = (config.clone(), Notes::of(config));
         let (raft, has_begun, is_stopping) = Default::default();
         Arc::new(Self { config, notes, stop, raft, has_begun, is_stopping })
@@ -66,7 +69,7 @@ impl Repair {
     /// Replaces the state if an earlier run has found it damaged. No port is open yet, so that clients and members turn
     /// to others at once.
     #[cfg(feature = "rocksdb")]
-    pub fn before_start(&self) -> Result<(), crate::bootstrap::start_error::StartError> {
+    pub fn before_start(&self) -> Result<(), StartError> {
         if let Some(damage) = self.notes.damage() {
             fetch::replace_state(&self.config, &self.notes, &damage)?;
         }
@@ -76,11 +79,12 @@ impl Repair {
         Ok(())
     }
 
-    /// Restarts the program if `cause`, for which the member did not start, can be repaired. Otherwise returns.
-    pub fn after_failed_start(&self, cause: &str) {
+    /// Restarts the program if `error`, for which the member did not start, can be repaired. Otherwise returns.
+    pub fn after_failed_start(&self, error: &StartError) {
         let _only_one = self.has_begun.lock();
-        if self.note_damage(cause) {
-            self.restart(cause);
+        let failure = Failure { facts: error.cause.clone(), cause: error.kind.clone() };
+        if self.note_damage(&failure) {
+            self.restart(failure);
         }
     }
 
@@ -95,24 +99,24 @@ impl Repair {
     }
 
     /// The callback for the fatal errors of a member.
-    pub fn on_fatal(self: &Arc<Self>) -> StopProcess {
+    pub fn on_fatal(self: &Arc<Self>) -> OnFatal {
         let repair = self.clone();
-        Arc::new(move |facts| repair.fail(facts))
+        Arc::new(move |failure| repair.fail(failure))
     }
 
-    fn fail(self: &Arc<Self>, facts: &str) {
+    fn fail(self: &Arc<Self>, failure: Failure) {
         let mut has_begun = self.has_begun.lock();
         if std::mem::replace(&mut *has_begun, true) {
             return;
         }
-        if !self.note_damage(facts) {
-            return (self.stop)(facts);
+        if !self.note_damage(&failure) {
+            return (self.stop)(failure);
         }
         let Some(raft) = self.raft.get().filter(|raft| raft.status().is_leader).cloned() else {
-            return self.restart(facts);
+            return self.restart(failure);
         };
         // The caller may be the thread that runs Raft, so it must not wait for the transfer.
-        let (repair, cause) = (self.clone(), facts.to_owned());
+        let (repair, cause) = (self.clone(), failure.clone());
         let body = move || {
             let (handed, waiting) = mpsc::channel::<()>();
             let transfer = move || {
@@ -122,16 +126,19 @@ impl Repair {
             // Without a transfer, the others elect a leader.
             let _ = thread::Builder::new().name("repair".into()).spawn(transfer);
             let _ = waiting.recv_timeout(HAND_OVER_MAX);
-            repair.restart(&cause);
+            repair.restart(cause);
         };
         if thread::Builder::new().name("repair".into()).spawn(body).is_err() {
-            self.restart(facts);
+            self.restart(failure);
         }
     }
 
-    /// Whether `facts` describe damage that the next start repairs. If so, that start will find a note.
-    fn note_damage(&self, facts: &str) -> bool {
-        if !self.is_damage(facts) || self.config.force_new_cluster || self.notes.sources(&self.config).is_empty() {
+    /// Whether `failure` is damage that the next start repairs. If so, that start will find a note.
+    fn note_damage(&self, failure: &Failure) -> bool {
+        if !self.is_damaged_state(&failure.cause)
+            || self.config.force_new_cluster
+            || self.notes.sources(&self.config).is_empty()
+        {
             return false;
         }
         let now = unix_secs();
@@ -141,23 +148,24 @@ impl Repair {
             tracing::error!(repairs, remedy, "the state is damaged again within a day, and is not repaired any more");
             return false;
         }
-        let noted = self.notes.set_damage(facts);
+        let noted = self.notes.set_damage(&failure.facts);
         noted.inspect_err(|error| tracing::error!(%error, "the damaged state cannot be repaired")).is_ok()
     }
 
-    /// Errors arrive here as texts, because they pass through openraft and the replies to clients.
-    fn is_damage(&self, facts: &str) -> bool {
-        let state = self.notes.dir().join("db").display().to_string();
-        facts.contains(&format!("corrupt data in {state}"))
-            || (facts.contains(&state) && LOST_PARTS.iter().any(|loss| facts.contains(loss)))
+    /// A repair does not help against damage of the log.
+    fn is_damaged_state(&self, cause: &Cause) -> bool {
+        match cause {
+            Cause::Damage(path) => daymark_storage::snapshot::is_in_state(self.notes.dir(), path),
             // Without the notes, the state is more likely on a volume that is not mounted.
-            || (facts.contains("but the log begins behind") && self.notes.peers().is_some())
+            Cause::StateBehindLog => self.notes.peers().is_some(),
+            _ => false,
+        }
     }
 
     /// Executes the program again with the same arguments. That closes all files and ends all other threads.
-    fn restart(&self, facts: &str) {
+    fn restart(&self, failure: Failure) {
         if !self.is_stopping.load(Ordering::SeqCst) {
-            tracing::error!(error = facts, "the state is damaged: the member stops serving, and repairs it");
+            tracing::error!(error = failure.facts, "the state is damaged: the member stops serving, and repairs it");
             crate::logging::flush();
             // An upgrade may have removed the file.
             let program = std::env::current_exe().ok().filter(|path| path.exists());
@@ -166,7 +174,7 @@ impl Repair {
             let error = command.arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
             tracing::error!(%error, "the program cannot restart itself: its next start repairs the state");
         }
-        (self.stop)(facts);
+        (self.stop)(failure);
     }
 }
 

@@ -33,7 +33,7 @@ impl Notes {
         &self.dir
     }
 
-    /// The other members, as the last run knew them.
+    /// The other members, as the last run knew them, the best source for a snapshot first.
     pub(super) fn peers(&self) -> Option<Vec<Peer>> {
         let peer = |line: &str| {
             let (id, url) = line.split_once(' ')?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_storage::backend::CopyMode;
 use daymark_storage::scrub::ScrubPosition;
@@ -28,6 +29,7 @@ pub(super) static PASSES: AtomicU64 = AtomicU64::new(0);
 /// The progress of the scrub.
 pub struct Scrub {
     published: Arc<Published>,
+    raft: Handle,
     notes: Notes,
     noted: Option<Vec<Peer>>,
     /// The pause between two passes; zero: there are none.
@@ -40,10 +42,19 @@ pub struct Scrub {
 }
 
 impl Scrub {
-    pub fn new(config: &Config, published: Arc<Published>) -> Self {
+    pub fn new(config: &Config, published: Arc<Published>, raft: Handle) -> Self {
         let (notes, interval) = (Notes::of(config), config.scrub_interval);
         let (noted, pause) = (notes.peers(), (Instant::now(), interval.min(FIRST_PASS_AFTER_MAX)));
-        Self { published, notes, noted, interval, pause, position: Default::default(), failures: Default::default() }
+        Self {
+            published,
+            raft,
+            notes,
+            noted,
+            interval,
+            pause,
+            position: Default::default(),
+            failures: Default::default(),
+        }
     }
 
     /// Reads the next slice if a pass is due. Fails only for damage.
@@ -69,7 +80,7 @@ impl Scrub {
     fn judge(&mut self, error: StorageError) -> Result<()> {
         let text = error.to_string();
         let count = if text == self.failures.0 { self.failures.1 + 1 } else { 1 };
-        let is_damage = matches!(error, StorageError::Corrupt { .. }) || text.contains("No such file or directory");
+        let is_damage = error.damaged_path().is_some();
         self.failures = (text, count);
         match (count >= FAILURES_MIN, is_damage) {
             (false, _) => {}
@@ -87,8 +98,12 @@ impl Scrub {
         self.pause = (Instant::now(), self.interval);
     }
 
+    /// Notes the other members, the best source first. The leader has the newest state, and a disk that works, or it
+    /// would have handed over. Members without a vote may be far away or far behind.
     fn note_peers(&mut self) {
-        let known = self.published.peer_urls();
+        let (mut known, status) = (self.published.peer_urls(), self.raft.status());
+        let leader = status.leader.or_else(|| Some(self.noted.as_ref()?.first()?.0));
+        known.sort_by_key(|(id, _)| (Some(*id) != leader, !status.voters.contains(id)));
         if known.is_empty() {
             return;
         }

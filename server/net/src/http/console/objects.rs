@@ -62,7 +62,7 @@ impl<D: Handler> Objects<'_, D> {
             let range = pb::RangeRequest { key: key.clone(), revision, serializable: true, ..Default::default() };
             match self.handler.call(self.user, Request::Range(range)).await? {
                 Reply::Range(mut reply) => Ok(reply.kvs.pop()),
-                _ => Err(Error::Internal("a read has another kind of reply".into())),
+                _ => Err(Error::internal("a read has another kind of reply")),
             }
         };
         let pair = match read(revision).await {

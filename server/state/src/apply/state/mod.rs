@@ -530,7 +530,10 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
             // `Error` has no other variant for a failure of the backend.
-            Error::Internal(what) => Self::Member(StorageError::Invariant { what }),
+            Error::Internal(failure) => Self::Member(match failure.cause {
+                daymark_core::failure::Cause::Damage(path) => StorageError::Lost { path, what: failure.facts },
+                _ => StorageError::Invariant { what: failure.facts },
+            }),
             error => Self::Client(error),
         }
     }

@@ -92,7 +92,7 @@ impl World {
         };
         let engine = Engine::new(keyspace.clone(), mailbox.clone(), 77, 88, || 9, options, pool.clone());
         let (fatal_out, fatal) = mpsc::channel();
-        engine.borrow_mut().on_fatal(Arc::new(move |facts: &str| drop(fatal_out.send(facts.to_string()))));
+        engine.borrow_mut().on_fatal(Arc::new(move |failure| drop(fatal_out.send(failure.facts))));
         Self { backend, keyspace, mailbox, engine, pool, jobs: 0, fatal, writer, log_index: 0 }
     }
 

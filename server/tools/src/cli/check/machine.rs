@@ -10,6 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
+use daymark_core::failure::Cause;
 use daymark_core::limits;
 use daymark_core::machine::unix_secs;
 use daymark_member::bootstrap::host_names::HostNames;
@@ -203,7 +204,7 @@ impl<'a> Inspection<'a> {
                 let may_be_used = (self.for_restart || config.socket.reuse_port) && !is_twice;
                 match outcome {
                     Ok(()) => texts.push(format!("{} is free", url.address)),
-                    Err(error) if may_be_used && error.cause.contains("in use") => {
+                    Err(error) if may_be_used && error.kind == Cause::System(rustix::io::Errno::ADDRINUSE) => {
                         texts.push(format!("{} is in use now", url.address))
                     }
                     Err(error) => tracing::error!("{error}"),

@@ -12,9 +12,30 @@ use daymark_client::config::Tls;
 use daymark_client::dial::{Dialer, Stream};
 use daymark_net::listen::early::STATUS_MARK;
 use daymark_tls::{Authorities, Certificate, Identity, Time, Verifier, why_refused};
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use rustls::{CertificateError, ClientConfig};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
+
+/// The error of [`open`] if this command does not accept the server's certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("its certificate is refused: {why}")]
+pub struct Refused {
+    why: String,
+    pub is_expired: bool,
+}
+
+/// Begins HTTP/2 as the client library does, and returns the error if TLS is the reason why that fails. The library's
+/// own errors are only texts. A server that wants a certificate says so only after the handshake.
+pub async fn tls_error(dialer: &Dialer) -> Option<io::Error> {
+    let begin = async {
+        let mut stream = dialer.connect().await?;
+        // The server may have closed the connection already, after its alert.
+        let _ = stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.and(stream.flush().await);
+        stream.read(&mut [0; 16]).await
+    };
+    begin.await.err().filter(|error| error.kind() == io::ErrorKind::InvalidData)
+}
 
 /// Connects to the endpoint of `dialer`. Returns the stream and, with TLS, the time at which the server's certificate
 /// expires.
@@ -58,7 +79,8 @@ fn config(tls: &Tls) -> io::Result<Arc<ClientConfig>> {
 fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => {
-            io::Error::other(format!("its certificate is refused: {}", why_refused(why)))
+            let is_expired = matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. });
+            io::Error::other(Refused { why: why_refused(why), is_expired })
         }
         _ => error,
     }

@@ -17,12 +17,17 @@ use super::handshake;
 use crate::cli::connection::Connection;
 use crate::cli::http;
 
-/// Queries `endpoint`. This takes at most twice `connection.timeout`. An error is recorded in `failure`.
+/// Queries `endpoint`. This takes at most three times `connection.timeout`. An error is recorded in `failure`.
 pub async fn report(connection: &Connection, endpoint: &str) -> Report {
     let mut report = Report { endpoint: endpoint.to_owned(), ..Report::default() };
     let mut outcome = timeout(connection.timeout, read_metrics(&mut report, connection)).await;
     if outcome == Ok(Ok(())) {
         outcome = timeout(connection.timeout, call(&mut report, connection)).await;
+    }
+    if let (Ok(Err(Failure::Down(_))), Ok(dialer)) = (&outcome, connection.dialer(endpoint))
+        && let Ok(Some(error)) = timeout(connection.timeout, handshake::tls_error(&dialer)).await
+    {
+        outcome = Ok(Err(Failure::Tls(error.to_string())));
     }
     report.failure = outcome.unwrap_or(Err(Failure::Silent)).err();
     report
@@ -32,11 +37,11 @@ async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<()
     let dialer = connection.dialer(&report.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
     let (opened, outcome) = match handshake::open(&dialer, connection.tls()).await {
         Ok(opened) => (opened, Ok(())),
-        Err(error) if error.to_string().contains("it expired on") => {
+        Err(error) if refusal(&error).is_some_and(|refused| refused.is_expired) => {
             let opened = handshake::open(&dialer, Some(&handshake::unverified(connection.tls()))).await;
             (opened.map_err(|_| Failure::Tls(error.to_string()))?, Err(Failure::ExpiredCertificate))
         }
-        Err(error) if error.to_string().contains("is refused: ") => return Err(Failure::Tls(error.to_string())),
+        Err(error) if refusal(&error).is_some() => return Err(Failure::Tls(error.to_string())),
         // The client library has better words for the other errors of TLS.
         Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
         Err(error) => return Err(down(&error.to_string())),
@@ -54,7 +59,7 @@ async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<()
 }
 
 async fn call(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
-    let client = connection.anonymous(&report.endpoint).map_err(failure)?;
+    let client = connection.anonymous(&report.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
     match call_with(report, &client).await.map_err(failure) {
         Err(Failure::Login(_)) if report.metrics.value("etcd_server_has_leader") == Some(0.0) => {
             Err(Failure::Login("a login needs a leader".into()))
@@ -82,11 +87,11 @@ fn failure(error: ClientError) -> Failure {
         other => other.to_string(),
     };
     // "transport error" only names a layer of the client, and tells the operator nothing.
-    let cause = text.trim_start_matches("transport error: ").trim_end_matches(": transport error");
-    match ["TLS", "certificate", "refuses the connection"].iter().any(|word| cause.contains(word)) {
-        true => Failure::Tls(cause.to_owned()),
-        false => down(cause),
-    }
+    down(text.trim_start_matches("transport error: ").trim_end_matches(": transport error"))
+}
+
+fn refusal(error: &std::io::Error) -> Option<&handshake::Refused> {
+    error.get_ref()?.downcast_ref()
 }
 
 fn down(cause: &str) -> Failure {

@@ -4,7 +4,9 @@
 
 mod disks;
 mod failover;
+mod links;
 mod network;
+mod snapshots;
 mod transfers;
 
 use std::cell::RefCell;
