@@ -3,8 +3,12 @@
 use std::env;
 use std::path::PathBuf;
 
-const SOURCES: [&str; 3] =
-    ["src/backend/memtable/bridge.cc", "src/backend/rocks/no_waiting.cc", "src/backend/rocks/quotas.cc"];
+const SOURCES: [&str; 4] = [
+    "src/backend/memtable/bridge.cc",
+    "src/backend/rocks/no_waiting.cc",
+    "src/backend/rocks/quotas.cc",
+    "src/backend/rocks/tables.cc",
+];
 
 fn main() {
     for source in SOURCES {

@@ -61,6 +61,9 @@ pub struct RaftOptions {
     pub heartbeat: Duration,
     /// The election timeout: followers replace a silent leader after about this time.
     pub election: Duration,
+    /// The most bytes of entries that wait for the log's thread, and as many for apply. At most
+    /// [`QUEUE_BYTES_MAX`](crate::limits::QUEUE_BYTES_MAX).
+    pub queue_bytes: u64,
     /// How the member becomes part of a cluster at this start.
     pub bootstrap: Bootstrap,
     /// The index of the last applied entry. The server's apply thread, which executes committed entries, must keep this
@@ -148,12 +151,13 @@ impl Member {
     /// A simulation has no `host`.
     fn new(options: RaftOptions, on_end: OnEnd, host: Option<Arc<Host>>) -> Result<(Self, Opened), StartError> {
         let offload = if host.is_some() { Offload::Threads } else { Offload::Inline };
-        let RaftOptions { identity, wal, heartbeat, election, bootstrap, applied, peers, snapshots } = options;
+        let RaftOptions { identity, wal, heartbeat, election, queue_bytes, bootstrap, applied, peers, snapshots } =
+            options;
         let config =
             config::openraft_config(heartbeat, election).map_err(|error| StartError::Config(error.to_string()))?;
         let mut shared = Shared::new(identity.member_id, election, applied);
         (shared.offload, shared.host) = (offload, host);
-        shared.log = Some(wal.clone());
+        (shared.log, shared.queue_bytes) = (Some(wal.clone()), queue_bytes.min(shared.queue_bytes));
         shared.snapshots = snapshots.map(|store| Snapshots { store, offload });
         shared.calls = Some(peers.calls.clone());
         let shared = Arc::new(shared);

@@ -378,6 +378,7 @@ mod tests {
             wal,
             heartbeat: Duration::from_millis(100),
             election: Duration::from_millis(1000),
+            queue_bytes: crate::limits::QUEUE_BYTES_MAX,
             bootstrap: Bootstrap::New { members: vec![me] },
             applied: applied.clone(),
             peers: PeerOptions::none(),

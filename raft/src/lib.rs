@@ -89,7 +89,7 @@ pub mod limits {
     pub use crate::config::REMOVED_GRACE;
     pub use crate::log_retention::LOG_KEPT_FOR_PEERS_BYTES;
     pub use crate::membership_change::PROMOTION_LAG_MAX;
-    pub use crate::state_machine::SUBMIT_AHEAD_BYTES_MAX;
+    pub use crate::shared::QUEUE_BYTES_MAX;
     pub use crate::transport::peers::REPLICAS_MAX;
 }
 

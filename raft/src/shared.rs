@@ -28,9 +28,11 @@ use crate::transport::interface::Calls;
 use crate::transport::snapshot::Snapshots;
 
 /// Bytes of entries that may wait for the log's thread; then new batches have to wait. The log stops the member if it
-/// has to refuse an append, so `LOG_QUEUE_BYTES_MAX + PENDING_BYTES_MAX` must stay below `WalOptions::queue_bytes_max`:
+/// has to refuse an append, so `QUEUE_BYTES_MAX + PENDING_BYTES_MAX` must stay below `WalOptions::queue_bytes_max`:
 /// everything that was admitted just below this limit still fits.
-const LOG_QUEUE_BYTES_MAX: u64 = 64 << 20;
+///
+/// As many may wait for apply. That keeps a member that catches up from loading the whole log into memory.
+pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
 
 /// The applied index, shared between Raft and the server's apply thread, which executes committed entries. The server
 /// creates this value, and gives one clone to [`RaftOptions`](crate::RaftOptions) and one to that thread.
@@ -62,6 +64,8 @@ pub struct Shared {
     pub(crate) member_id: u64,
     /// The election timeout.
     pub(crate) election: Duration,
+    /// [`QUEUE_BYTES_MAX`], or less on a small machine.
+    pub(crate) queue_bytes: u64,
     /// Runs blocking work outside the thread "raft", which runs openraft.
     pub(crate) offload: Offload,
     /// The node's runtime. A simulation has none.
@@ -116,6 +120,7 @@ impl Shared {
         Self {
             member_id,
             election,
+            queue_bytes: QUEUE_BYTES_MAX,
             offload: Offload::default(),
             host: None,
             log: None,
@@ -164,7 +169,7 @@ impl Shared {
 
     /// Whether so many bytes are queued for the log that new batches have to wait.
     pub(crate) fn is_log_behind(&self) -> bool {
-        self.log.as_ref().is_some_and(|log| log.stats().queue_bytes > LOG_QUEUE_BYTES_MAX)
+        self.log.as_ref().is_some_and(|log| log.stats().queue_bytes > self.queue_bytes)
     }
 
     /// The entry up to which the log may be purged, because no member needs it. `None` if nothing may be purged.

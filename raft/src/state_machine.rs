@@ -33,10 +33,6 @@ use crate::types::{RaftEntry, RaftLogId, SnapshotMeta, StoredMembership, TypeCon
 /// Bytes of payload that are handed to apply at once.
 const SUBMIT_CHUNK_BYTES: usize = 4 << 20;
 
-/// The maximum payload bytes that may be queued for the apply thread and not yet applied. The limit keeps a replay
-/// after a crash from loading the whole log into memory.
-pub const SUBMIT_AHEAD_BYTES_MAX: u64 = 64 << 20;
-
 /// The number of chunks after which the state machine yields to the other tasks of the thread.
 const SUBMITS_IN_A_ROW_MAX: u32 = 256;
 
@@ -198,7 +194,7 @@ impl StateMachine {
         loop {
             let next_index = self.shared.applied.next_index();
             self.submitted.forget_applied(next_index);
-            if self.submitted.bytes <= SUBMIT_AHEAD_BYTES_MAX || self.shared.is_closed() {
+            if self.submitted.bytes <= self.shared.queue_bytes || self.shared.is_closed() {
                 return;
             }
             runtime::sleep(SUBMIT_PAUSE).await;

@@ -4,6 +4,12 @@
 use crate::Result;
 use crate::backend::{Backend, Direction, Family, Span};
 
+/// Checks a snapshot that is opened as `copy`: all its blocks, and all its rows.
+pub fn verify(copy: &dyn Backend) -> Result<()> {
+    copy.verify_blocks()?;
+    ScrubPosition::default().read(copy, u64::MAX).map(drop)
+}
+
 /// Where a pass over all column families continues. The default is its beginning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubPosition {

@@ -1,4 +1,5 @@
-//! Makes the disk of a running member slow or unreadable: `strace` changes its system calls while an [`Injection`] lives.
+//! Makes the disk of a running member slow or unreadable: `strace` changes its system calls while an [`Injection`]
+//! lives.
 
 use std::{
     io::{BufRead, BufReader},

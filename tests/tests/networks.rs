@@ -2,7 +2,7 @@
 //! simulation has the same for every role and for long and narrow links, but it has no sockets.
 
 use std::{
-    io::{Read, Write},
+    io::{BufRead, BufReader, Write},
     net::{TcpListener, TcpStream},
     thread,
     time::Duration,
@@ -90,9 +90,12 @@ fn members_find_each_other_with_a_slow_name_server() {
     let Some(names) = NameServer::start_or_skip("members_find_each_other_with_a_slow_name_server") else { return };
     names.slow_down(Duration::from_secs(3));
     let named = |place, own: &str| own.replace("127.0.0.1", &format!("m{place}.daymark.test"));
-    let mut members = plan(&names.known_to(&Program::daymark()), 2, named);
+    let program = names.known_to(&Program::daymark());
+    let mut members = plan(&program, 2, named);
     run(&mut members);
     ask(&members, 1, &["put", "key", "value"]).expect(0, &[]);
+    let listed = program.command().args(["member", "list", "--endpoints", &named(0, &members.endpoint(0))]).output();
+    assert!(listed.as_ref().is_ok_and(|listed| listed.status.success()), "{listed:?}");
 }
 
 #[test]
@@ -102,7 +105,8 @@ fn the_log_names_an_http_server_at_a_peer_url() {
     thread::spawn(move || {
         for mut stream in proxy.incoming().flatten() {
             let _ = stream.set_read_timeout(Some(WAIT_MAX));
-            let _ = stream.read(&mut [0; 4096]);
+            // As most servers do, it waits for the end of the request line.
+            let _ = BufReader::new(&stream).read_until(b'\n', &mut Vec::new());
             let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n");
         }
     });

@@ -258,7 +258,7 @@ async fn a_replica_stops_when_its_voters_are_restored() {
         daymark(&[&["snapshot", "restore", &file, "--data-dir", &data], &member[..]].concat(), &[]).expect(0, &[]);
         cluster.restart(0);
         cluster.wait_healthy(0, WAIT_MAX).await;
-        cluster.wait_end(replica);
+        assert_eq!(cluster.wait_end(replica).code(), Some(1), "a supervisor has to try again");
         assert!(cluster.log_tail(replica).contains("a cluster without this replica"), "{}", cluster.log_tail(replica));
         let (data, url) = (cluster.data_dir(replica).display().to_string(), cluster.peer_url(replica));
         ask(&cluster, 0, &format!("member ensure-replica --peer-urls {url} --data-dir {data}"))

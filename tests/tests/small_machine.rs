@@ -10,6 +10,8 @@ use daymark_tests::{
 };
 use futures_util::future::join_all;
 
+use crate::commands::fleet::daymark;
+
 const LIMIT_BYTES: u64 = 192 << 20;
 
 /// The memory that the kernel cannot take back from a process.
@@ -53,4 +55,11 @@ async fn large_lists_at_once_stay_within_a_small_container() {
     }
     assert!(peak < LIMIT_BYTES, "{} MiB", peak >> 20);
     assert_eq!(writer.get(KeyRange::prefix("pods/")).await.expect("one list alone is served").kvs.len(), 4000);
+
+    for number in 0..40 {
+        writer.put(format!("large/{number}"), vec![7; 1_000_000]).await.expect("a put");
+    }
+    let delete = ["del", "large/", "--prefix", "--command-timeout=30s", "--endpoints", &server.endpoint()];
+    daymark(&[&delete[..], &["--prev-kv"]].concat(), &[]).expect(1, &["memory"]);
+    daymark(&delete, &[]).expect(0, &["40"]);
 }

@@ -74,6 +74,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let dialer = Dialer::new("127.0.0.1:2379", None)?;
 /// assert_eq!((dialer.scheme(), dialer.authority()), ("http", "127.0.0.1:2379"));
+/// assert_eq!(dialer.host(), "127.0.0.1");
 /// let stream = dialer.connect().await?;
 /// # Ok(()) }
 /// ```
@@ -160,7 +161,7 @@ impl Dialer {
     }
 
     /// The name that the server's certificate must have.
-    fn host(&self) -> &str {
+    pub fn host(&self) -> &str {
         let host = match &self.place {
             Address::Tcp(address) => address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host),
             Address::Unix(_) => "localhost",
@@ -168,7 +169,8 @@ impl Dialer {
         host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
     }
 
-    /// Opens a connection, to whichever address of the host answers first. The certificate files are read each time, so replaced files take effect.
+    /// Opens a connection, to whichever address of the host answers first. The certificate files are read each time, so
+    /// replaced files take effect.
     ///
     /// # Errors
     /// The system refuses the connection, or the TLS handshake fails.

@@ -2,8 +2,8 @@
 //! three situations that Raft's own messages do not reveal:
 //!
 //! - This member gets no connection to the leader, not even a reverse one, but heartbeats still arrive on an older
-//!   connection. The leader would stay in office although its followers cannot forward requests to it. So this member tries to
-//!   replace the leader (see `failover`). The attempt succeeds only if a quorum has the same problem.
+//!   connection. The leader would stay in office although its followers cannot forward requests to it. So this member
+//!   tries to replace the leader (see `failover`). The attempt succeeds only if a quorum has the same problem.
 //! - Another follower has failed. Followers send no Raft messages to each other, so their connections exist only to
 //!   show such a failure in logs and metrics.
 //! - This member was removed from the cluster. The leader stops sending to a removed member at once, so this member may
@@ -59,8 +59,8 @@ pub struct TooFar {
 }
 
 impl TooFar {
-    /// A leader sends a heartbeat when the last one is answered, and its lease runs from the sending of that one. So the
-    /// lease has to last for two round trips.
+    /// A leader sends a heartbeat when the last one is answered, and its lease runs from the sending of that one. So
+    /// the lease has to last for two round trips.
     fn of(round_trip: Duration, election: Duration) -> Option<Self> {
         (2 * round_trip > leader_lease(election)).then_some(Self { round_trip, election })
     }

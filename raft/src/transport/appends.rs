@@ -1,8 +1,8 @@
 //! The leader's side of a stream of appends (AppendEntries requests) to one member. The module `network` makes an
 //! [`AppendStream`] whenever openraft begins to replicate, and `inbound` is the other end.
 //!
-//! Three limits hold appends back. The `window` follows the link, and counts bytes until they have arrived. The bytes and
-//! the number of unanswered appends follow the member's disk, and bound its memory.
+//! Three limits hold appends back. The `window` follows the link, and counts bytes until they have arrived. The bytes
+//! and the number of unanswered appends follow the member's disk, and bound its memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -65,8 +65,8 @@ pub(super) struct AppendStream<S> {
     rest: Option<Append>,
     unanswered: VecDeque<Unanswered>,
     unanswered_bytes: u64,
-    /// Offsets in the connection: where this stream began, how far the member has received it, and where the last append
-    /// ends. An earlier stream may still be on its way, so `received` may be below `began`.
+    /// Offsets in the connection: where this stream began, how far the member has received it, and where the last
+    /// append ends. An earlier stream may still be on its way, so `received` may be below `began`.
     began: u64,
     received: u64,
     pushed: u64,

@@ -28,6 +28,10 @@ use crate::types::TypeConfig;
 /// checks without traffic.
 pub(super) const CHECKS: u32 = 4;
 
+/// A connection that carries entries may be silent for so many election timeouts. Its end would fail the writes on it,
+/// or begin a transfer again, where TCP only had to repeat some packets.
+const ENTRIES_ELECTIONS: u32 = 3;
+
 /// Smaller writes, such as pings, fit into the system's buffers, so their success does not show that the other member
 /// still reads.
 const PROOF_OF_LIFE_BYTES: usize = 512;
@@ -158,13 +162,14 @@ impl Connection {
     }
 
     /// Sends and receives frames until the connection ends, and returns the reason. Closes the connection if the other
-    /// member shows no sign of life for `silence_max`.
+    /// member shows no sign of life for `election`, or for longer if the connection carries entries.
     pub(crate) async fn run(
         self: &Arc<Self>,
         reader: FrameReader,
         writer: WriteHalf<PeerStream>,
-        silence_max: Duration,
+        election: Duration,
     ) -> String {
+        let elections = if matches!(self.kind, Kind::Append | Kind::Forward) { ENTRIES_ELECTIONS } else { 1 };
         let moved = AtomicU64::new(0);
         let note_written = |bytes: usize| {
             self.stats.lock().sent_bytes += bytes as u64;
@@ -175,7 +180,7 @@ impl Connection {
         let why = tokio::select! {
             result = self.outbox.write_to(writer, note_written) => result.err(),
             result = self.read(reader, &moved) => result.err(),
-            () = self.watch(&moved, silence_max / CHECKS) => Some(FrameError::silence(silence_max)),
+            () = self.watch(&moved, election / CHECKS, elections * CHECKS) => Some(FrameError::silence(elections * election)),
         };
         self.close(&why.map_or_else(|| "closed by the other member".to_string(), |why| why.to_string()));
         if self.kind == Kind::Control {
@@ -199,15 +204,15 @@ impl Connection {
         }
     }
 
-    /// Returns when nothing has moved for [`CHECKS`] intervals although pings were sent. The control connection pings
+    /// Returns when nothing has moved for `checks` intervals although pings were sent. The control connection pings
     /// at every check: it has no large messages, and the answer waits for no disk, so the time is that of the network.
-    async fn watch(&self, moved: &AtomicU64, interval: Duration) {
+    async fn watch(&self, moved: &AtomicU64, interval: Duration, checks: u32) {
         let (mut last, mut silent) = (0, 0);
         if self.kind == Kind::Control {
             self.ping();
         }
         // The first answer may take as long as that of the handshake. So a round trip that is too long gets measured.
-        while silent < if last == 0 && self.kind == Kind::Control { 2 * CHECKS } else { CHECKS } {
+        while silent < if last == 0 && self.kind == Kind::Control { 2 * checks } else { checks } {
             runtime::sleep(interval).await;
             let now = moved.load(Ordering::Relaxed);
             (last, silent) = if now == last { (last, silent + 1) } else { (now, 0) };

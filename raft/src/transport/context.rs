@@ -123,11 +123,11 @@ impl Context {
 
     /// As [`Self::open_directly`], for a member that this one need not be able to reach.
     pub(crate) async fn try_open(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
-        let (dialer, hello) = (&self.options.dialer, self.hello(target, kind));
+        let (dialer, hello, begun) = (&self.options.dialer, self.hello(target, kind), runtime::now());
         let stream = dialer.dial(target, self.patience()).await.map_err(OpenError::Dial)?;
         let opened = self.greet(stream, &hello).await;
         if opened.as_ref().is_err_and(|error| error.refusal_of(&hello).is_none()) {
-            dialer.note_dead_end(target);
+            dialer.note_dead_end(target, begun.elapsed());
         }
         opened
     }

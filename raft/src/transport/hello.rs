@@ -166,6 +166,8 @@ impl Hello {
         out.put_u64_le(self.sender);
         out.put_u64_le(self.target);
         put_version(&mut out, &self.version);
+        // An HTTP server at the peer URL answers only after the end of a line.
+        out.put_u8(b'\n');
         frame::encode(TAG_HELLO, &out)
     }
 
@@ -332,7 +334,7 @@ mod tests {
         for id in [7, 8, 9] {
             expected.extend_from_slice(&[id, 0, 0, 0, 0, 0, 0, 0]);
         }
-        expected.extend_from_slice(b"\x030.1");
+        expected.extend_from_slice(b"\x030.1\n");
         assert_eq!(bytes[9..], expected);
         for refusal in [None, Some(Refusal::Removed), Some(Refusal::Busy)] {
             let answer = Answer { refusal, protocol: 1, cluster_id: 7, member_id: 9, version: "é".into() };
@@ -346,7 +348,9 @@ mod tests {
         let bytes = hello.encode();
         let decoded = Hello::decode(&frame(&bytes)).unwrap();
         assert_eq!((decoded.kind, decoded.version.len()), (Err(77), 255));
-        for length in 9..bytes.len() {
+        // Members before 0.4.0 send no end of a line.
+        assert!(Hello::decode(&frame(&bytes.slice(..bytes.len() - 1))).is_ok());
+        for length in 9..bytes.len() - 1 {
             assert!(Hello::decode(&frame(&bytes.slice(..length))).is_err(), "cut to {length}");
         }
         assert!(Hello::decode(&Frame { tag: 1, payload: Bytes::from_static(b"GET / HTTP/1.1") }).is_err());

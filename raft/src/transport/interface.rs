@@ -30,8 +30,8 @@ pub trait Dialer: Send + Sync + 'static {
     /// takes one round trip.
     fn dial(&self, member_id: u64, patience: Duration) -> BoxFuture<io::Result<PeerStream>>;
     /// Reports that a stream did not lead to the member. If the member has another URL or address, that one should get
-    /// the first turn next time.
-    fn note_dead_end(&self, _member_id: u64) {}
+    /// the first turn next time. The attempt has taken `_took`; others may have failed in the same way meanwhile.
+    fn note_dead_end(&self, _member_id: u64, _took: Duration) {}
     /// The ids of the members whose URLs are known. A member that joins a cluster knows some URLs before its log
     /// contains a membership.
     fn members(&self) -> Vec<u64>;

@@ -128,6 +128,11 @@ enum Failure {
     /// An error of this member's storage.
     #[error("{0}")]
     Storage(#[from] StorageError),
+    /// The files have arrived as the sender has read them, but have damage. Senders before 0.4.0 do not check.
+    #[error(
+        "the sender's database is damaged: move the leadership away from it, and replace it; its copy here says: {0}"
+    )]
+    DamagedSender(StorageError),
     /// The other member's reason.
     #[error("the other member refused: {0}")]
     Refused(String),
@@ -326,7 +331,11 @@ where
     let begun = runtime::now();
     receive_files(stream, snapshots, turn).await?;
     let installing = async move {
-        let received = snapshots.run_in_background(move |store| store.check(store.complete(turn)?)).await?;
+        let checked = snapshots.run_in_background(move |store| Ok(store.check(store.complete(turn)?))).await?;
+        let received = checked.map_err(|error| match error {
+            StorageError::Corrupt { .. } => Failure::DamagedSender(error),
+            other => other.into(),
+        })?;
         let snapshot = RaftSnapshot { meta, snapshot: StateAsSnapshot(Some((received, snapshots.offload))) };
         install(vote, snapshot).await.map_err(|why| Failure::Connection(io::Error::other(why)))
     };

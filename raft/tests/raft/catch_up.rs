@@ -186,6 +186,7 @@ impl World {
             wal: wal.clone(),
             heartbeat: HEARTBEAT,
             election: ELECTION,
+            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
             bootstrap: bootstrap.unwrap_or_else(|| Bootstrap::from_recovered(&recovered, anew)),
             applied: progress,
             peers: PeerOptions { dialer: self.net.dialer(id), ..PeerOptions::none() },

@@ -122,6 +122,7 @@ impl Cluster {
             wal: wal.clone(),
             heartbeat: HEARTBEAT,
             election: ELECTION,
+            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
             bootstrap: Bootstrap::from_recovered(
                 &recovered,
                 Bootstrap::New { members: self.disks.keys().copied().map(founder).collect() },

@@ -123,7 +123,7 @@ fn the_log_continues_while_apply_hangs() {
     let mut member = start(&SimDisk::new(1), State::default());
     member.state.lazy.store(true, Ordering::Relaxed);
     let large = vec![1u8; 1_000_000];
-    let handed_over = limits::SUBMIT_AHEAD_BYTES_MAX / large.len() as u64 + 1;
+    let handed_over = limits::QUEUE_BYTES_MAX / large.len() as u64 + 1;
     for number in 0..handed_over {
         member.propose(number, large.clone());
         member.expect_applied(1);

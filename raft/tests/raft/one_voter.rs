@@ -233,6 +233,7 @@ fn options(wal: daymark_storage::wal::Wal, bootstrap: Bootstrap, state: &State) 
         wal,
         heartbeat: HEARTBEAT,
         election: ELECTION,
+        queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
         bootstrap,
         applied: state.progress.clone(),
         peers: PeerOptions::none(),

@@ -185,6 +185,7 @@ impl Member {
             wal: wal.clone(),
             heartbeat: HEARTBEAT,
             election: ELECTION,
+            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
             bootstrap: Bootstrap::from_recovered(&recovered, Bootstrap::New { members: vec![me] }),
             applied: state.progress.clone(),
             peers: PeerOptions::none(),

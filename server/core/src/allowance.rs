@@ -1,6 +1,6 @@
-//! Tells occasional work from a flood. Logins and TLS handshakes are expensive, and anybody may ask for them. A flood of
-//! them runs at low priority, so that it does not delay requests. But low priority also yields to every other program on
-//! the machine, so work within an [`Allowance`] keeps the normal one.
+//! Tells occasional work from a flood. Logins and TLS handshakes are expensive, and anybody may ask for them. A flood
+//! of them runs at low priority, so that it does not delay requests. But low priority also yields to every other
+//! program on the machine, so work within an [`Allowance`] keeps the normal one.
 
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,11 @@ impl Allowance {
             self.full_at = Some(full_at);
         }
         is_covered
+    }
+
+    /// Takes one job out of the count, which has turned out to be no part of a flood.
+    pub fn give_back(&mut self) {
+        self.full_at = self.full_at.and_then(|at| at.checked_sub(self.interval));
     }
 }
 

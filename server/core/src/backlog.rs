@@ -12,8 +12,8 @@ use crate::error::Error;
 
 /// The pace of a queue is taken from this many steps.
 const STEPS: usize = 32;
-/// A step counts for this long, or for a few times its own length if that is longer. So does the pace. A slow spell must
-/// not judge the calls after it.
+/// A step counts for this long, or for a few times its own length if that is longer. So does the pace. A slow spell
+/// must not judge the calls after it.
 const MEMORY: Duration = Duration::from_secs(2);
 
 thread_local! {

@@ -116,8 +116,8 @@ pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
 
 // Small machines.
 
-/// The memory for responses, and also that for one delete of many keys: half of the machine's. Below 480 MiB it is less,
-/// because the program and its least caches need their part first.
+/// The memory for responses, and also that for one delete of many keys: half of the machine's. Below 480 MiB it is
+/// less, because the program and its least caches need their part first.
 pub fn large_work_memory(machine_bytes: u64) -> u64 {
     (machine_bytes.saturating_sub(MEMORY_BUDGET_BYTES_MIN) / 8 * 5).clamp(machine_bytes / 8, machine_bytes / 2)
 }

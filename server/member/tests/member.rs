@@ -147,6 +147,7 @@ impl TestMember {
             wal: log,
             heartbeat: Duration::from_millis(100),
             election: settings.election,
+            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
             bootstrap: Bootstrap::from_recovered(&recovered, Bootstrap::New { members: vec![me] }),
             applied: progress,
             peers: PeerOptions::none(),

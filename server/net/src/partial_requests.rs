@@ -5,9 +5,11 @@
 //! A request is "large" if it exceeds the initial HTTP/2 flow-control window, and "small" otherwise. Each kind has its
 //! own memory limit. The body of a small request is read without delay. If the small requests together exceed their
 //! limit, those that have waited longest for their clients are refused. A large request must first reserve its memory.
-//! Until then flow control stops the client. While memory is ample, a connection may send large requests unasked; one
-//! that then has to wait counts like a small one. There is no timeout: a request whose client stops
-//! sending is refused only when other requests need its memory.
+//! Until then flow control stops the client. There is no timeout: a request whose client stops sending is refused only
+//! when other requests need its memory.
+//!
+//! A distant client would wait a round trip for each such reservation. So while memory is ample, a few connections get
+//! an *advance*, and send large requests unasked. They are so few that all which they may send has room to wait.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -24,6 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::PARTIAL_REQUESTS_BYTES_MAX;
+use super::http2::LARGE_CONNECTION_WINDOW_BYTES;
 use super::listen::eviction::{EvictionQueue, Waiter};
 
 /// The memory that is counted for a partial request in addition to its body.
@@ -33,6 +36,8 @@ pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
 const WAITING_MAX: usize = 1024;
 /// What such a request holds if it has kept to the usual window. The gateway reads one more piece.
 const UNASKED_BYTES_MAX: usize = 128 << 10;
+/// A client is distant if a large request has taken this long to arrive.
+const DISTANT: Duration = Duration::from_millis(20);
 /// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
 /// this length. Even a slow client achieves that: if it sends 40 such requests at once, a frame of 16 KiB for each in
 /// turn, it needs only 0.3 Mbit/s.
@@ -46,6 +51,11 @@ pub(crate) struct PartialRequests {
     /// The free memory for large requests, in bytes.
     memory: Arc<Semaphore>,
     memory_bytes: usize,
+    /// The advances that are left.
+    advances: Arc<Semaphore>,
+    /// Large requests that have come unasked, and wait for memory. Only clients that ignore the end of their advance
+    /// can fill this queue.
+    unasked: Arc<EvictionQueue>,
     waiting_for_memory: Cell<usize>,
     progress_interval: Duration,
 }
@@ -58,6 +68,8 @@ impl Default for PartialRequests {
             waiting: EvictionQueue::new(limits::queue_bytes(PARTIAL_REQUESTS_BYTES_MAX, machine_bytes)),
             memory: Arc::new(Semaphore::new(memory_bytes)),
             memory_bytes,
+            advances: Arc::new(Semaphore::new(memory_bytes / LARGE_CONNECTION_WINDOW_BYTES as usize)),
+            unasked: EvictionQueue::new(memory_bytes),
             waiting_for_memory: Cell::new(0),
             progress_interval: PROGRESS_INTERVAL,
         }
@@ -98,6 +110,8 @@ pub(crate) struct PartialRequest {
     waiter: Waiter,
     asks: Option<MemoryRequest>,
     memory: Option<MemoryPermit>,
+    /// When it has got that memory.
+    served_at: Option<Instant>,
     /// The timer of the next progress check, and the size of the request at the last one.
     progress: Option<(Pin<Box<Sleep>>, usize)>,
 }
@@ -106,6 +120,7 @@ pub(crate) struct PartialRequest {
 struct MemoryRequest {
     all: Rc<PartialRequests>,
     permit: LocalBoxFuture<'static, Option<MemoryPermit>>,
+    unasked: Waiter,
 }
 
 impl Drop for MemoryRequest {
@@ -118,7 +133,7 @@ impl PartialRequest {
     /// Starts to account for a request. `all` holds the limits of the request's net thread.
     pub fn new(all: Rc<PartialRequests>) -> Self {
         let waiter = Waiter::new(&all.waiting);
-        Self { all, waiter, asks: None, memory: None, progress: None }
+        Self { all, waiter, asks: None, memory: None, served_at: None, progress: None }
     }
 
     /// Whether [`Self::poll_memory`] has reserved memory for this request.
@@ -131,9 +146,15 @@ impl PartialRequest {
         self.asks.is_some()
     }
 
-    /// Whether at least half of the memory for large requests is free.
-    pub fn is_memory_ample(&self) -> bool {
-        self.all.memory.available_permits() >= self.all.memory_bytes / 2
+    /// Whether this is a large request of a distant client, and at least half of the memory for such is free.
+    pub fn deserves_advance(&self) -> bool {
+        self.served_at.is_some_and(|at| at.elapsed() >= DISTANT)
+            && self.all.memory.available_permits() >= self.all.memory_bytes / 2
+    }
+
+    /// Takes one of the net thread's advances, if one is left.
+    pub fn grant_advance(&self) -> Option<OwnedSemaphorePermit> {
+        self.all.advances.clone().try_acquire_owned().ok()
     }
 
     /// Reserves `bytes` of memory for a large request, and is pending until that much is free. Fails only if
@@ -148,13 +169,12 @@ impl PartialRequest {
             // A request that is larger than all of the memory waits until no other request has any.
             let permit = self.all.memory.clone().acquire_many_owned(bytes.min(self.all.memory_bytes) as u32);
             let permit = Box::pin(async { permit.await.ok().map(MemoryPermit) });
-            self.asks = Some(MemoryRequest { all: self.all.clone(), permit });
+            self.asks = Some(MemoryRequest { all: self.all.clone(), permit, unasked: Waiter::new(&self.all.unasked) });
         }
         if let Some(asks) = &mut self.asks {
             self.memory = ready!(asks.permit.as_mut().poll(cx));
         }
-        self.asks = None;
-        self.waiter.leave();
+        (self.asks, self.served_at) = (None, Some(Instant::now()));
         Poll::Ready(Ok(()))
     }
 
@@ -162,8 +182,9 @@ impl PartialRequest {
     /// whenever it waits for more data. `bytes` is the memory that the request occupies so far. Returns the error for
     /// the client if the request is refused, and is pending otherwise.
     pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
-        if self.asks.is_some() && bytes <= UNASKED_BYTES_MAX {
-            return Poll::Pending;
+        if let Some(asks) = &mut self.asks {
+            let unasked_bytes = bytes.saturating_sub(UNASKED_BYTES_MAX);
+            return asks.unasked.poll_evicted(unasked_bytes, cx).map(|()| Error::BodyStalled);
         }
         if self.memory.is_some() {
             return self.poll_stalled(bytes, cx);
@@ -205,6 +226,30 @@ mod tests {
     fn run(test: impl Future<Output = ()>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         runtime.expect("a runtime").block_on(test);
+    }
+
+    #[test]
+    fn all_that_advances_let_in_has_room_to_wait() {
+        run(async {
+            let all = Rc::<PartialRequests>::default();
+            let mut first = PartialRequest::new(all.clone());
+            let advances: Vec<_> = std::iter::from_fn(|| first.grant_advance()).take(1000).collect();
+            poll_fn(|cx| first.poll_memory(all.memory_bytes, cx)).await.expect("all of it");
+            // Small requests have memory of their own.
+            let mut small = PartialRequest::new(all.clone());
+            assert!(poll_fn(|cx| small.poll_wait(all.memory_bytes, cx)).now_or_never().is_none());
+            let is_refused = |request: &mut PartialRequest| {
+                assert!(poll_fn(|cx| request.poll_memory(1 << 20, cx)).now_or_never().is_none());
+                poll_fn(|cx| request.poll_wait(1 << 20, cx)).now_or_never().is_some()
+            };
+            let mut unasked = Vec::new();
+            for may_be_refused in [false, true] {
+                let more = advances.len() * (LARGE_CONNECTION_WINDOW_BYTES >> 20) as usize;
+                unasked.extend((0..more).map(|_| PartialRequest::new(all.clone())));
+                unasked.iter_mut().for_each(|request| _ = is_refused(request));
+                assert_eq!(unasked.iter_mut().any(is_refused), may_be_refused, "{} advances", advances.len());
+            }
+        });
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! and `connect` fetch the current configuration for each handshake. This file also checks that the certificate of a
 //! connecting member names the address that the connection comes from.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub struct PeerTls {
     current: Reloaded<Current>,
     skip_origin_check: bool,
     /// When each certificate was confirmed for an address.
-    origins: Mutex<HashMap<(Vec<u8>, IpAddr), Instant>>,
+    origins: Mutex<BTreeMap<(Vec<u8>, IpAddr), Instant>>,
 }
 
 impl PeerTls {

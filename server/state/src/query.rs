@@ -318,6 +318,16 @@ pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
     }
 }
 
+/// Whether a request deletes a range of keys, and asks for the deleted pairs.
+pub fn returns_deleted_range(request: &Request) -> bool {
+    let does = |delete: &pb::DeleteRangeRequest| delete.prev_kv && !delete.range_end.is_empty();
+    match request {
+        Request::DeleteRange(delete) => does(delete),
+        Request::Txn(txn) => all_ops(txn).any(|op| matches!(op, Op::RequestDeleteRange(delete) if does(delete))),
+        _ => false,
+    }
+}
+
 /// Encodes a `WatchResponse` that holds only this event, with `prev` as the event's `prev_kv`. Protobuf merges
 /// concatenated messages, so callers build a response with many events by appending such encodings to an encoded
 /// header.

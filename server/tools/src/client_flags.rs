@@ -15,12 +15,16 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use daymark_client::config::{Config, Tls};
+use daymark_client::dial::{Dialer, tcp};
 use daymark_client::{Client, ClientError, tenant};
 use daymark_core::error::Error as ServerError;
 use daymark_core::values;
 
 /// How long a member may take to answer a TLS handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a command waits for a name server. With the C library's defaults, each dead one takes 5 s.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The id of `--tenant` among the arguments of a command.
 const TENANT_ID: &str = "selected_tenant";
@@ -186,6 +190,9 @@ impl ClientFlags {
         for (given, setting) in settings {
             *setting = given.unwrap_or(*setting);
         }
+        let dialers: Vec<_> = config.endpoints.iter().flat_map(|at| Dialer::new(at, config.tls.as_ref())).collect();
+        let limit = self.dial_timeout.or(self.command_timeout).unwrap_or(LOOKUP_TIMEOUT).min(LOOKUP_TIMEOUT);
+        tcp::look_up_ahead(&dialers.iter().map(Dialer::host).collect::<Vec<_>>(), limit);
         if let Some(token) = self.auth_jwt_token.as_deref().filter(|token| !token.is_empty()) {
             return Ok((config, Caller { token: Some(token), tenant: self.tenant() }));
         }
@@ -240,7 +247,7 @@ impl ClientFlags {
     /// This may block for a few seconds, because it connects to the member to find out whether the member expects TLS.
     pub fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
         let text = error.to_string();
-        let is = |known| crate::source::server_error(&error) == Some(known);
+        let is = |known| server_error(&error) == Some(known);
         // The client library has only texts for the failures of a connection.
         let says = |words: &str| text.contains(words);
         let is_broken = matches!(error, ClientError::Unavailable(_) | ClientError::Unreachable(_));
@@ -330,6 +337,13 @@ impl TargetFlags {
         let (name, password) = user.split_once(':').context("--to-user has no password; give name:password")?;
         Ok(config.with_user(name, password))
     }
+}
+
+/// The server's error, if `error` is one. etcd's API identifies an error by its whole text, which thus cannot contain
+/// a key or a name.
+pub fn server_error(error: &ClientError) -> Option<ServerError> {
+    let (ClientError::Refused { message, .. } | ClientError::Unavailable(message)) = error else { return None };
+    ServerError::of_text(message.split(" [tenant=").next().unwrap_or_default())
 }
 
 /// Parses the value of a boolean flag for clap. It accepts Go's notation, such as `true`, `F` or `0`.

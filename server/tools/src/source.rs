@@ -14,7 +14,7 @@ use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_core::error::{Code, Error};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::client_flags::{Caller, new_client};
+use crate::client_flags::{Caller, new_client, server_error};
 
 /// The smallest possible key. It is used for reads in which the key does not matter, such as a read that only fetches
 /// the response header.
@@ -96,13 +96,6 @@ pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i6
         Ok((id, granted.max(0)))
     };
     stream::iter(ids).map(ask).buffer_unordered(LEASE_CALLS_MAX).try_collect().await
-}
-
-/// The server's error, if `error` is one. etcd's API identifies an error by its whole text, which thus cannot contain
-/// a key or a name.
-pub fn server_error(error: &ClientError) -> Option<Error> {
-    let (ClientError::Refused { message, .. } | ClientError::Unavailable(message)) = error else { return None };
-    Error::of_text(message.split(" [tenant=").next().unwrap_or_default())
 }
 
 /// Whether `error` is a refusal by the server, and the error message contains `words`.

@@ -20,12 +20,12 @@ use daymark_storage::mvcc::Revision;
 use prost::Message;
 
 use crate::blocking::Background;
-use crate::client_flags::ClientFlags;
+use crate::client_flags::{ClientFlags, server_error};
 use crate::etcd_snapshot::import::{LaterChanges, Numbering};
 use crate::etcd_snapshot::progress::Progress;
 use crate::etcd_snapshot::reader::{Change, EtcdFile};
 use crate::etcd_snapshot::writer::Lease;
-use crate::source::{self, ENDED_LEASE_TTL_SECS};
+use crate::source::ENDED_LEASE_TTL_SECS;
 
 /// A part has at most this many bytes, unless one pair has more. Larger parts would delay the writes of other tenants.
 const PART_BYTES_MAX: usize = 256 << 10;
@@ -279,5 +279,5 @@ impl Sender<'_> {
 
 fn may_pass(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable(_) | ClientError::Unavailable(_) | ClientError::TimedOut(_))
-        || source::server_error(error) == Some(ServerError::TooManyRequests)
+        || server_error(error) == Some(ServerError::TooManyRequests)
 }

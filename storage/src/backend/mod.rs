@@ -245,6 +245,10 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Opens the copy that `checkpoint` has written into `dir`, with the settings of this backend.
     fn open_copy(&self, dir: &Path, mode: CopyMode) -> Result<Arc<dyn Backend>>;
+    /// Checks all blocks of a checkpoint that is opened to be read, also those that no scan reads, such as filters.
+    fn verify_blocks(&self) -> Result<()> {
+        Ok(())
+    }
     /// Marks the backend as obsolete, because a Raft snapshot has replaced the member's state. When the last reference
     /// to the backend is dropped, its files are removed and unflushed changes are discarded.
     fn retire(&self);

@@ -12,6 +12,7 @@ mod errors;
 mod families;
 mod filters;
 mod options;
+mod tables;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -592,6 +593,10 @@ impl Backend for RocksBackend {
         }
     }
 
+    fn verify_blocks(&self) -> Result<()> {
+        tables::verify(&self.dir)
+    }
+
     fn retire(&self) {
         self.retired.is_set.store(true, Ordering::Release);
     }
@@ -713,8 +718,8 @@ mod tests {
     #[test]
     fn a_corruption_message_names_file_and_offset() {
         let message =
-            "Corruption: block checksum mismatch: stored = 1, type = 4 in /data dir/01.sst offset 4096 size 9";
-        assert_eq!(place_of_damage(message), Some(("/data dir/01.sst".into(), 4096)));
+            "Corruption: block checksum mismatch: stored = 1, type = 4 in /data in dir/01.sst offset 4096 size 9";
+        assert_eq!(place_of_damage(message), Some(("01.sst".into(), 4096)));
         assert_eq!(place_of_damage("Corruption: bad magic number"), None);
     }
 

@@ -16,7 +16,7 @@ use super::{INCOMING_PREFIX, OUTGOING_PREFIX, read_position};
 use crate::backend::{Backend, CopyMode, FLUSH_SPARE_BYTES};
 use crate::disk::{Disk, OpenMode};
 use crate::mvcc::Keyspace;
-use crate::scrub::ScrubPosition;
+use crate::scrub;
 use crate::{LogId, Result, StorageError};
 
 /// Maximum number of snapshots that are kept for sending.
@@ -119,7 +119,8 @@ impl SnapshotStore {
 
     /// Returns an outgoing snapshot whose last log entry is `least` or a later one. Reuses the newest snapshot if it
     /// meets that condition, or if `least` is `None`. Otherwise makes a new one, whose id is the random number
-    /// `random`. Making a snapshot flushes the backend and reads all its files and rows, so that no damage leaves this member.
+    /// `random`. Making a snapshot flushes the backend and reads all its files and rows, so that no damage leaves this
+    /// member.
     pub fn snapshot(&self, least: Option<LogId>, random: u64) -> Result<Arc<OutgoingSnapshot>> {
         let _making = self.making.lock();
         if let Some(made) = self.kept(least) {
@@ -256,7 +257,7 @@ impl SnapshotStore {
     fn describe(&self, backend: &dyn Backend, dir: &Path, id: u64) -> Result<Manifest> {
         let copy = backend.open_copy(dir, CopyMode::ReadOnly)?;
         let (position, membership) = read_position(&*copy, self.membership_row)?;
-        ScrubPosition::default().read(&*copy, u64::MAX)?;
+        scrub::verify(&*copy)?;
         drop(copy);
         let nothing = || StorageError::Invariant { what: "a snapshot of a state without entries was asked for".into() };
         let (applied, membership) = (position.applied.ok_or_else(nothing)?, membership.ok_or_else(nothing)?);
@@ -335,8 +336,9 @@ impl SnapshotStore {
         incoming.ok_or(StorageError::Stopped)?.complete()
     }
 
-    /// Opens a received snapshot as a database, reads all its rows, and checks that its last applied entry, revision and
-    /// membership are those in its manifest. Returns the snapshot if it is intact. Otherwise fails and removes the snapshot's files.
+    /// Opens a received snapshot as a database, reads all its rows, and checks that its last applied entry, revision
+    /// and membership are those in its manifest. Returns the snapshot if it is intact. Otherwise fails and removes the
+    /// snapshot's files.
     pub fn check(&self, received: Received) -> Result<Received> {
         let copy = self.keyspace.backend().open_copy(received.dir(), CopyMode::ReadOnly)?;
         received.check(&*copy, self.membership_row)?;

@@ -13,7 +13,7 @@ use super::{read_position, sort_names, state_dir};
 use crate::backend::Backend;
 use crate::codec::crc32c_append;
 use crate::disk::{Disk, DiskFile, OpenMode};
-use crate::scrub::ScrubPosition;
+use crate::scrub;
 use crate::{Result, StorageError};
 
 /// A received file is synced each time it has grown by this many bytes, because one large sync at the end would delay
@@ -177,15 +177,15 @@ impl Received {
     }
 
     /// Reads all rows of `copy`, and checks that its last applied entry, revision and membership match the manifest.
-    /// `copy` is this snapshot, opened as a database. `membership_row` is the key of the membership in the column family
-    /// `meta`. The checksums in the manifest are not enough: the sender has computed them from its own files.
+    /// `copy` is this snapshot, opened as a database. `membership_row` is the key of the membership in the column
+    /// family `meta`. The checksums in the manifest are not enough: the sender has computed them from its own files.
     pub(super) fn check(&self, copy: &dyn Backend, membership_row: &[u8]) -> Result<()> {
         let (position, membership) = read_position(copy, membership_row)?;
         let (applied, revision) = (Some(self.manifest.applied), self.manifest.revision);
         if (position.applied, position.current_revision) == (applied, revision)
             && membership.as_deref() == Some(&self.manifest.membership[..])
         {
-            return ScrubPosition::default().read(copy, u64::MAX).map(drop);
+            return scrub::verify(copy);
         }
         let what = format!(
             "a snapshot holds entry {:?} and revision {}, its manifest says {applied:?} and {revision}",

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use daymark_storage::backend::{Backend, RocksBackend, RocksOptions};
+use daymark_storage::backend::{Backend, CopyMode, RocksBackend, RocksOptions};
 use daymark_storage::mvcc::{KeyRange, Keyspace, RangeOptions, ReadError};
 use daymark_storage::{LogId, StorageError};
 
@@ -56,6 +56,28 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = all.filter(|path| path.extension().is_some_and(|e| e == extension)).collect();
     found.sort();
     found
+}
+
+/// Rows come first in a table. Behind them are the filter, which no scan reads, and the index.
+#[test]
+fn the_check_of_a_snapshot_finds_damage_behind_the_rows() {
+    let dir = filled();
+    let verify = || {
+        let options = RocksOptions { memory_budget_bytes: 16 << 20, ..RocksOptions::new(dir.path()) };
+        daymark_storage::scrub::verify(&*RocksBackend::open_as(options, CopyMode::ReadOnly)?)
+    };
+    verify().unwrap();
+    for table in files(dir.path(), "sst") {
+        let bytes = fs::read(&table).unwrap();
+        // The footer has padding without a checksum.
+        for at in (bytes.len().saturating_sub(9000)..bytes.len() - 100).step_by(900) {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 1;
+            fs::write(&table, flipped).unwrap();
+            assert!(verify().is_err_and(|error| error.damaged_path().is_some()), "{} at {at}", table.display());
+        }
+        fs::write(&table, bytes).unwrap();
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use daymark_tests::{process::Program, syscalls::Injection};
+use daymark_tests::{cluster::free_url, process::Program, syscalls::Injection};
 
 use super::{
     Outcome, Store,
@@ -89,8 +89,9 @@ async fn a_damaged_snapshot_replaces_nothing() {
         assert!(refusal.contains("no other member has sent an intact one"), "{refusal}");
     }
     assert!(table.exists() && store.members.log(0).contains("checksum"));
-    // With the bit restored, the next start completes the repair.
+    // With the bit restored, the sender starts with its state as it is, and the repair is completed.
     flip_a_bit(&store, 0);
+    fs::remove_file(store.members.data_dir(0).join("member/repair-due")).expect("it has left a note");
     store.members.spawn(0);
     store.members.spawn(1);
     assert_eq!(store.outcome(1, 0).await, Outcome::Repaired);
@@ -110,6 +111,36 @@ async fn a_source_with_damage_of_its_own_is_repaired_too() {
     for place in [damaged, leader] {
         assert_eq!(store.outcome(place, 0).await, Outcome::Repaired);
     }
+}
+
+/// The newcomer has no state to repair it with.
+#[tokio::test]
+async fn a_lone_member_with_damage_goes_on_when_one_is_added() {
+    let mut store = flushed(1, &[]).await;
+    // More than the log keeps, so that the newcomer needs a snapshot.
+    for _ in 0..140 {
+        store.client(0).kv().put("filler", vec![0; 1_000_000]).await.expect("a put");
+    }
+    store.stop().await;
+    let tables = fs::read_dir(store.members.data_dir(0).join("member/db")).expect("the state");
+    let tables =
+        tables.map(|file| file.expect("a file").path()).filter(|path| path.extension() == Some("sst".as_ref()));
+    let value = &store.states[0].1.values().nth(50).expect("a key").0[..32];
+    for table in tables {
+        let mut bytes = fs::read(&table).expect("readable");
+        if let Some(at) = bytes.windows(value.len()).position(|window| window == value) {
+            bytes[at] ^= 1;
+            fs::write(table, bytes).expect("written");
+        }
+    }
+    store.run(0..1).await;
+    let (endpoint, peer) = (store.members.endpoint(0), free_url("http"));
+    daymark(&["member", "add", "m1", "--learner", "--peer-urls", &peer, "--endpoints", &endpoint], &[]).expect(0, &[]);
+    store.members.add("m1", free_url("http"), peer).state = Some("existing".into());
+    store.members.found();
+    store.members.spawn(1);
+    until("the complaint", || store.members.log(0).contains("it is sent to nobody")).await;
+    store.client(0).kv().put("other", "value").await.expect("it serves");
 }
 
 #[tokio::test]

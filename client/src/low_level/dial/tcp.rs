@@ -35,6 +35,15 @@ struct Name {
 }
 
 /// How to connect.
+///
+/// ```no_run
+/// # use daymark_client::dial::tcp::{Tcp, first_of, look_up_ahead};
+/// # async fn example() -> std::io::Result<()> {
+/// let (tcp, hosts) = (Tcp::default(), ["a.example.org", "b.example.org"]);
+/// look_up_ahead(&hosts, std::time::Duration::from_secs(10));
+/// let stream = first_of(hosts.map(|host| tcp.connect(host, 2379)).into()).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Tcp {
     /// The limit for each address. The lookup has none but the system's.
@@ -97,7 +106,7 @@ impl Tcp {
 }
 
 /// Returns the first success of `attempts`. They begin in their order, each after a head start of the one before, or as
-/// soon as one fails.
+/// soon as one fails. See [`Tcp`] for an example.
 ///
 /// # Errors
 /// The texts of all errors, in the order of the attempts. The kind is theirs if they agree.
@@ -120,6 +129,26 @@ pub async fn first_of<T>(attempts: Vec<impl Future<Output = io::Result<T>>>) -> 
         errors.values().map(io::Error::kind).reduce(|all, next| if all == next { all } else { io::ErrorKind::Other });
     let texts: Vec<_> = errors.values().map(ToString::to_string).collect();
     Err(kind.map_or_else(|| io::Error::other("there is no address"), |kind| io::Error::new(kind, texts.join("; "))))
+}
+
+/// Looks up `hosts` side by side, and blocks until one is known, all have failed, or `limit` has passed. A short-lived
+/// program calls this before it connects, so that a slow name server does not use up the limit of its only attempt.
+/// See [`Tcp`] for an example.
+pub fn look_up_ahead(hosts: &[&str], limit: Duration) {
+    if hosts.iter().any(|host| host.parse::<IpAddr>().is_ok()) {
+        return;
+    }
+    let (ended, results) = std::sync::mpsc::channel();
+    for host in hosts.iter().map(ToString::to_string) {
+        if names().entry(host.clone()).or_default().known.is_some() {
+            return;
+        }
+        let (ended, thread) = (ended.clone(), std::thread::Builder::new().name("lookup".into()));
+        // Without a thread, the connection looks the name up.
+        let _ = thread.spawn(move || ask_system(&host).is_ok() && ended.send(()).is_ok());
+    }
+    drop(ended);
+    let _ = results.recv_timeout(limit);
 }
 
 /// Keeps the system's order, but lets IPv6 and IPv4 take turns, because a whole family may be broken.

@@ -1,6 +1,6 @@
 //! Notices that the voters were restored from a snapshot without this replica. The restored cluster has never heard of
-//! it, so nobody tells it that it was removed, and it would serve the undone history for ever. The module `peer_monitor`
-//! calls [`check`] while a replica has no leader.
+//! it, so nobody tells it that it was removed, and it would serve the undone history for ever. The module
+//! `peer_monitor` calls [`check`] while a replica has no leader.
 
 use std::time::Duration;
 
@@ -33,8 +33,9 @@ pub async fn check(published: &Published, raft: &Handle, tls: Option<&PeerTls>, 
     let (voter, _) = voters.iter().zip(&found).find(|(_, found)| **found == Found::Other)?;
     is_left_behind(&found).then(|| {
         format!(
-            "a cluster without this replica now serves at {}, as after a restore: to take part again, delete this \
-             replica's data directory, and add it with `daymark member add --replica`",
+            "a cluster without this replica now serves at {}. If the voters have lost their data, this may be the last \
+             copy: keep it, and see --force-new-cluster. If they were restored, move this data directory aside, and add \
+             the replica again with `daymark member add --replica`",
             voter.peer_ur_ls.join(",")
         )
     })

@@ -50,8 +50,9 @@ pub struct PeerMonitor {
     pub me: LocalMember,
     /// The election timeout.
     pub election: Duration,
-    /// Ends the process of a member that is not part of the cluster any more.
-    pub on_removed: OnFatal,
+    /// Ends a replica that seems to be left behind. That counts as a failure, so that a supervisor starts it again: its
+    /// cluster may only have been out of reach.
+    pub on_left_behind: OnFatal,
 }
 
 /// The time at which each problem was logged last.
@@ -117,7 +118,7 @@ impl PeerMonitor {
                     left_behind::check(&self.published, &self.raft, self.tls.as_deref(), 2 * self.election).await
                 && self.raft.is_leaderless()
             {
-                return (self.on_removed)(why.into());
+                return (self.on_left_behind)(why.into());
             }
         }
     }

@@ -215,10 +215,12 @@ impl Member {
             wal: storage.wal.clone(),
             heartbeat: config.heartbeat,
             election: config.election,
+            queue_bytes: limits::queue_bytes(daymark_raft::limits::QUEUE_BYTES_MAX as usize, machine::memory_bytes())
+                as u64,
             bootstrap,
             applied: progress,
             peers: PeerOptions { dialer: dialer.clone(), calls, version: daymark_core::version::VERSION.into() },
-            snapshots: Some(storage::state_snapshots(config, &disk, cluster_id, &storage.keyspace, on_fatal.clone())),
+            snapshots: Some(storage::state_snapshots(config, &disk, published.clone(), on_fatal.clone())),
         };
         let raft = daymark_raft::start(options, Box::new(queue), raft_ended(&on_fatal, &on_removed))?;
         storage::renew_pairing(config, &*disk, identity);
@@ -234,7 +236,7 @@ impl Member {
             tls: peer_tls.clone(),
             me: identity::local_member(config),
             election: config.election,
-            on_removed: on_removed.clone(),
+            on_left_behind: on_fatal.clone(),
         };
         let peer_http = HttpHandover::default();
         let certificates = OwnCertificates { clients: tls, peers: peer_tls };

@@ -190,14 +190,28 @@ fn directory(disk: &dyn Disk, path: PathBuf) -> Directory {
 pub(super) fn state_snapshots(
     config: &Config,
     disk: &Arc<dyn Disk>,
-    cluster_id: u64,
-    keyspace: &Arc<Keyspace>,
+    published: Arc<Published>,
     on_fatal: OnFatal,
 ) -> Arc<SnapshotStore> {
     let dir = member_dir(config);
     let reserve_bytes = directory(&**disk, dir.clone()).reserve_bytes;
-    let store = SnapshotStore::new(disk.clone(), dir, cluster_id, keyspace.clone(), MEMBERSHIP, reserve_bytes);
-    store.on_damage(move |error| on_fatal(Failure::from(error).in_part("snapshot")));
+    let store = SnapshotStore::new(
+        disk.clone(),
+        dir,
+        published.cluster_id,
+        published.keyspace.clone(),
+        MEMBERSHIP,
+        reserve_bytes,
+    );
+    store.on_damage(move |error| {
+        // A member publishes its client URLs once it has a state.
+        let members = published.known_members();
+        if members.iter().any(|member| member.id != published.member_id && !member.client_ur_ls.is_empty()) {
+            return on_fatal(Failure::from(error).in_part("snapshot"));
+        }
+        let remedy = "remove the new members, and restore this one from a backup";
+        tracing::error!(%error, remedy, "the state is damaged, and no other member has one: it is sent to nobody");
+    });
     store
 }
 

@@ -29,8 +29,8 @@ pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(5);
 /// The pause between two requests for the member list.
 pub const ASK_AGAIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Asks the peers at `urls`, each a moment after the one before, and returns the first answer, or `None` if no peer answers. Blocks the
-/// calling thread.
+/// Asks the peers at `urls`, each a moment after the one before, and returns the first answer, or `None` if no peer
+/// answers. Blocks the calling thread.
 ///
 /// `members` is the number of members that the caller expects, or `None` to accept any answer. If the answer lists more
 /// or fewer members, the function asks again for a few seconds, because the peer may not have applied the latest

@@ -1,6 +1,6 @@
 //! Opens one connection to a member, over TCP or a unix socket, and performs the TLS handshake if the URL's scheme asks
-//! for it. [`dial_urls`] opens the connections for Raft (module `dial`), for requests for the member list (module `ask`)
-//! and for repairs. Each step has a limit of its own, and the error names the step.
+//! for it. [`dial_urls`] opens the connections for Raft (module `dial`), for requests for the member list (module
+//! `ask`) and for repairs. Each step has a limit of its own, and the error names the step.
 
 use std::io;
 use std::sync::Arc;
@@ -37,8 +37,8 @@ pub type Addresses = Arc<dyn Fn() -> Vec<(u64, Vec<String>)> + Send + Sync>;
 /// A replacement for a connection to a URL that needs TLS, on a member without certificates.
 pub type WithoutTls<'a> = &'a (dyn Fn(Url) -> BoxFuture<io::Result<PeerStream>> + Sync);
 
-/// Opens a connection to whichever of a member's peer URLs answers first. `patience` limits each round trip. `turn` says
-/// how many URLs, and then addresses, go from the front to the end. The error names all URLs; its kind is
+/// Opens a connection to whichever of a member's peer URLs answers first. `patience` limits each round trip. `turn`
+/// says how many URLs, and then addresses, go from the front to the end. The error names all URLs; its kind is
 /// `ConnectionRefused` if all of them refused. Must run on a Tokio runtime with I/O and timers enabled.
 pub async fn dial_urls(
     urls: &[String],

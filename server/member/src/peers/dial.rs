@@ -2,10 +2,10 @@
 //! when it needs a connection. [`PeerDialer`] implements that trait: it looks up the member's peer URLs and tries them
 //! side by side.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use daymark_raft::{BoxFuture, Dialer, PeerStream};
 use parking_lot::Mutex;
@@ -23,8 +23,8 @@ pub struct PeerDialer {
     /// Connections that other members have opened for this one to use. If a URL requires TLS and `tls` is `None`, the
     /// dialer takes one of these connections and does not open its own.
     pub(super) offers: Arc<Offers>,
-    /// How often a connection for each member has led elsewhere.
-    dead_ends: Mutex<HashMap<u64, usize>>,
+    /// How often a connection for each member has led elsewhere, and when that was counted last.
+    dead_ends: Mutex<BTreeMap<u64, (usize, Instant)>>,
 }
 
 impl PeerDialer {
@@ -38,7 +38,7 @@ impl Dialer for PeerDialer {
         let found = (self.addresses)().into_iter().find(|(id, _)| *id == member_id);
         let urls = found.map(|(_, urls)| urls).unwrap_or_default();
         let (tls, offers) = (self.tls.clone(), self.offers.clone());
-        let turn = self.dead_ends.lock().get(&member_id).copied().unwrap_or(0);
+        let turn = self.dead_ends.lock().get(&member_id).map_or(0, |(turn, _)| *turn);
         let take_offer = move |url| -> BoxFuture<_> {
             let offers = offers.clone();
             Box::pin(async move { offers.take(member_id, &url).await })
@@ -51,11 +51,33 @@ impl Dialer for PeerDialer {
         })
     }
 
-    fn note_dead_end(&self, member_id: u64) {
-        *self.dead_ends.lock().entry(member_id).or_default() += 1;
+    fn note_dead_end(&self, member_id: u64, took: Duration) {
+        // Attempts that have had the same turn count once. Otherwise two of them would lead back to the first of two
+        // URLs.
+        let count = |(turn, at): &mut (usize, Instant)| {
+            if at.elapsed() >= took {
+                (*turn, *at) = (*turn + 1, Instant::now());
+            }
+        };
+        self.dead_ends.lock().entry(member_id).and_modify(count).or_insert((1, Instant::now()));
     }
 
     fn members(&self) -> Vec<u64> {
         (self.addresses)().into_iter().map(|(id, _)| id).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_that_fail_together_move_on_by_one_url() {
+        let dialer = PeerDialer::new(Arc::new(Vec::new), None, Arc::default());
+        let turns = [60, 60, 0].map(|seconds| {
+            dialer.note_dead_end(7, Duration::from_secs(seconds));
+            dialer.dead_ends.lock()[&7].0
+        });
+        assert_eq!(turns, [1, 1, 2]);
     }
 }

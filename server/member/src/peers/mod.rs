@@ -59,8 +59,8 @@ pub enum PeerRequest {
     Load(TopRequest),
     /// Asks the member to answer once it has applied the entry `index`. Only members that know tenants are asked.
     Applied { index: u64 },
-    /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark 0.4.0
-    /// do not answer.
+    /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark
+    /// 0.4.0 do not answer.
     HasMember { id: u64 },
     /// A question about the leases or the hash of the tenant with this id.
     InTenant(u64, Box<PeerRequest>),

@@ -157,6 +157,8 @@ impl Drop for Reservation {
 pub enum Deleted {
     /// The keys in these ranges.
     Ranges(Vec<KeyRange>),
+    /// The same, and the response has their values, which therefore count even if they are large.
+    Returned(Vec<KeyRange>),
     /// The keys that are attached to the lease with this id.
     Lease(i64),
 }
@@ -201,6 +203,12 @@ impl Deletes {
         let mut ranges = query::replaced_ranges(request, false);
         if ranges.is_empty() && !has_many {
             return Ok(None);
+        }
+        // Apply bounds a response by a constant, which is too much for a small machine.
+        let is_small = self.settings.delete_memory_bytes_max < 2 * limits::TXN_ANSWER_BYTES_MAX as u64;
+        if is_small && query::returns_deleted_range(request) {
+            let deleted = Deleted::Returned(query::replaced_ranges(request, has_many));
+            return Box::pin(self.measure(deleted)).await.map(Some);
         }
         let in_ranges = ranges.iter().map(|range| self.published.keyspace.keys_at_most(range)).sum::<Option<i64>>();
         let overlap = self.overlap_of(&ranges, keys);
@@ -373,6 +381,10 @@ fn measure(
         let mut scale = SizeMeter::new(journals, capacity, caller);
         let verdict = match deleted {
             Deleted::Ranges(ranges) => scale.add_ranges(now, ranges)?,
+            Deleted::Returned(ranges) => {
+                scale.counts_large_values = true;
+                scale.add_ranges(now, ranges)?
+            }
             Deleted::Lease(id) => scale.add_lease(keyspace, now, *id)?,
         };
         Ok(verdict.map(|()| scale.size))
@@ -424,11 +436,19 @@ struct SizeMeter<'a> {
     size: DeleteSize,
     /// The bytes that the current revision copies into each journal, by the journal's id.
     copied_bytes: BTreeMap<i64, u64>,
+    counts_large_values: bool,
 }
 
 impl<'a> SizeMeter<'a> {
     fn new(journals: &'a JournalRanges, capacity: Capacity, caller: &'a CancelCheck) -> Self {
-        Self { journals, capacity, caller, size: DeleteSize::default(), copied_bytes: BTreeMap::new() }
+        Self {
+            journals,
+            capacity,
+            caller,
+            size: DeleteSize::default(),
+            copied_bytes: BTreeMap::new(),
+            counts_large_values: false,
+        }
     }
 
     /// `inline_len` is 0 for a value that is stored separately, and otherwise equals `value_len`.
@@ -453,7 +473,8 @@ impl<'a> SizeMeter<'a> {
         let mut verdict = Ok(());
         for range in ranges {
             now.for_each_head(range, &mut |key, kv| {
-                verdict = self.add(key, kv.value.len(), kv.value_len);
+                let counted_len = if self.counts_large_values { kv.value_len } else { kv.value.len() };
+                verdict = self.add(key, counted_len, kv.value_len);
                 if verdict.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             if verdict.is_err() {

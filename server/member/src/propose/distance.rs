@@ -1,8 +1,8 @@
 //! Decides when the batcher of a member that is far from its quorum proposes one more batch. With a fixed number in
 //! flight, a write would wait for a part of the round trip of others, and the round trip would bound the throughput.
 //!
-//! The network's delay is known from pings, and no load changes it. A batch that takes much longer has met a queue, at a
-//! disk or on a narrow link. More batches would only join that queue, where they can be neither merged nor refused.
+//! The network's delay is known from pings, and no load changes it. A batch that takes much longer has met a queue, at
+//! a disk or on a narrow link. More batches would only join that queue, where they can be neither merged nor refused.
 
 use std::time::Duration;
 

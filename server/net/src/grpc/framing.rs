@@ -143,9 +143,6 @@ impl MessageReader {
         };
         memory?;
         self.body.open_window(body_bytes - window);
-        if self.request.is_memory_ample() {
-            self.body.advance_windows(body_bytes);
-        }
         // All space is reserved at once, because a buffer that grows is copied.
         self.buffer.reserve(body_bytes - self.buffer.len().min(body_bytes));
         Ok(true)
@@ -178,6 +175,9 @@ impl MessageReader {
             let received = poll_fn(|cx| self.poll_received(cx)).await;
             let received = received.unwrap_or_else(|| Err(Error::Protocol(none.into())))?;
             self.single_message_bytes = Some(received.bytes.len());
+            if self.request.deserves_advance() {
+                self.body.advance_windows(PREFIX_BYTES + received.bytes.len(), || self.request.grant_advance());
+            }
             if PREFIX_BYTES + received.bytes.len() >= STREAM_WINDOW_BYTES as usize {
                 // The message has used up the window. Some clients, such as grpc-js, then hold back even the empty
                 // frame that ends the body.

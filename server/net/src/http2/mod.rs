@@ -11,6 +11,7 @@
 //! writes frames into a buffer; none of these three uses a socket. [`stream`] is one stream as the service sees it.
 //! [`frame`], [`head`], [`hpack`] and [`huffman`] encode and decode frames and header fields.
 
+mod advance;
 mod connection;
 mod frame;
 mod head;
@@ -32,7 +33,7 @@ pub(crate) use pings::PingPolicy;
 pub(crate) use receive::PREFACE;
 pub(crate) use service::{Answer, Body, Service};
 pub(crate) use stream::{RecvStream, SendStream};
-pub(crate) use streams::STREAM_WINDOW_BYTES;
+pub(crate) use streams::{LARGE_CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 
 #[cfg(test)]
 mod tests;

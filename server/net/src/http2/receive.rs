@@ -220,7 +220,7 @@ impl Receiver {
             streams.release_connection(length);
             return self.on_closed(streams, head.stream);
         };
-        if length > stream.receive_window + streams.advance_max {
+        if length > stream.receive_window + streams.advance.overdraft_max {
             streams.release_connection(length);
             return self.fail_stream(streams, head.stream, Reason::FLOW_CONTROL_ERROR);
         }

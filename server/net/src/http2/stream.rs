@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
 use futures_util::future::AbortHandle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::timeout;
 
 use super::frame::Reason;
@@ -242,13 +242,13 @@ impl RecvStream {
     }
 
     /// Lets later requests of the connection send a body of `body_bytes` without waiting for [`Self::open_window`].
-    pub fn advance_windows(&self, body_bytes: usize) {
-        self.0.send(|streams| streams.advance_windows(body_bytes));
+    pub fn advance_windows(&self, body_bytes: usize, grant: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
+        self.0.send(|streams| streams.advance_windows(body_bytes, grant));
     }
 
     /// Undoes [`Self::advance_windows`].
     pub fn withdraw_advance(&self) {
-        self.0.send(|streams| streams.withdraw_advance());
+        self.0.send(|streams| streams.advance.withdraw(&mut streams.out.bytes));
     }
 
     /// Whether the service has read the whole body.

@@ -10,7 +10,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
+use tokio::sync::OwnedSemaphorePermit;
 
+use super::advance::Advance;
 use super::frame::{self, ConnectionError, PAYLOAD_BYTES_MAX, Reason, WINDOW_DEFAULT, WINDOW_MAX, WINDOW_TOO_LARGE};
 use super::head::{HEADER_LIST_BYTES_MAX, Head};
 use super::send::{FrameWriter, Queue};
@@ -22,11 +24,9 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 pub(super) const READ_WINDOW_BYTES: u32 = 1 << 20;
 /// The receive window of a connection, which all of its streams share.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// The most that a stream may send before it is asked to: a request of the default maximum size. See
-/// [`Streams::advance_windows`].
-const ADVANCED_WINDOW_BYTES_MAX: u32 = 2 << 20;
-/// The receive window of a connection that has sent a large request: 28 MB a second at a round trip of 500 ms.
-const LARGE_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// The receive window of a connection that has had an advance: 12 MB a second at a round trip of 500 ms. It bounds what
+/// the client can send before it sees that the advance is withdrawn.
+pub(crate) const LARGE_CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// The server remembers the ids of the streams that it has reset, up to this many. It ignores frames for these streams,
 /// because the client may have sent them before it saw the reset.
@@ -201,9 +201,7 @@ pub(crate) struct Streams<T> {
     pub(super) reset_streams: ResetStreams,
     /// The full size of the connection's receive window.
     window_bytes: u32,
-    /// The initial window of streams that was announced last, and the most by which one has exceeded the usual size.
-    announced_window: u32,
-    pub(super) advance_max: i64,
+    pub(super) advance: Advance,
     /// How many bytes the client may still send on the whole connection.
     pub(super) receive_window: i64,
     /// Bytes of all streams that were released and not yet announced by a WINDOW_UPDATE for the connection.
@@ -240,8 +238,7 @@ impl<T: Owner> Streams<T> {
             accepts_up_to: u32::MAX,
             reset_streams: ResetStreams::default(),
             window_bytes: CONNECTION_WINDOW_BYTES,
-            announced_window: STREAM_WINDOW_BYTES,
-            advance_max: 0,
+            advance: Advance::new(STREAM_WINDOW_BYTES),
             receive_window: i64::from(CONNECTION_WINDOW_BYTES),
             released: 0,
             peer: PeerSettings {
@@ -375,31 +372,16 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Lets the client send further requests of `body_bytes` at once. Otherwise each waits a round trip for its window.
-    ///
-    /// The larger initial window is only an advance. The streams keep their accounts as if it had the usual size, and may
-    /// overdraw them by `advance_max`. So the advance can be withdrawn at any time without starving a stream.
-    pub fn advance_windows(&mut self, body_bytes: usize) {
-        // One more byte, for clients that do not send the end of a body into a window that is used up.
-        let window = (body_bytes + 1).next_power_of_two().min(ADVANCED_WINDOW_BYTES_MAX as usize) as u32;
-        self.announce_window(window.max(self.announced_window));
+    /// Lets the client send further requests of `body_bytes` at once; see [`Advance::grow`].
+    pub fn advance_windows(&mut self, body_bytes: usize, grant: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
+        if !self.advance.grow(body_bytes, grant, &mut self.out.bytes) {
+            return;
+        }
         let more =
             LARGE_CONNECTION_WINDOW_BYTES - std::mem::replace(&mut self.window_bytes, LARGE_CONNECTION_WINDOW_BYTES);
         if more > 0 {
             self.receive_window += i64::from(more);
             frame::put_number(&mut self.out.bytes, frame::WINDOW_UPDATE, 0, more);
-        }
-    }
-
-    /// Makes large requests wait for [`Self::open_window`] again.
-    pub fn withdraw_advance(&mut self) {
-        self.announce_window(STREAM_WINDOW_BYTES);
-    }
-
-    fn announce_window(&mut self, window: u32) {
-        if std::mem::replace(&mut self.announced_window, window) != window {
-            self.advance_max = self.advance_max.max(i64::from(window - STREAM_WINDOW_BYTES));
-            frame::put_settings(&mut self.out.bytes, &[(frame::SETTINGS_INITIAL_WINDOW_SIZE, window)]);
         }
     }
 
@@ -431,7 +413,8 @@ impl<T: Owner> Streams<T> {
         streams.into_iter().skip(stay).map(|(_, id)| id).collect()
     }
 
-    /// Releases `bytes` for the connection's window only. Sends a WINDOW_UPDATE once half of the first window is released.
+    /// Releases `bytes` for the connection's window only. Sends a WINDOW_UPDATE once half of the first window is
+    /// released.
     pub(super) fn release_connection(&mut self, bytes: i64) {
         self.released += bytes;
         if self.released >= i64::from(CONNECTION_WINDOW_BYTES / 2) {

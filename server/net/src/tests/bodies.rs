@@ -62,12 +62,22 @@ fn further_large_requests_need_not_wait_for_a_window() {
     with_server(async |server| {
         let client = server.connect().await;
         let put = frame(&pb::PutRequest { value: vec![7; 1_000_000].into(), ..put_request("k") });
-        assert_eq!(client.raw("/etcdserverpb.KV/Put", &[], put.clone()).await.expect("an answer").code, 0);
-        let mut send = client.send.clone().ready().await.expect("ready");
-        let (response, mut stream) = send.send_request(Client::head("/etcdserverpb.KV/Put", &[]), false).expect("sent");
+        let begin = async || {
+            let mut send = client.send.clone().ready().await.expect("ready");
+            send.send_request(Client::head("/etcdserverpb.KV/Put", &[]), false).expect("sent")
+        };
+        let (response, mut stream) = begin().await;
+        stream.send_data(put.slice(..1000), false).expect("sent");
         stream.reserve_capacity(put.len());
-        eventually("the window is open before the first byte", || stream.capacity() > STREAM_WINDOW_BYTES as usize)
-            .await;
+        eventually("it has its memory", || stream.capacity() > STREAM_WINDOW_BYTES as usize).await;
+        // The round trip.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        stream.send_data(put.slice(1000..), true).expect("sent");
+        assert_eq!(answer(response.await.expect("headers")).await.expect("answer").code, 0);
+
+        let (response, mut stream) = begin().await;
+        stream.reserve_capacity(put.len());
+        eventually("the window is open at once", || stream.capacity() > STREAM_WINDOW_BYTES as usize).await;
         stream.send_data(put, true).expect("sent");
         assert_eq!(answer(response.await.expect("headers")).await.expect("answer").code, 0);
     });

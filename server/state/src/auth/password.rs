@@ -129,8 +129,14 @@ impl Passwords {
             return Ok(false);
         }
         // The thread holds the lock of the user until the check ends, even if the caller has left.
+        let shared = self.0.clone();
         self.run(move || {
             let is_right = bcrypt::verify(&*password.0, &hash).unwrap_or(false);
+            // A script that logs in for each command is no flood, however quick it is.
+            let is_alone = || shared.users.lock().values().map(Weak::strong_count).sum::<usize>() == 1;
+            if is_right && is_alone() {
+                shared.ordinary.lock().give_back();
+            }
             let last = if is_right { &mut checked.right } else { &mut checked.wrong };
             *last = Some(password);
             is_right
@@ -246,6 +252,18 @@ mod tests {
             }
             assert_eq!(nices[..ORDINARY_CHECKS as usize], [own_nice(); ORDINARY_CHECKS as usize]);
             assert!(nices.iter().any(|nice| *nice >= THREAD_NICE), "{nices:?}");
+        });
+    }
+
+    #[test]
+    fn right_logins_in_a_row_are_no_flood() {
+        on_runtime(async {
+            let passwords = Passwords::default();
+            let hash = passwords.hash("right".into(), 4).await.expect("hashes");
+            for _ in 0..50 {
+                assert_eq!(passwords.verify(secret("right"), hash.clone()).await, Ok(true));
+            }
+            assert!(passwords.0.ordinary.lock().take(Instant::now().into_std()));
         });
     }
 

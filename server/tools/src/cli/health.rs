@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::connection::{Connection, ConnectionArgs};
 use super::{http, output};
-use crate::source::server_error;
+use crate::client_flags::server_error;
 
 #[derive(Args)]
 pub struct HealthArgs {

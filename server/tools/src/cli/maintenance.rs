@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::connection::{Connection, ConnectionArgs, Contact};
 use super::output::{self, Form};
-use crate::source::server_error;
+use crate::client_flags::server_error;
 
 #[derive(Args)]
 pub struct AlarmArgs {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::source::server_error;
+use crate::client_flags::server_error;
 use anyhow::{anyhow, bail};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;

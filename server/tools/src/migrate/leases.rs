@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::START_AGAIN;
+use crate::client_flags::server_error;
 use crate::source::{self, LEASE_CALLS_MAX};
 
 /// The interval between checks for leases that need a renewal.
@@ -76,7 +77,7 @@ impl Leases {
             let granted = match self.new.lease().grant(ttl_secs, id).await {
                 Ok(lease) => Some(lease.ttl),
                 // The answer to an earlier attempt was lost.
-                Err(error) if source::server_error(&error) == Some(ServerError::LeaseExists) => None,
+                Err(error) if server_error(&error) == Some(ServerError::LeaseExists) => None,
                 Err(error) => return Err(error),
             };
             self.renewals.lock().insert(id, Renewal::now(granted));
@@ -158,7 +159,7 @@ impl Leases {
     /// Revokes the lease `id` in the new cluster, if it exists, and stops renewing it.
     pub async fn revoke(&self, id: i64) -> Result<(), ClientError> {
         match self.new.lease().revoke(id).await {
-            Err(error) if source::server_error(&error) != Some(ServerError::LeaseNotFound) => return Err(error),
+            Err(error) if server_error(&error) != Some(ServerError::LeaseNotFound) => return Err(error),
             _ => self.renewals.lock().remove(&id),
         };
         Ok(())

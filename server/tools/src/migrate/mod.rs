@@ -40,7 +40,7 @@ use self::tenants::Arrival;
 pub use self::tenants::NewTenant;
 use self::users::Users;
 use crate::blocking::Background;
-use crate::client_flags::{Caller, ClientFlags, TargetFlags};
+use crate::client_flags::{Caller, ClientFlags, TargetFlags, server_error};
 use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
@@ -359,7 +359,7 @@ impl Clusters {
             match error.downcast_ref::<ClientError>() {
                 Some(cause) if source::is_compacted(cause) => return Ok(false),
                 Some(_) if is_transient(&error) => errln!("comparing again: {error:#}"),
-                Some(cause) if source::server_error(cause) != Some(ServerError::FutureRevision) => return Err(error),
+                Some(cause) if server_error(cause) != Some(ServerError::FutureRevision) => return Err(error),
                 _ => return Err(error.context(START_AGAIN)),
             }
             sleep(REPORT_INTERVAL).await;

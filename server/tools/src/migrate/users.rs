@@ -17,6 +17,7 @@ use prost::Message;
 
 use super::Clusters;
 use super::START_AGAIN;
+use crate::client_flags::server_error;
 use crate::source;
 
 /// The users and roles that the new cluster is known to have.
@@ -71,7 +72,7 @@ impl Users {
         // Both calls are refused, or change nothing, if the state is right already.
         let switched = if wanted.is_enabled { new.enable().await } else { new.disable().await };
         switched.or_else(|error| {
-            if source::server_error(&error) == Some(ServerError::AuthNotEnabled) { Ok(()) } else { Err(error) }
+            if server_error(&error) == Some(ServerError::AuthNotEnabled) { Ok(()) } else { Err(error) }
         })?;
         *self = Self::copied(wanted);
         Ok(())

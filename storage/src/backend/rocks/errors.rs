@@ -12,16 +12,22 @@ use crate::error::{StorageError, UNREADABLE};
 pub(super) fn explain(dir: &Path, error: rocksdb::Error) -> StorageError {
     let message = error.to_string();
     match error.kind() {
-        ErrorKind::Corruption => {
-            let (path, offset) = place_of_damage(&message).unwrap_or((dir.into(), 0));
-            let what = format!("{message}; restore the member from its peers or a snapshot");
-            StorageError::Corrupt { path, offset, what }
-        }
+        ErrorKind::Corruption => corruption(dir, &message),
         // A caller that waited for a failed flush gets this error, too, as "incomplete".
         ErrorKind::IOError | ErrorKind::Incomplete if is_full(&message) => StorageError::Full { path: dir.into() },
         ErrorKind::IOError if is_in_use(&message) => StorageError::InUse { path: dir.into() },
         _ => of_system(dir, message),
     }
+}
+
+/// Converts the error of a read that has come from C++ as a text.
+pub(super) fn explain_text(dir: &Path, message: String) -> StorageError {
+    if message.starts_with("Corruption:") { corruption(dir, &message) } else { of_system(dir, message) }
+}
+
+fn corruption(dir: &Path, message: &str) -> StorageError {
+    let (path, offset) = place_of_damage(message).map_or((dir.into(), 0), |(file, offset)| (dir.join(file), offset));
+    StorageError::Corrupt { path, offset, what: format!("{message}; restore the member from its peers or a snapshot") }
 }
 
 /// Converts a message that ends with the system's text for an error number. RocksDB keeps no more of that number.
@@ -60,11 +66,11 @@ pub(super) fn is_in_use(message: &str) -> bool {
         || (message.contains("While lock file") && message.contains("Resource temporarily unavailable"))
 }
 
-/// The file and the offset in a message such as "block checksum mismatch: stored = 1, computed = 2,
-/// type = 4 in /data/000123.sst offset 4096 size 8192".
+/// The name of the file and the offset in a message such as "block checksum mismatch: stored = 1, computed = 2,
+/// type = 4 in /data/000123.sst offset 4096 size 8192". The directory may have any name, so it is not parsed.
 pub(super) fn place_of_damage(message: &str) -> Option<(PathBuf, u64)> {
     let (before, after) = message.rsplit_once(" offset ")?;
-    let (_, file) = before.rsplit_once(" in ")?;
+    let (_, file) = before.rsplit_once('/')?;
     let offset = after.split(|c: char| !c.is_ascii_digit()).next()?;
     Some((file.into(), offset.parse().ok()?))
 }

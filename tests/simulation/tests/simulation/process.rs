@@ -46,8 +46,8 @@ impl Fault {
         }
     }
 
-    /// The member has found damage in its state. The end of its process stands for the repair: the next one has the same
-    /// rows, and no damage.
+    /// The member has found damage in its state. The end of its process stands for the repair: the next one has the
+    /// same rows, and no damage.
     pub fn repair(&self, facts: &str) {
         match self.rot.is_there() {
             true => {

@@ -154,6 +154,7 @@ impl Start {
             wal: log,
             heartbeat: HEARTBEAT,
             election: settings.election,
+            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
             bootstrap,
             applied: progress,
             peers: PeerOptions { dialer: net.dialer(id), calls, version: "simulated".into() },

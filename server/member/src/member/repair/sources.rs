@@ -1,9 +1,10 @@
 //! Gets an intact snapshot for a repair from whichever other member can give one. The module `fetch` installs it.
 //!
-//! The best source is asked first. Making a snapshot takes minutes for a large state, and for ever on a disk that hangs,
-//! and nobody can tell these apart. So a source is never given up for being slow. The next one is asked beside it, and
-//! the first offer wins.
+//! The best source is asked first. Making a snapshot takes minutes for a large state, and for ever on a disk that
+//! hangs, and nobody can tell these apart. So a source is never given up for being slow. The next one is asked beside
+//! it, and the first offer wins.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +52,9 @@ struct Source {
     /// How often it has failed. Its URLs and addresses take turns by this number.
     failures: usize,
     why: String,
-    /// Its snapshot was damaged, and it would send the same one again.
+    /// The most bytes that one of its transfers has reached.
+    furthest: u64,
+    /// Its snapshot was damaged or too large, and it would send the same one again.
     is_bad: bool,
 }
 
@@ -78,10 +81,10 @@ impl Asking<'_> {
     pub(super) async fn fetch(&self, peers: Vec<Peer>, into: &mut Replacement) -> Result<(Received, Vote), NoSnapshot> {
         let source = |same: &[Peer]| {
             let urls = same.iter().map(|(_, url)| url.clone()).collect();
-            Source { id: same[0].0, urls, failures: 0, why: String::new(), is_bad: false }
+            Source { id: same[0].0, urls, failures: 0, why: String::new(), furthest: 0, is_bad: false }
         };
         let mut sources: Vec<_> = peers.chunk_by(|one, other| one.0 == other.0).map(source).collect();
-        let (mut progress_at, mut furthest) = (Instant::now(), 0);
+        let (mut progress_at, mut full) = (Instant::now(), None);
         loop {
             let until = progress_at + ELECTIONS_MAX * self.election;
             let Some((place, offered)) = self.first_offer(&mut sources, until).await? else { break };
@@ -89,19 +92,23 @@ impl Asking<'_> {
             let before = into.received_bytes();
             match offered.receive(into).await.map(|vote| (into.verify(MEMBERSHIP, open), vote)) {
                 Ok((Ok(received), vote)) => return Ok((received, vote)),
+                // The files of another member may be smaller.
+                Err(FetchError::Storage(error @ StorageError::Full { .. })) => {
+                    (source.is_bad, full) = (true, Some(error))
+                }
                 Ok((Err(error), _)) | Err(FetchError::Storage(error)) if error.errno().is_some() => {
                     return Err(NoSnapshot::Disk(error));
                 }
                 Ok((Err(error), _)) => {
                     source.fail(&error);
-                    (source.is_bad, progress_at, furthest) = (true, Instant::now(), 0);
+                    (source.is_bad, progress_at) = (true, Instant::now());
                 }
                 Err(error) => source.fail(&error),
             }
             let received = into.received_bytes();
             // Only a new record counts, or transfers that always break at the same place would go on for ever.
-            if received > furthest {
-                (progress_at, furthest) = (Instant::now(), received);
+            if received > source.furthest {
+                (progress_at, source.furthest) = (Instant::now(), received);
             }
             // A transfer that has made progress continues. Otherwise the others go first.
             sources.insert(if received > before { 0 } else { sources.len() }, source);
@@ -110,12 +117,13 @@ impl Asking<'_> {
             }
             sleep(self.election / 10).await;
         }
-        Err(NoSnapshot::Sources(sources.into_iter().map(|source| source.why).collect::<Vec<_>>().join("; ")))
+        let whys: Vec<_> = sources.into_iter().map(|source| source.why).collect();
+        Err(full.map_or_else(|| NoSnapshot::Sources(whys.join("; ")), NoSnapshot::Disk))
     }
 
     /// Asks `sources` in their order, each after a head start of those before or as soon as one fails. A source that
-    /// fails is asked again after an election timeout, but not after `until`. Returns the first offer, and the index of
-    /// its source.
+    /// fails is asked again after an election timeout, after `until` only while an earlier question is open. Returns
+    /// the first offer, and the index of its source.
     async fn first_offer(
         &self,
         sources: &mut [Source],
@@ -131,6 +139,8 @@ impl Asking<'_> {
         let places: Vec<_> = (0..sources.len()).filter(|place| !sources[*place].is_bad).collect();
         let (mut unasked, mut asked) = (places.into_iter(), FuturesUnordered::new());
         let (mut next_at, mut head_start) = (Instant::now(), HEAD_START_ELECTIONS * self.election);
+        // The sources that were asked before `until`, or for the first time, and have not answered.
+        let mut open = BTreeSet::new();
         while unasked.len() > 0 || !asked.is_empty() {
             tokio::select! {
                 biased;
@@ -142,7 +152,10 @@ impl Asking<'_> {
                             next_at = Instant::now();
                         }
                         sources[place].fail(&error);
-                        if Instant::now() < until {
+                        if Instant::now() >= until {
+                            open.remove(&place);
+                        }
+                        if !open.is_empty() {
                             asked.push(ask(place, &sources[place], self.election));
                         }
                     }
@@ -150,6 +163,7 @@ impl Asking<'_> {
                 () = sleep_until(next_at), if unasked.len() > 0 => {
                     let place = unasked.next().expect("one is left");
                     tracing::info!("peer-urls" = ?sources[place].urls, "asking a member for a snapshot");
+                    open.insert(place);
                     asked.push(ask(place, &sources[place], Duration::ZERO));
                     (next_at, head_start) = (Instant::now() + head_start, (2 * head_start).min(ELECTIONS_MAX * self.election));
                 }

@@ -75,6 +75,21 @@ fn a_follower_catches_up_over_a_narrow_link() {
     });
 }
 
+#[test]
+fn a_write_survives_a_stall_of_its_link() {
+    on_every_seed(async |trio| {
+        let roles @ Roles { leader, followers: [stalled, other], .. } = trio.settle().await;
+        trio.write(&[stalled]).await;
+        trio.cut_both(stalled, leader);
+        trio.cut_both(stalled, other);
+        let proposal = trio.propose(stalled);
+        sleep(2 * ELECTION).await;
+        trio.net.mend();
+        assert_eq!(outcome(&proposal).await, Ok(()));
+        trio.expect_kept(roles).await;
+    });
+}
+
 /// No write waits for the answer to an earlier one.
 #[test]
 fn many_small_writes_take_one_round_trip_each() {
