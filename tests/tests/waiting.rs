@@ -160,13 +160,15 @@ fn a_new_member_says_that_it_waits_for_answers() {
 }
 
 #[test]
-fn a_new_member_names_the_url_at_which_nobody_reaches_it() {
-    let Some(ctl) = etcd::etcdctls("a_new_member_names_the_url_at_which_nobody_reaches_it").pop() else { return };
+fn the_url_of_a_new_member_that_nobody_reaches_is_named() {
+    let Some(ctl) = etcd::etcdctls("the_url_of_a_new_member_that_nobody_reaches_is_named").pop() else { return };
     let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
     add_misdirected_learner(&mut cluster, &ctl);
     cluster.spawn(1);
-    let url = cluster.peer_url(1);
-    cluster.wait_logged(1, &["still waiting for the cluster to reach this member", &url, "--listen-peer-urls"]);
+    // It joins over connections of its own.
+    eventually("it serves", || cluster.log(1).contains("ready to serve client requests"));
+    cluster.wait_logged(0, &["cannot reach a member", &cluster.peer_url(1)]);
+    cluster.wait_logged(0, &["using connections that it opens"]);
 }
 
 #[test]

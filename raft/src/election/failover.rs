@@ -168,7 +168,15 @@ pub(crate) async fn vote(
     // takes over. If openraft refuses, there is another vote by now.
     let end_lease = TransferLeaderRequest::new(vote, vote.leader_id().voted_for, None);
     raft.handle_transfer_leader(end_lease).await.map(drop).map_err(RaftError::Fatal)?;
-    raft.vote(request).await
+    let is_repeated = request.vote.leader_id.term > vote.leader_id.term + 1;
+    let answer = raft.vote(request).await?;
+    // The candidate's log is too short, and the leader does not hear of its terms. It would campaign for ever, and
+    // refuse this member's pre-votes as outdated. An election ends the leader's term. The longest log wins later.
+    if is_repeated && !answer.vote_granted && doubted(peers, raft).is_some_and(|(now, _)| now == vote) {
+        peers.context.shared.doubt.clear();
+        raft.trigger().elect(false).await.map_err(RaftError::Fatal)?;
+    }
+    Ok(answer)
 }
 
 /// Returns a refusal for a pre-vote in two cases:

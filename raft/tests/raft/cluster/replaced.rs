@@ -68,6 +68,21 @@ fn an_unreachable_leader_is_replaced() {
     cluster.stop();
 }
 
+/// As after its certificate has expired: it keeps only the connections that it has, to one follower.
+#[test]
+fn an_unreachable_leader_is_replaced_if_a_follower_restarts() {
+    let mut cluster = Cluster::start(15);
+    let old = cluster.leader_of(&[1, 2, 3]);
+    let others = cluster.others(old);
+    let state = cluster.stop_member(others[0]);
+    cluster.write(others[1]);
+    cluster.net.hide(old);
+    cluster.start_member(others[0], state);
+    eventually("another one leads", || cluster.members[&others[1]].handle.status().is_leader);
+    cluster.net.heal();
+    cluster.stop();
+}
+
 /// Its writes must not end the pre-votes of the others.
 #[test]
 fn an_unreachable_busy_leader_is_replaced() {
