@@ -26,6 +26,7 @@
 
 // Roughly in the order of use: most files use only files above them.
 mod runtime;
+mod watch_channel;
 
 mod host;
 

@@ -36,7 +36,8 @@ thread_local! {
     pub(crate) static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The async runtime that openraft uses. This runtime behaves like tokio, except that it also serves simulations.
+/// The async runtime that openraft uses. This runtime behaves like tokio, except that it also serves simulations
+/// and has cheaper watch channels.
 #[derive(Debug)]
 pub struct Runtime;
 
@@ -49,7 +50,7 @@ impl AsyncRuntime for Runtime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = crate::watch_channel::Channel;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::metrics::RaftMetrics;
+use openraft::metrics::{RaftMetrics, RaftServerMetrics};
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, ServerState};
 
 use daymark_storage::LogId;
@@ -60,7 +61,7 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
     let mut disk = DiskWatch::default();
     loop {
         let before = leadership.view();
-        server.borrow_and_update();
+        let seen = server.borrow_and_update().clone();
         let view = view(&raft.metrics().borrow_watched(), &before, shared);
         update_readiness(shared, &view, leadership.last_blank());
         if before.is_leader {
@@ -94,11 +95,29 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
             }
         };
         tokio::select! {
-            changed = server.changed() => if changed.is_err() { return },
+            is_running = role_changed(&mut server, &seen) => if !is_running { return },
             () = leadership.may_have_changed.notified() => {}
             () = next_check => {}
         }
     }
+}
+
+/// Waits until vote, leader or membership differ from `seen`. Returns false if openraft has ended. On a follower, these
+/// metrics also change with each append, because they have the time of the last one.
+async fn role_changed(
+    server: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    seen: &RaftServerMetrics<TypeConfig>,
+) -> bool {
+    while server.changed().await.is_ok() {
+        let now = server.borrow_watched();
+        if (now.vote, now.state, now.current_leader) != (seen.vote, seen.state, seen.current_leader)
+            || !Arc::ptr_eq(&now.membership_config, &seen.membership_config)
+            || !Arc::ptr_eq(&now.committed_membership_config, &seen.committed_membership_config)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 fn log_leader(shared: &Shared, before: &ClusterView, view: &ClusterView) {

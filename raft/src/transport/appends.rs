@@ -22,7 +22,6 @@ use super::connection::{Appended, Connection};
 use super::frame::FrameError;
 use super::message::{self, tag};
 use super::peers::Peer;
-use super::window;
 use crate::runtime;
 use crate::shared::Shared;
 use crate::types::{RaftEntry, RaftLogId, TypeConfig, log_id};
@@ -65,6 +64,7 @@ pub(super) struct AppendStream<S> {
     rest: Option<Append>,
     unanswered: VecDeque<Unanswered>,
     unanswered_bytes: u64,
+    unanswered_bytes_max: u64,
     /// Offsets in the connection: where this stream began, how far the member has received it, and where the last
     /// append ends. An earlier stream may still be on its way, so `received` may be below `began`.
     began: u64,
@@ -97,6 +97,7 @@ impl<S> AppendStream<S> {
     pub(super) fn new(peer: Arc<Peer>, shared: Arc<Shared>, connection: Arc<Connection>, input: S) -> Self {
         let (session, answers) = connection.begin_appends();
         let (began, window_bytes) = (connection.outbox.pushed_bytes(), peer.window.lock().bytes());
+        let unanswered_bytes_max = peer.window.lock().bytes_max;
         Self {
             next_check: Box::pin(runtime::sleep(TIMEOUT_ELECTIONS * shared.election)),
             appends_max: appends_max(peer.stats.round_trip()),
@@ -110,6 +111,7 @@ impl<S> AppendStream<S> {
             rest: None,
             unanswered: VecDeque::new(),
             unanswered_bytes: 0,
+            unanswered_bytes_max,
             began,
             received: 0,
             pushed: began,
@@ -170,7 +172,7 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         // On the follower, commit notices wait behind an unanswered append, so they count.
         self.unanswered.front().is_none_or(|oldest| {
             self.sent - oldest.number < self.appends_max
-                && self.unanswered_bytes < window::BYTES_MAX
+                && self.unanswered_bytes < self.unanswered_bytes_max
                 && self.bytes_under_way() < self.window_bytes
         })
     }

@@ -74,7 +74,8 @@ impl Peer {
         let (append, control) = (link(Kind::Append), link(Kind::Control));
         let (forward, call) = (link(Kind::Forward), link(Kind::Call));
         let (context, acknowledged) = (context.clone(), Mutex::default());
-        let (pacing, window) = (Pacing::default(), Mutex::new(Window::new(context.shared.election)));
+        let (pacing, window) =
+            (Pacing::default(), Mutex::new(Window::new(context.shared.election, context.shared.queue_bytes)));
         Arc::new(Self { context, id, stats, append, control, forward, call, pacing, window, acknowledged })
     }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 /// The window of a member that has got nothing yet. A link of 2 Mbit/s carries it in a quarter of a second.
 const BYTES_FIRST: u64 = 64 << 10;
 const BYTES_MIN: u64 = 16 << 10;
-/// The largest window, which is also the most that a follower with a slow disk has to hold: 160 MB a second at a round
-/// trip of 100 ms.
-pub(super) const BYTES_MAX: u64 = 16 << 20;
+/// The largest window is the bound of Raft's queues divided by this number: 16 MiB, or 160 MB a second at a round trip
+/// of 100 ms. A follower holds several times as much while it catches up. So a leader on a small machine sends less,
+/// because its followers are probably like it.
+const QUEUE_SHARE: u64 = 4;
 
 /// Pings may be delayed by the election timeout divided by this number.
 const DELAY_SHARE: u32 = 8;
@@ -20,6 +21,7 @@ const DELAY_SHARE: u32 = 8;
 /// The bytes that may have been sent to a member and not have arrived. One log entry may exceed it.
 pub(crate) struct Window {
     bytes: u64,
+    pub(super) bytes_max: u64,
     delay_max: Duration,
     /// The round trip of the link with empty queues.
     round_trip: Duration,
@@ -29,9 +31,16 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(crate) fn new(election: Duration) -> Self {
-        let delay_max = election / DELAY_SHARE;
-        Self { bytes: BYTES_FIRST, delay_max, round_trip: Duration::MAX, last_ping: None, is_delaying: false }
+    pub(crate) fn new(election: Duration, queue_bytes: u64) -> Self {
+        let (delay_max, bytes_max) = (election / DELAY_SHARE, (queue_bytes / QUEUE_SHARE).max(BYTES_FIRST));
+        Self {
+            bytes: BYTES_FIRST,
+            bytes_max,
+            delay_max,
+            round_trip: Duration::MAX,
+            last_ping: None,
+            is_delaying: false,
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -55,7 +64,7 @@ impl Window {
         }
         // A window that is not used says nothing about the link.
         if !self.is_delaying && under_way >= self.bytes / 2 {
-            self.bytes = (self.bytes + arrived).min(BYTES_MAX);
+            self.bytes = (self.bytes + arrived).min(self.bytes_max);
         }
     }
 }
@@ -63,6 +72,7 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shared::QUEUE_BYTES_MAX;
 
     /// Keeps the window full for 30 round trips on a link with this rate and a queue without an end. Returns the
     /// longest delay in the queue, and the part of the rate that the last ten round trips have used.
@@ -84,14 +94,15 @@ mod tests {
     #[test]
     fn the_window_fills_a_link_and_keeps_its_queue_short() {
         for (bytes_per_sec, round_trip_ms) in [(250_000, 20), (1_250_000, 100), (12_500_000, 100), (100_000_000, 1)] {
-            let (delay, used) = fill(&mut Window::new(Duration::from_secs(1)), bytes_per_sec, round_trip_ms);
+            let (delay, used) =
+                fill(&mut Window::new(Duration::from_secs(1), QUEUE_BYTES_MAX), bytes_per_sec, round_trip_ms);
             assert!(delay < Duration::from_millis(400) && used > 0.9, "{bytes_per_sec}: {delay:?}, {used}");
         }
     }
 
     #[test]
     fn a_longer_route_is_not_taken_for_a_queue_for_ever() {
-        let mut window = Window::new(Duration::from_secs(1));
+        let mut window = Window::new(Duration::from_secs(1), QUEUE_BYTES_MAX);
         fill(&mut window, 10_000_000, 1);
         let (_, used) = fill(&mut window, 10_000_000, 300);
         assert!(used > 0.7, "{used}");
@@ -99,7 +110,7 @@ mod tests {
 
     #[test]
     fn light_traffic_does_not_open_the_window() {
-        let mut window = Window::new(Duration::from_secs(1));
+        let mut window = Window::new(Duration::from_secs(1), QUEUE_BYTES_MAX);
         (0..10_000).for_each(|_| window.note_arrived(1000, 3000, &[Some(Duration::from_millis(1))]));
         assert_eq!(window.bytes(), BYTES_FIRST);
     }

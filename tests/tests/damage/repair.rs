@@ -103,6 +103,9 @@ async fn a_source_with_damage_of_its_own_is_repaired_too() {
     let mut store = flushed(3, &[]).await;
     let leader = store.members.wait_leader().await;
     let damaged = (leader + 1) % 3;
+    let (notes, url) = (store.members.data_dir(damaged).join("member/peers"), store.members.peer_url(leader));
+    let first = || fs::read_to_string(&notes).ok()?.lines().next().map(str::to_owned);
+    until("the leader as the best source", || first().is_some_and(|line| line.ends_with(&url))).await;
     store.members.terminate(damaged).await;
     flip_a_bit(&store, leader);
     delete_current(&store, damaged);
