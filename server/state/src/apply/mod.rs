@@ -27,7 +27,8 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::budget::Budget;
 use daymark_core::command::{self, Command, Identity};
 use daymark_core::error::Error;
-use daymark_core::machine::unix_secs;
+use daymark_core::limits;
+use daymark_core::machine::{self, unix_secs};
 use daymark_core::request::Reply;
 use daymark_raft::{Applied, AppliedProgress, Committed, EntryBody, Waiter};
 use daymark_storage::backend::CopyMode;
@@ -46,7 +47,8 @@ use state::ReplicatedState;
 use tenants::Tenants;
 pub use thread::{ApplyQueue, start};
 
-/// A write batch is committed once it has this many bytes.
+/// A write batch is committed once it has this many bytes, or fewer on a small machine. It is copied twice, and each of
+/// three memtables may exceed its size by one.
 const WRITE_BATCH_BYTES_MAX: usize = 8 << 20;
 /// A write batch is also committed once count-only range reads have looked at this many of its changes. Each such read
 /// may look at all changes, so a larger batch would make them slow.
@@ -70,6 +72,7 @@ pub struct Applier {
     progress: AppliedProgress,
     /// A write batch that takes longer is logged and counted as slow.
     slow_after: Duration,
+    batch_bytes_max: usize,
     /// The store outside the tenants. Its writer commits for all.
     zero: Space,
     tenants: Tenants,
@@ -106,6 +109,7 @@ impl Applier {
             published,
             progress,
             slow_after: Duration::MAX,
+            batch_bytes_max: limits::queue_bytes(WRITE_BATCH_BYTES_MAX, machine::memory_bytes()),
             zero,
             tenants,
             last,
@@ -215,7 +219,7 @@ impl Applier {
             }
             self.apply_entry(entry)?;
             let (writer, tenants) = (&self.zero.writer, &self.tenants);
-            if writer.batch_bytes() + tenants.batch_bytes >= WRITE_BATCH_BYTES_MAX
+            if writer.batch_bytes() + tenants.batch_bytes >= self.batch_bytes_max
                 || writer.counted_changes() + tenants.counted_changes >= COUNTED_CHANGES_MAX
                 || tenants.has_changed_directory()
             {
