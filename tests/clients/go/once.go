@@ -77,7 +77,15 @@ func openAll(options ...grpc.DialOption) (*clientv3.Client, error) {
 func putOnce(client *clientv3.Client, key string) outcome {
 	ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond+rand.N(4*time.Second))
 	defer cancel()
-	_, err := client.Put(ctx, key, strings.Repeat("v", 1024))
+	// Both make refusals likely: large values fill the queues, and these callers do not wait for an election.
+	size := 1024
+	if rand.N(8) == 0 {
+		size = 32 << 10
+	}
+	if rand.N(2) == 0 {
+		ctx = clientv3.WithRequireLeader(ctx)
+	}
+	_, err := client.Put(ctx, key, strings.Repeat("v", size))
 	switch {
 	case err == nil:
 		return acknowledged

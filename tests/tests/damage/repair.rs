@@ -155,19 +155,18 @@ async fn an_unreadable_sector_is_repaired() {
     assert_eq!(store.outcome(2, 0).await, Outcome::Repaired);
 }
 
-/// Each of the other two hangs once, so one of them is asked first.
 #[tokio::test]
 async fn a_repair_passes_over_a_source_whose_disk_hangs() {
     let mut store = flushed(3, &[]).await;
-    for (repairs, hung) in [0, 1].into_iter().enumerate() {
-        store.members.terminate(2).await;
-        store.write(5).await;
-        delete_current(&store, 2);
-        let (pid, for_ever) = (store.members.pid(hung).expect("it runs"), Duration::from_secs(600));
-        let Some(_hangs) = Injection::slow_syncs("a_repair_passes_over_a_source", pid, for_ever) else { return };
-        store.members.spawn(2);
-        assert_eq!(store.outcome(2, repairs).await, Outcome::Repaired);
-    }
+    store.members.terminate(2).await;
+    store.write(5).await;
+    delete_current(&store, 2);
+    let sources = fs::read_to_string(store.members.data_dir(2).join("member/peers")).expect("its notes");
+    let first = usize::from(sources.lines().next().is_some_and(|line| line.ends_with(&store.members.peer_url(1))));
+    let (pid, for_ever) = (store.members.pid(first).expect("it runs"), Duration::from_secs(600));
+    let Some(_hangs) = Injection::slow_syncs("a_repair_passes_over_a_source", pid, for_ever) else { return };
+    store.members.spawn(2);
+    assert_eq!(store.outcome(2, 0).await, Outcome::Repaired);
 }
 
 /// An operator may replace the member without waiting for its repair.
