@@ -25,6 +25,9 @@ pub(crate) struct LeaderDoubt {
     /// check is over.
     investigated: Mutex<Option<u64>>,
     doubt: Mutex<Option<Doubt>>,
+    /// The last leader that was doubted as unreachable, and when this member last failed to connect to it as leader.
+    /// This outlasts the doubt, which ends with that leader's term.
+    unreached: Mutex<Option<(u64, Instant)>>,
 }
 
 struct Doubt {
@@ -49,6 +52,9 @@ impl LeaderDoubt {
     /// Begins to doubt the leader that was elected with `vote`. Does nothing if that leader is already doubted with
     /// [`Reason::Unreachable`].
     pub(crate) fn begin(&self, vote: RaftVote, reason: Reason) {
+        if reason == Reason::Unreachable {
+            *self.unreached.lock() = Some((vote.leader_id.voted_for, runtime::now()));
+        }
         let mut doubt = self.doubt.lock();
         // An unreachable leader may still send heartbeats, which end the other kind of doubt.
         let lasts = doubt.as_ref().is_some_and(|doubt| doubt.vote == vote && doubt.reason == Reason::Unreachable);
@@ -65,6 +71,19 @@ impl LeaderDoubt {
     /// Records that this member can connect to the leader. This ends a doubt whose reason is `Reason::Unreachable`.
     pub(crate) fn note_reached(&self) {
         self.doubt.lock().take_if(|doubt| doubt.reason == Reason::Unreachable);
+        *self.unreached.lock() = None;
+    }
+
+    /// Records that this member has failed once more to connect to its `leader`.
+    pub(crate) fn note_unreached(&self, leader: u64) {
+        if let Some((_, at)) = self.unreached.lock().as_mut().filter(|(member, _)| *member == leader) {
+            *at = runtime::now();
+        }
+    }
+
+    /// Whether `member` was doubted as an unreachable leader, and was still one at most `within` ago.
+    pub(crate) fn was_unreachable(&self, member: u64, within: Duration) -> bool {
+        self.unreached.lock().is_some_and(|(leader, at)| leader == member && at.elapsed() < within)
     }
 
     /// Why this member doubts the leader that was elected with `vote`; `None` if it has no doubt. A doubt about another

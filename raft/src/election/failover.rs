@@ -49,6 +49,10 @@ const ANSWER_SLOTS: u32 = 7;
 /// candidate that lacks more would end the leader's term without being elected.
 const GROWTH_MAX: u64 = 1024;
 
+/// For so many election timeouts, an unreachable leader gets no pre-vote after its term. The others need two of them to
+/// elect one of their own. After that it is better than no leader.
+const PASSED_OVER_ELECTIONS: u32 = 4;
+
 /// Called when an incoming connection from `member` has ended. If `member` is the leader, starts a task that checks
 /// whether the leader's process has ended. If so, the task tries to replace the leader.
 pub(crate) fn suspect(peers: &Arc<Peers>, member: u64) {
@@ -148,7 +152,7 @@ pub(crate) async fn vote(
     request: VoteRequest<TypeConfig>,
     is_pre_vote: bool,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-    if is_pre_vote && let Some(refusal) = refuse_while_undecided(peers, raft, &request) {
+    if is_pre_vote && let Some(refusal) = refuse_pre_vote(peers, raft, &request) {
         return Ok(refusal);
     }
     let Some((vote, reason)) = doubted(peers, raft) else {
@@ -179,14 +183,16 @@ pub(crate) async fn vote(
     Ok(answer)
 }
 
-/// Returns a refusal for a pre-vote in two cases:
+/// Returns a refusal for a pre-vote in three cases:
 ///
 /// - The last election may still be won, by this member or by the one that it has just voted for, and the other
 ///   member's log is not ahead of its own.
 /// - The disk is saving a vote, which may take seconds. openraft would answer the pre-vote after the sync but before it
 ///   sends the vote. The candidate that waits for the vote would begin the next election, and the vote would come too
 ///   late, again and again.
-fn refuse_while_undecided(
+/// - The candidate has just lost its office because nobody could connect to it, and this member still cannot. With the
+///   longest log and the earliest timeout, it would win every election that is meant to replace it.
+fn refuse_pre_vote(
     peers: &Peers,
     raft: &DaymarkRaft,
     request: &VoteRequest<TypeConfig>,
@@ -195,7 +201,10 @@ fn refuse_while_undecided(
     let (vote, last_log_id) = (raft.metrics().borrow_watched().vote, shared.last_log_id().map(raft_log_id));
     let may_be_won = shared.campaign.is_open(shared.member_id, &vote) || shared.campaign.is_undecided();
     let has_to_wait = shared.campaign.is_saving_vote() || may_be_won && request.last_log_id <= last_log_id;
-    has_to_wait.then(|| VoteResponse::new(vote, last_log_id, false))
+    let candidate = request.vote.leader_id.voted_for;
+    let is_passed_over = shared.doubt.was_unreachable(candidate, PASSED_OVER_ELECTIONS * shared.election)
+        && peers.peer(candidate).stats.lock().open == 0;
+    (has_to_wait || is_passed_over).then(|| VoteResponse::new(vote, last_log_id, false))
 }
 
 /// Whether the process of a member has ended: connections are refused, or end before the handshake.

@@ -161,7 +161,10 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
         if is_reached {
             (reached_at, pause) = (led_at, shared.election);
             shared.doubt.note_reached();
-        } else if led_at.saturating_duration_since(reached_at) >= pause {
+            continue;
+        }
+        shared.doubt.note_unreached(leader);
+        if led_at.saturating_duration_since(reached_at) >= pause {
             (reached_at, pause) = (led_at, (2 * pause).min(REPLACE_PAUSE_MAX * shared.election));
             failover::replace_unreachable(&peers, leader);
         }

@@ -230,6 +230,7 @@ pub fn eventually(what: &str, mut check: impl FnMut() -> bool) {
     let give_up = Instant::now() + WAIT_TIMEOUT;
     while !check() {
         assert!(Instant::now() < give_up, "{what} did not happen");
-        std::thread::yield_now();
+        // Spinning would take a core from the members, and from the tests that run beside this one.
+        std::thread::sleep(Duration::from_micros(200));
     }
 }

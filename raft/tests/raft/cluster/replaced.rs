@@ -68,6 +68,27 @@ fn an_unreachable_leader_is_replaced() {
     cluster.stop();
 }
 
+/// The follower that campaigns first lacks an entry. It ends the leader's term, and cannot win.
+#[test]
+fn an_unreachable_leader_is_not_elected_again() {
+    let mut cluster = Cluster::start(16);
+    let old = cluster.leader_of(&[1, 2, 3]);
+    let [behind, other] = cluster.others(old);
+    let acknowledged = [cluster.write(old).0];
+    cluster.expect_same(&acknowledged);
+    let term = cluster.members[&old].handle.term();
+    cluster.net.clog(behind);
+    cluster.write(other);
+    cluster.net.hide(old);
+    eventually("the other one leads", || {
+        let status = cluster.members[&old].handle.status();
+        assert!(!status.is_leader || status.term == term, "it leads again");
+        cluster.members[&other].handle.status().is_leader
+    });
+    cluster.net.heal();
+    cluster.stop();
+}
+
 /// As after its certificate has expired: it keeps only the connections that it has, to one follower.
 #[test]
 fn an_unreachable_leader_is_replaced_if_a_follower_restarts() {
