@@ -30,8 +30,10 @@ from host_site import CLUSTERS, Authority, Hung, Site
 from host_steps import WEIGHTS, Host
 from members import clean_up_at_sigterm, default_daymark
 
+Counts = collections.Counter[str]
 
-def live(options: argparse.Namespace, site: Site, seed: int, stop: threading.Event) -> collections.Counter[str]:
+
+def live(options: argparse.Namespace, site: Site, seed: int, stop: threading.Event) -> Counts:
     """Runs one life, prints how it has ended, and returns its counts."""
     begun = time.monotonic()
     with contextlib.ExitStack() as cleanup:
@@ -59,9 +61,9 @@ def live(options: argparse.Namespace, site: Site, seed: int, stop: threading.Eve
     return life.counts + collections.Counter(["lives", *first])
 
 
-def work(options: argparse.Namespace, authority: Authority, seeds: Iterator[int], stop: threading.Event) -> collections.Counter[str]:
+def work(options: argparse.Namespace, authority: Authority, seeds: Iterator[int], stop: threading.Event) -> Counts:
     """Runs lives one after the other on the same two clusters, each with names of its own."""
-    counts: collections.Counter[str] = collections.Counter()
+    counts = Counts()
     with contextlib.ExitStack() as cleanup:
         site = Site(options.program, authority, cleanup)
         while not stop.is_set() and (seed := next(seeds, None)) is not None:
@@ -69,12 +71,13 @@ def work(options: argparse.Namespace, authority: Authority, seeds: Iterator[int]
     return counts
 
 
-def summary(counts: collections.Counter[str]) -> str:
+def summary(counts: Counts) -> str:
     """A violation counts once in each life."""
     steps = (f"{kind} {counts[kind]} ({'/'.join(str(counts[f'{kind} {what}']) for what in ('succeeded', 'killed', 'repeated'))})"
              for kind in (*WEIGHTS, "take-back"))
+    violations = (f"{kind} {counts[kind]}" for kind in KINDS)
     return (f"{counts['lives']} lives; steps (succeeded/killed/repeated): {', '.join(steps)}; "
-            f"{counts['acknowledged writes']} acknowledged writes; violations: {', '.join(f'{kind} {counts[kind]}' for kind in KINDS)}")
+            f"{counts['acknowledged writes']} acknowledged writes; violations: {', '.join(violations)}")
 
 
 def main() -> int:
@@ -94,11 +97,12 @@ def main() -> int:
         del os.environ[name]
     clean_up_at_sigterm()
     seeds, stop = iter(range(options.seed, options.seed + options.lives)), threading.Event()
-    with tempfile.TemporaryDirectory(prefix="host-lives-") as directory, concurrent.futures.ThreadPoolExecutor(options.jobs) as threads:
+    with (tempfile.TemporaryDirectory(prefix="host-lives-") as directory,
+          concurrent.futures.ThreadPoolExecutor(options.jobs) as threads):
         try:
             authority = Authority(directory)
             jobs = [threads.submit(work, options, authority, seeds, stop) for _ in range(min(options.jobs, options.lives))]
-            counts = sum((job.result() for job in concurrent.futures.as_completed(jobs)), collections.Counter[str]())
+            counts = sum((job.result() for job in concurrent.futures.as_completed(jobs)), Counts())
         finally:
             stop.set()
     print(summary(counts))

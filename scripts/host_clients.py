@@ -159,7 +159,7 @@ class Watcher:
         if self.keys == keys:
             return None
         wrong = sorted({key for key, _ in self.keys.items() ^ keys.items()})
-        return f"was at revision {start} and is not told to list again, but at {revision} it is wrong about {wrong[:5]}"
+        return f"goes from revision {start} to {self.revision} without a new list, and at {revision} is wrong about {wrong[:5]}"
 
     def receive(self, gateway: Gateway, door: Door) -> dict[str, Any]:
         """The next response; an empty one if the stream has ended."""

@@ -62,6 +62,8 @@ class Life:
         self.busy: list[Door] = []
         self.shut: set[Door] = set()
         self.read_only: set[Door] = set()
+        # The doors that any step has concerned. A certificate that the cluster has never heard of costs a handshake each time.
+        self.used: set[Door] = set()
         # After a switch in the present step: the old and the new door of each client of the tenant.
         self.switched: list[tuple[Door, Door]] = []
 
@@ -102,14 +104,16 @@ class Life:
                 self.record(seen, before)
         self.shut = set()
         # The doors of certificates come first, because a visit by name sets the next marker.
+        self.used |= {*self.busy, *self.model.behind}
         for door in self.model.doors:
-            self.examine(door)
+            if door in self.used:
+                self.examine(door)
         self.try_foreign_name()
 
     def keep_calling(self, cluster: str, stop: threading.Event) -> list[Seen]:
         calls, chance = [], random.Random(f"{cluster} {self.seed} {self.steps}")
         while not stop.wait(chance.uniform(0, PAUSE_SECONDS_MAX)):
-            doors = self.busy if chance.random() < 0.85 else self.model.doors
+            doors = self.busy if chance.random() < 0.85 else sorted(self.used)
             doors = [door for door in doors if door.cluster == cluster and door not in self.shut]
             if doors:
                 door = chance.choice(doors)
@@ -137,8 +141,9 @@ class Life:
             return
         marker = f"{door.tenant} in {door.cluster} after step {self.steps}" if door.tenant and writes else ""
         try:
-            # After a read, the connection is known to be open: a marker must not be set twice.
-            self.record(patiently(functools.partial(gateway.visit, door, False)), {})
+            if marker:
+                # After a read, the connection is known to be open: a marker must not be set twice.
+                self.record(patiently(functools.partial(gateway.visit, door, False)), {})
             self.record(patiently(functools.partial(gateway.visit, door, writes, marker)), {})
             tenant.marker = marker or tenant.marker
             keys, tenant.revision = patiently(functools.partial(gateway.read_all, door))

@@ -56,7 +56,9 @@ class Host:
         needs = {"create": free, "restore": self.files, "backup-restore": self.backups, "delete": serving + moved,
                  "branch": serving and free, "disarm": moved, "move-again": moved, "backup-start": serving and not self.recorders}
         kinds = [kind for kind in WEIGHTS if needs.get(kind, serving)]
-        self.kind = "take-back" if self.regretted else self.random.choices(kinds, [WEIGHTS[kind] for kind in kinds])[0]
+        # Most commands are refused once the names run out.
+        weights = [WEIGHTS[kind] * (4 if kind == "delete" and len(free) < 3 else 1) for kind in kinds]
+        self.kind = "take-back" if self.regretted else self.random.choices(kinds, weights)[0]
         self.log.append(f"step {self.life.steps + 1}: {self.kind}")
         self.life.counts[self.kind] += 1
         with self.life.step():
@@ -90,7 +92,8 @@ class Host:
     def concerns(self, cluster: str, name: str, clients: Sequence[str] = ()) -> list[Door]:
         """Directs the clients at a tenant's name and at its client names. Returns these doors."""
         tenant = self.at((cluster, name))
-        doors = [Door(cluster, tenant=name), *(Door(cluster, it) for it in sorted({*clients, *(tenant.clients if tenant else ())}))]
+        clients = sorted({*clients, *(tenant.clients if tenant else ())})
+        doors = [Door(cluster, tenant=name), *(Door(cluster, client) for client in clients)]
         self.life.busy = self.life.busy + doors
         return doors
 
@@ -150,7 +153,8 @@ class Host:
             self.model.add(cluster, name, Tenant(clients=set(clients), limits=limits))
 
     def update(self) -> None:
-        (cluster, name, tenant), client, limits = self.pick(self.serving()), self.random.choice(self.life.clients), self.some_limits()
+        cluster, name, tenant = self.pick(self.serving())
+        client, limits = self.random.choice(self.life.clients), self.some_limits()
         self.concerns(cluster, name, [client])
         removes, door = client in tenant.clients, Door(cluster, client)
 
@@ -170,7 +174,8 @@ class Host:
         cluster, name, tenant = self.pick(self.serving())
         new = self.other_name(cluster, name)
         self.concerns(cluster, new)
-        if self.give(cluster, ["tenant", "rename", name, new], not self.at((cluster, new)), lambda: not self.exists(cluster, name)):
+        is_free = not self.at((cluster, new))
+        if self.give(cluster, ["tenant", "rename", name, new], is_free, lambda: not self.exists(cluster, name)):
             del self.model.behind[Door(cluster, tenant=name)]
             self.model.behind[Door(cluster, tenant=new)] = tenant
 
@@ -253,7 +258,8 @@ class Host:
             new.clients = set()
         if not self.site.backs_up_settings:
             new.limits = {}
-        words = ["backup", "restore", "--from", os.path.join(self.directory, source[0]), "--tenant", source[1], "--into-tenant", name]
+        place = os.path.join(self.directory, source[0])
+        words = ["backup", "restore", "--from", place, "--tenant", source[1], "--into-tenant", name]
         if self.fill(cluster, name, words, new) and is_new and not self.site.backs_up_settings:
             self.run(cluster, ["tenant", "update", name, "--open"])
 
@@ -278,7 +284,8 @@ class Host:
     def move(self) -> None:
         cluster, name, old = self.pick(self.serving())
         [there] = (other for other in CLUSTERS if other != cluster)
-        new_name = name if self.random.random() < 0.75 else self.other_name(there, name)
+        keeps_name = self.random.random() < (0.15 if (there, name) in self.serving() else 0.75)
+        new_name = name if keeps_name else self.other_name(there, name)
         occupant, doors = self.at((there, new_name)), self.concerns(there, new_name, sorted(old.clients))
         pairs = [(door, Door(there, door.client, door.tenant and new_name)) for door in self.model.doors_of(old)]
         is_free = not occupant and not any(new in self.model.behind for _, new in pairs)
