@@ -95,7 +95,8 @@ class Gateway:
             text = response.read().decode()
         except (OSError, http.client.HTTPException) as error:
             connection.close()
-            raise Refused(repr(error), may_pass=True) from error
+            # No member is started again, so one that is gone stays so.
+            raise Refused(repr(error), may_pass=not isinstance(error, ConnectionRefusedError)) from error
         answer = json.loads(text) if text.startswith("{") else {"message": text}
         if response.status != 200:
             raise Refused(answer.get("message", ""), answer.get("code") in PASSING_CODES)
