@@ -266,6 +266,27 @@ groups:
             Run `daymark compact --tenant NAME`, then `daymark alarm disarm --tenant NAME`. If that frees too little,
             run `daymark tenant update NAME --quota-bytes BYTES`.
 
+      - alert: DaymarkTenantDataCorrupt
+        expr: max by (job) (daymark_tenants_corrupt) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The data of a tenant of {{ $labels.job }} differs between members. The tenant refuses writes.
+          finding: tenant-corrupt
+          remedy: >-
+            Stop that member and run `daymark alarm disarm --tenant NAME`. Then remove the member, delete its data
+            directory and add it again.
+
+      - alert: DaymarkTenantBookmarkLost
+        expr: min by (job) (daymark_tenants_lost_bookmarks) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Consumers in tenants of {{ $labels.job }} have lost their events.
+          finding: tenant-bookmark-lost
+          remedy: >-
+            `daymark status` as root names them. Each consumer has to create its bookmark again and list its keys.
+
       - alert: DaymarkTenantFillStuck
         expr: max by (job) (daymark_tenants_oldest_fill_seconds) >= 3600
         labels:

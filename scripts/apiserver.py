@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from members import Server, free_port, run
+from members import TOOLS, Cluster, Server, free_port, run
 
 # Two cores sustain this rate with either store, beside the API server and its clients.
 WRITES_PER_SECOND = 150
@@ -33,6 +33,8 @@ DELAY_MAX = 0.1
 ANSWER_SECONDS_MAX = 30
 START_SECONDS_MAX = 120
 
+KUBE_APISERVER = f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver"
+KUBEADM_FLAGS = ("--snapshot-count=10000", "--watch-progress-notify-interval=5s")
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 
 
@@ -63,12 +65,12 @@ class TlsMember(Server):
     """A member that requires certificates from clients and peers. Health and metrics have a port without TLS."""
     scheme = "https"
 
-    def __init__(self, kind: str, binary: str, root: str, name: str, certificates: Certificates) -> None:
+    def __init__(self, kind: str, binary: str, root: str, name: str, certificates: Certificates,
+                 flags: Sequence[str] = KUBEADM_FLAGS) -> None:
         super().__init__(kind, binary, root, name)
         self.metrics_port, keeper = free_port()
         self.keepers.append(keeper)
-        self.flags += [f"--listen-metrics-urls={self.metrics_url()}", "--snapshot-count=10000",
-                       "--watch-progress-notify-interval=5s"]
+        self.flags += [f"--listen-metrics-urls={self.metrics_url()}", *flags]
         for prefix in ("--", "--peer-"):
             self.flags += [f"{prefix}cert-file={certificates.cert('member')}",
                            f"{prefix}key-file={certificates.key('member')}",
@@ -79,11 +81,25 @@ class TlsMember(Server):
         return f"http://127.0.0.1:{self.metrics_port}"
 
 
+def start_host(binary: str, name: str, size: int, certificates: Certificates, cleanup: contextlib.ExitStack) -> Cluster:
+    """Starts members of Daymark with TLS, authentication and otherwise their defaults. The certificate `client` is root."""
+    members = [TlsMember("daymark", binary, certificates.directory, f"{name}{number}", certificates, ()) for number in range(size)]
+    connection = ["--cacert", certificates.cert("ca"), "--cert", certificates.cert("client"), "--key", certificates.key("client")]
+    cluster = Cluster(members, cleanup, connection)
+    cluster.daymark("role", "add", "root")
+    for user in ("root", "client"):
+        cluster.daymark("user", "add", user, "--no-password")
+        cluster.daymark("user", "grant-role", user, "root")
+    cluster.daymark("auth", "enable")
+    return cluster
+
+
 class ApiServer(Server):
     """A kube-apiserver whose store is a cluster of members."""
 
-    def __init__(self, binary: str, root: str, members: Sequence[Server], certificates: Certificates) -> None:
-        super().__init__("kube-apiserver", binary, root)
+    def __init__(self, binary: str, root: str, members: Sequence[Server], certificates: Certificates,
+                 name: str = "m") -> None:
+        super().__init__("kube-apiserver", binary, root, name)
         self.members, self.certificates = members, certificates
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.tls.load_verify_locations(certificates.cert("ca"))
@@ -100,7 +116,7 @@ class ApiServer(Server):
                 "--service-account-issuer", "daymark", "--service-account-key-file", cert,
                 "--service-account-signing-key-file", key,
                 # Kubernetes refuses a loopback address as the endpoint of its own service.
-                "--advertise-address", "127.0.0.1", "--endpoint-reconciler-type", "none"]
+                "--advertise-address", "127.0.0.1", "--endpoint-reconciler-type", "none", *self.flags]
 
     def connect(self) -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection("127.0.0.1", self.client, timeout=ANSWER_SECONDS_MAX, context=self.tls)

@@ -49,6 +49,7 @@ from typing import NamedTuple
 
 import apiserver
 from members import (
+    TOOLS,
     Report,
     Results,
     Server,
@@ -62,10 +63,8 @@ from members import (
 )
 from table import table
 
-TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
 INSTALL = pathlib.Path(__file__).with_name("install-test-tools.sh")
 BENCHMARK = f"{TOOLS}/benchmark-3.7.1/benchmark"
-KUBE_APISERVER = f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver"
 
 MANY_CLIENTS = ("--conns", 100, "--clients", 1000)
 READERS = ("--conns", 10, "--clients", 100)
@@ -445,7 +444,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
     parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
     parser.add_argument("--benchmark", metavar="FILE", default=BENCHMARK, help="etcd's load generator")
-    parser.add_argument("--kube-apiserver", metavar="FILE", default=KUBE_APISERVER)
+    parser.add_argument("--kube-apiserver", metavar="FILE", default=apiserver.KUBE_APISERVER)
     parser.add_argument("--dir", help="where data directories are made (a temporary one)")
     parser.add_argument("loads", nargs="*", metavar="LOAD")
     options = parser.parse_args()

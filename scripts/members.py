@@ -26,6 +26,8 @@ from typing import Any, BinaryIO, NoReturn
 # What `daymark bench --json` writes.
 Report = dict[str, Any]
 
+TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
+
 # Last lines of a server's log that are shown when it does not start.
 LOG_LINES_SHOWN = 20
 

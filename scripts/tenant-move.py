@@ -10,7 +10,6 @@ import contextlib
 import http.client
 import itertools
 import json
-import os
 import signal
 import sys
 import tempfile
@@ -22,36 +21,24 @@ from typing import Any
 from apiserver import (
     CONFIG_MAPS,
     DATA_BYTES,
+    KUBE_APISERVER,
     ApiServer,
     Certificates,
     Change,
-    TlsMember,
     change_of,
     metric,
     request,
+    start_host,
 )
 from members import Cluster, Server, clean_up_at_sigterm, default_daymark, machine
 
-KUBE_APISERVER = os.path.expanduser("~/.cache/daymark-tools/kube-apiserver-1.34.3/kube-apiserver")
 WRITERS = 5
+# Instead of five minutes. The members keep their defaults.
+COMPACTION_SECONDS = 15
 PAUSE_SECONDS_MAX = 5
 WAIT_SECONDS_MAX = 120
 # The API server counts here each time that the cache of a resource is filled by a list.
 LISTS = "apiserver_watch_cache_initializations_total"
-
-
-def start_cluster(options: argparse.Namespace, name: str, certificates: Certificates, cleanup: contextlib.ExitStack) -> Cluster:
-    """Starts members with TLS and authentication. The certificate `client` is root."""
-    members = [TlsMember("daymark", options.daymark, certificates.directory, f"{name}{number}", certificates)
-               for number in range(options.members)]
-    connection = ["--cacert", certificates.cert("ca"), "--cert", certificates.cert("client"), "--key", certificates.key("client")]
-    cluster = Cluster(members, cleanup, connection)
-    cluster.daymark("role", "add", "root")
-    for user in ("root", "client"):
-        cluster.daymark("user", "add", user, "--no-password")
-        cluster.daymark("user", "grant-role", user, "root")
-    cluster.daymark("auth", "enable")
-    return cluster
 
 
 def usage(cluster: Cluster, at: Server | None = None) -> dict[str, Any]:
@@ -158,6 +145,8 @@ def wait_until(what: str, holds: Callable[[], bool]) -> None:
 def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster, relays: Sequence[Relay]) -> bool:
     load = Load(api, options.rate)
     load.wait_for_writes(options.objects)
+    # A quiet watcher that resumed from before the compaction would have to list again.
+    wait_until("a compaction", lambda: usage(old)["compact_revision"] > 1)
     lists, watchers, began = metric(api.metrics(), LISTS), count_watchers(old), time.monotonic()
     if watchers == 0:
         sys.exit("the tenant reports no watchers, so their return cannot be awaited")
@@ -192,12 +181,13 @@ def main() -> None:
     clean_up_at_sigterm()
     with contextlib.ExitStack() as cleanup:
         certificates = Certificates(cleanup.enter_context(tempfile.TemporaryDirectory()))
-        old, new = (start_cluster(options, name, certificates, cleanup) for name in ("old", "new"))
+        old, new = (start_host(options.daymark, name, options.members, certificates, cleanup) for name in ("old", "new"))
         old.daymark("tenant", "create", "blue", "--client-name", "api-server")
         loop = asyncio.new_event_loop()
         threading.Thread(target=loop.run_forever, daemon=True).start()
         relays = [Relay(member, loop) for member in old.members]
         api = ApiServer(options.kube_apiserver, certificates.directory, relays, certificates)
+        api.flags.append(f"--etcd-compaction-interval={COMPACTION_SECONDS}s")
         cleanup.callback(api.stop, signal.SIGKILL)
         api.start()
         if not move(options, api, old, new, relays):

@@ -186,6 +186,21 @@ impl Client {
         Ok(Self::of(self.pool.selecting(Some(tenant::Selection::new(name)?.into()))))
     }
 
+    /// A client of the same tenant whose calls say that they are of a tool of the host, such as a backup. Root of the
+    /// cluster can then enter a tenant that is arriving in a move. In a cluster without authentication, the calls do not
+    /// count against the tenant's limits. Outside the tenants, this changes nothing.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(root: Client) -> Result<(), Error> {
+    /// let backup = root.in_tenant("blue")?.as_host();
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn as_host(&self) -> Self {
+        Self::of(self.pool.selecting(self.pool.tenant().map(|tenant| tenant.for_host().into())))
+    }
+
     /// Tells whether the keys in `range` still have the history that a follower has read. See
     /// [`Fingerprint`](history::Fingerprint) for an example.
     pub fn history(&self, range: impl Into<KeyRange>) -> history::History {

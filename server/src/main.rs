@@ -198,6 +198,8 @@ impl Signals {
                 // Without a receiver, the process is ending already.
                 let _ = send.send(number);
             } else {
+                tracing::info!(signal = signal_name(number), "received signal; ending the start");
+                logging::flush();
                 die_by(number);
             }
         };

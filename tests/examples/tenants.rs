@@ -1,10 +1,13 @@
 //! Measures what tenants cost, for `docs/tenants.md`. It starts its own members, on loopback. Build them first with
 //! `scripts/cargo build --release --workspace`; `./test.sh` installs the etcd that `memory` is compared with.
 //!
-//! Arguments: any of `memory`, `idle`, `updates`, `flood` and `large`. Without one, all run, in about ten minutes.
+//! Arguments: any of `memory`, `idle`, `updates`, `busy`, `many`, `flood`, `lists`, `large`, `catch-up` and `files`. Without
+//! one, all run, in about a quarter of an hour.
 
 use std::cell::{Cell, RefCell};
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,10 +16,12 @@ use bytes::Bytes;
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::caller::{self, Caller};
+use daymark_tests::cluster::Cluster;
 use daymark_tests::process::{self, Program, Server};
 use daymark_tests::{etcd, wire::runtime};
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::{StreamExt, stream};
+use prost::Message;
 use tokio::time::{sleep, sleep_until};
 
 const MIB: f64 = (1 << 20) as f64;
@@ -33,6 +38,21 @@ fn main() {
         }
         if is_asked("updates") {
             updates().await;
+        }
+        if is_asked("busy") {
+            busy().await;
+        }
+        if is_asked("many") {
+            many().await;
+        }
+        if is_asked("lists") {
+            lists().await;
+        }
+        if is_asked("catch-up") {
+            catch_up().await;
+        }
+        if is_asked("files") {
+            files().await;
         }
         if is_asked("flood") {
             flood().await;
@@ -237,6 +257,193 @@ async fn updates() {
     println!(
         "3,000 updates a second: {with:.0} us of CPU each in 1,000 tenants, {without:.0} us without; {:.2}",
         with / without
+    );
+}
+
+/// The CPU of the members `pids` for an update, while each of the `planes` sends one after the other.
+async fn cpu_at_full_load(pids: &[u32], planes: &[Plane], rounds: usize) -> f64 {
+    let cpu = || pids.iter().map(|pid| process::cpu_time(*pid)).sum::<Duration>();
+    let before = cpu();
+    let writers = planes.chunks(planes.len().div_ceil(1000)).map(async |own| {
+        for plane in own.iter().cycle().take(rounds) {
+            plane.update().await;
+        }
+    });
+    let updates = join_all(writers).await.len() * rounds;
+    (cpu() - before).as_secs_f64() * 1e6 / updates as f64
+}
+
+fn median(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
+}
+
+/// 1,000 clients on one connection to three members: in one tenant with the default weight, and outside the tenants.
+async fn busy() {
+    let cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let pids = [0, 1, 2].map(|place| cluster.pid(place).expect("it runs"));
+    let root = Caller::connect(&cluster.endpoints()[0]).await;
+    create(&root, 1).await;
+    let planes = |caller: Caller| Vec::from_iter((0..1000).map(|it| Plane::new(caller.clone(), format!("/{it}"))));
+    let (inside, outside) = (planes(root.tenant("t0")), planes(root.clone()));
+    let (mut with, mut without) = (Vec::new(), Vec::new());
+    for _ in 0..5 {
+        with.push(cpu_at_full_load(&pids, &inside, 40).await);
+        without.push(cpu_at_full_load(&pids, &outside, 40).await);
+    }
+    let (with, without) = (median(with), median(without));
+    println!("one busy tenant: {with:.0} us of CPU for an update, {without:.0} us outside; {:.2}", with / without);
+}
+
+/// 1,000 clients whose updates go round 100 tenants, or 10,000. Both runs have the same keys and connections.
+async fn many() {
+    let mut figures = Vec::new();
+    for count in [100, 10_000] {
+        let server = Server::start(&Program::daymark(), &[]);
+        create(&Caller::connect(&server.endpoint()).await, count).await;
+        let mut planes = Vec::new();
+        for connection in 0..100 {
+            let caller = Caller::connect(&server.endpoint()).await;
+            let plane = |number| Plane::new(caller.tenant(&format!("t{}", number % count)), format!("/{number}"));
+            planes.extend((0..100).map(|own| plane(own * 100 + connection)));
+        }
+        let mut rounds = Vec::new();
+        for _ in 0..5 {
+            rounds.push(cpu_at_full_load(&[server.pid()], &planes, 60).await);
+        }
+        figures.push(median(rounds));
+    }
+    let (few, many) = (figures[0], figures[1]);
+    println!("an update: {many:.0} us of CPU with 10,000 tenants in use, {few:.0} us with 100; {:.2}", many / few);
+}
+
+/// The p99 of the puts and reads of ten clients, and their failures, while another one lists 20 MB with 200 calls at once.
+async fn beside_lists(program: &Program) -> (Duration, usize) {
+    let server = Server::start(program, &[]);
+    fill(&Caller::connect(&server.endpoint()).await, "/registry", 20_000, 1000).await;
+    let (endpoint, end) = (server.endpoint(), Instant::now() + Duration::from_secs(17));
+    let flooding = std::thread::spawn(move || {
+        runtime().block_on(async {
+            let lister = Caller::connect(&endpoint).await;
+            let list = async |_| {
+                while Instant::now() < end {
+                    let all = pb::RangeRequest { range_end: "/registry0".into(), ..caller::get("/registry/") };
+                    if let Ok(mut answer) =
+                        lister.send::<pb::RangeResponse>("/etcdserverpb.KV/Range", &all.encode_to_vec(), true).await
+                    {
+                        let _ = answer.next_bytes().await;
+                    }
+                }
+            };
+            let _ = tokio::time::timeout_at(end.into(), join_all((0..200).map(list))).await;
+        });
+    });
+    sleep(Duration::from_secs(2)).await;
+    let client = async |number| {
+        let (caller, key, mut calls) = (Caller::connect(&server.endpoint()).await, format!("/other/{number}"), vec![]);
+        while Instant::now() < end {
+            let begun = Instant::now();
+            let is_ok = match calls.len() % 2 {
+                0 => caller.call(caller::put(&key, "renewed")).await.is_ok(),
+                _ => caller.call(caller::get(&key)).await.is_ok(),
+            };
+            calls.push((begun.elapsed(), is_ok));
+            sleep(Duration::from_millis(20)).await;
+        }
+        calls
+    };
+    let mut calls = join_all((0..10).map(client)).await.concat();
+    flooding.join().expect("the flood ends");
+    calls.sort_unstable();
+    (calls[calls.len() * 99 / 100].0, calls.iter().filter(|(_, is_ok)| !is_ok).count())
+}
+
+async fn lists() {
+    let (ours, failed) = beside_lists(&Program::daymark()).await;
+    let (theirs, failed_there) = beside_lists(&etcd::oracle_or_skip("lists").expect("./test.sh installs etcd")).await;
+    println!(
+        "beside a flood of lists: p99 {ours:.1?} and {failed} failed calls, etcd {theirs:.1?} and {failed_there}; {:.3}",
+        ours.div_duration_f64(theirs)
+    );
+}
+
+/// The program, with the words of `line`.
+fn command(line: &str) -> Command {
+    let mut command = Program::daymark().command();
+    command.args(line.split(' '));
+    command
+}
+
+/// Runs a command that has to succeed, and returns its time.
+fn timed(line: &str) -> Duration {
+    let (begun, done) = (Instant::now(), command(line).output().expect("it runs"));
+    assert!(done.status.success(), "{line}: {}", String::from_utf8_lossy(&done.stderr));
+    begun.elapsed()
+}
+
+/// A move into three members is 40,000 revisions of 512 B behind. Its time until the end of the switch is compared with
+/// that of a restore of the same revisions.
+async fn catch_up() {
+    let (old, new) = (Server::start(&Program::daymark(), &[]), Cluster::start(&Program::daymark(), 3, &[]).await);
+    let (from, to) = (old.endpoint(), new.endpoints().join(","));
+    let root = Caller::connect(&from).await;
+    create(&root, 1).await;
+    let mut moving = command(&format!("tenant move t0 --endpoints {from} --to {to} --allow-unprotected"));
+    let mut moving =
+        moving.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut said = BufReader::new(moving.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    assert!(said.any(|line| line.contains("ready")), "the move has failed");
+    let pid = rustix::process::Pid::from_child(&moving);
+    rustix::process::kill_process(pid, rustix::process::Signal::STOP).expect("it runs");
+    let inside = root.tenant("t0");
+    let write = async |number: usize| {
+        inside.ok(pb::PutRequest { value: noise(512), ..caller::put(&format!("k{}", number % 1000), "") }).await;
+    };
+    stream::iter(0..40_000).for_each_concurrent(200, write).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("t0.db").display().to_string();
+    timed(&format!("tenant save t0 {file} --endpoints {from}"));
+
+    let begun = Instant::now();
+    writeln!(moving.stdin.as_mut().expect("a pipe"), "switch").expect("it reads");
+    rustix::process::kill_process(pid, rustix::process::Signal::CONT).expect("it runs");
+    let said = Vec::from_iter(said);
+    assert!(moving.wait().expect("a child").success(), "{said:#?}");
+    let (moved, restored) = (begun.elapsed(), timed(&format!("tenant restore copy {file} --endpoints {to}")));
+    println!(
+        "40,000 revisions: {moved:.2?} in a move, {restored:.2?} in a restore; {:.2}",
+        moved.div_duration_f64(restored)
+    );
+}
+
+fn count_files(dir: &Path) -> usize {
+    let entries = std::fs::read_dir(dir).expect("a directory").flatten();
+    entries.map(|entry| if entry.path().is_dir() { count_files(&entry.path()) } else { 1 }).sum()
+}
+
+/// The files that a running backup adds in each interval, while 1,000 tenants write.
+async fn files() {
+    const INTERVAL: Duration = Duration::from_secs(5);
+    let (server, place) = (Server::start(&Program::daymark(), &[]), tempfile::tempdir().expect("a directory"));
+    let root = Caller::connect(&server.endpoint()).await;
+    create(&root, 1000).await;
+    let planes = Vec::from_iter((0..1000).map(|it| Plane::new(root.tenant(&format!("t{it}")), "/registry".into())));
+    let line = format!("backup run --to {} --endpoints {}", place.path().display(), server.endpoint());
+    let first = timed(&format!("{line} --once"));
+    let mut backup = command(&format!("{line} --every {}s", INTERVAL.as_secs()));
+    let mut backup = backup.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it runs");
+    let write = async |time: Duration| {
+        let (begun, second) = (Instant::now(), Duration::from_secs(1));
+        join_all(planes.iter().map(|plane| plane.run(begun, second, begun + time, None))).await;
+        sleep_until((begun + time).into()).await;
+        count_files(place.path())
+    };
+    let (before, after) = (write(3 * INTERVAL).await, write(6 * INTERVAL).await);
+    assert!(backup.try_wait().expect("a child").is_none() && after > before, "the backup has failed");
+    backup.kill().and_then(|()| backup.wait()).expect("it ends");
+    println!(
+        "1,000 tenants that write: {:.1} files in an interval; the first pass takes {first:.1?}",
+        (after - before) as f64 / 6.0
     );
 }
 

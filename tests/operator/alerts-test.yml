@@ -268,6 +268,21 @@ tests:
         eval_time: 62m
         exp_samples: [{ labels: '{job="j"}', value: 1 }]
 
+  - name: one member finds a tenant corrupt, and all know of a lost bookmark
+    interval: 1m
+    input_series:
+      - { series: 'daymark_tenants_corrupt{job="j", instance="m:1"}', values: 0x4 1x20 }
+      - { series: 'daymark_tenants_corrupt{job="j", instance="m:2"}', values: 0x25 }
+      - { series: 'daymark_tenants_lost_bookmarks{job="j", instance="m:1"}', values: 0x4 1x20 }
+      - { series: 'daymark_tenants_lost_bookmarks{job="j", instance="m:2"}', values: 0x9 1x15 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertname=~"DaymarkTenant.*", alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="DaymarkTenantDataCorrupt"}', value: 1 }]
+      - expr: count by (job) (ALERTS{alertname="DaymarkTenantBookmarkLost", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
   - name: dropped log lines
     interval: 1m
     input_series:

@@ -81,6 +81,7 @@ methods! {
         "UserDelete" pb::AuthUserDeleteRequest => pb::AuthUserDeleteResponse;
         "UserGrantRole" pb::AuthUserGrantRoleRequest => pb::AuthUserGrantRoleResponse;
         "RoleAdd" pb::AuthRoleAddRequest => pb::AuthRoleAddResponse;
+        "RoleDelete" pb::AuthRoleDeleteRequest => pb::AuthRoleDeleteResponse;
         "RoleGrantPermission" pb::AuthRoleGrantPermissionRequest => pb::AuthRoleGrantPermissionResponse;
     }
     "v3lockpb.Lock" {
@@ -106,6 +107,7 @@ methods! {
         "List" v1::ListTenantsRequest => v1::ListTenantsResponse;
         "Branch" v1::BranchTenantRequest => v1::TenantResponse;
         "Fill" v1::FillTenantRequest => v1::TenantResponse;
+        "Fence" v1::FenceRequest => v1::TenantResponse;
     }
 }
 

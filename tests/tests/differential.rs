@@ -320,6 +320,22 @@ const NOT_ASKED: &[(&str, &str)] = &[
         "daymark: too many watchers: cancel some, or spread them over connections and members",
         "Daymark's own: etcd has no bound; server/state/src/watch/tests",
     ),
+    (
+        "daymark: the store has moved to another cluster",
+        "Daymark's own: etcd has no fence; tests/tests/restore/migration.rs",
+    ),
+    (
+        "daymark: the store is being moved, and takes no writes for a moment",
+        "Daymark's own: etcd has no fence; tests/tests/restore/migration.rs",
+    ),
+    (
+        "daymark: the store is in another state of a move: read its fence",
+        "Daymark's own: etcd has no fence; tests/tests/tenant_moves.rs",
+    ),
+    (
+        "daymark: this needs all members to run, in version 0.4.0 or later",
+        "Daymark's own: etcd has no fence; needs a member of 0.3.0",
+    ),
     ("context canceled", "told to a client that has cancelled, which reads no more"),
 ];
 

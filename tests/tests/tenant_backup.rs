@@ -17,6 +17,7 @@ use daymark_tests::{etcd, retry, wire::runtime};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::released::fixtures::V0_3_0;
 use crate::restore::running::{Running, client, daymark, events, keys, revision, run};
 use crate::restore::store_servers::{Minio, SECRET, tool};
 use crate::tenant_host::{FLAGS, Host, enable_auth};
@@ -109,7 +110,8 @@ impl BackedUpHost {
         loop {
             let listed = self.listed().await;
             let saved = listed["tenants"].as_array().into_iter().flatten().filter(|tenant| tenant["deleted"] == false);
-            let saved = saved.map(|it| (it["name"].as_str(), it["spans"][0]["to"]["revision"].as_i64()));
+            let newest = |tenant: &Value| tenant["spans"].as_array()?.last()?["to"]["revision"].as_i64();
+            let saved = saved.map(|it| (it["name"].as_str(), newest(it)));
             let is_saved = saved.eq(expected.iter().map(|(it, revision, _)| (Some(&*it.name), Some(*revision))));
             // The list shows whole seconds, so only the next one is certainly after the changes.
             if let Some(end) = listed["spans"][0]["to"]["time"].as_str().filter(|_| is_saved)
@@ -237,6 +239,65 @@ fn a_snapshot_of_the_cluster_restores_every_tenant() {
         let one = daymark(&["backup", "restore", "--from", &file, "--tenant", "blue", "--keep-revision"]);
         let (alone, _) = host.restored(one).await.expect("restored");
         assert_eq!(events(&client(&alone), compact + 1, last).await, events(&blue, compact + 1, last).await);
+    });
+}
+
+#[test]
+fn the_last_release_restores_a_snapshot_of_today() {
+    let Some(released) = V0_3_0.program_or_skip("the_last_release_restores_a_snapshot_of_today") else { return };
+    block_on(async || {
+        let host = BackedUpHost::start(&["blue", "gone"]).await;
+        let seen = revision(&host.tenant("gone")).await;
+        host.run("tenant delete gone").await;
+        host.run("tenant defaults --weight 2").await;
+        let ((file, _), data_dir) = (host.save().await, host.file("released"));
+        run(released.command().args(["snapshot", "restore", &file, "--data-dir", &data_dir])).await.expect("restored");
+        let server = Server::start_on(&released, Path::new(&data_dir), &[]);
+        let blue = root(&server).in_tenant("blue").expect("a name");
+        assert_eq!(keys(&blue, 0).await, keys(&host.tenant("blue"), 0).await);
+        let mut protect = daymark(&["tenant", "update", "blue", "--protected", "--user=root:secret", "--endpoints"]);
+        assert!(run(protect.arg(server.endpoint())).await.expect_err("it lacks that").contains("NOT protected"));
+
+        // Today's program also restores what that one has left out.
+        let (server, _) = host.restored(daymark(&["snapshot", "restore", &file])).await.expect("restored");
+        let next = root(&server).tenants().create("gone", TenantSettings::default()).await.expect("created");
+        assert_eq!(next.settings.expect("settings").weight, 2);
+        assert!(revision(&root(&server).in_tenant("gone").expect("a name")).await > seen);
+    });
+}
+
+#[test]
+fn many_tenants_share_files_and_return_with_settings() {
+    block_on(async || {
+        let names: Vec<_> = (0..12).map(|number| format!("t{number}")).collect();
+        let host = BackedUpHost::start(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        host.run("tenant update t3 --max-leases 7").await;
+        host.once(&[]).await;
+        let (own, bundles) = (host.place_of("t3").await, Path::new(&host.place).join("bundles"));
+        let before = files(&own, "");
+        for name in &names {
+            change(&host.tenant(name), "later").await;
+        }
+        host.once(&[]).await;
+        assert_eq!((files(&own, ""), files(&bundles, "").is_empty()), (before, false));
+
+        let expected = contents(&host.root).await;
+        assert_raised(&host.restored(host.backup(&["restore"])).await.expect("restored").0, &expected).await;
+        let saved = keys(&host.tenant("t3"), 0).await;
+        host.run("tenant delete t3").await;
+        let restore = host.backup(&["restore", "--tenant", "t3", "--into-tenant", "t3"]);
+        run(&mut host.connected(restore)).await.expect("restored");
+        let settings = &host.json("tenant show t3").await["settings"];
+        assert_eq!(
+            (settings["max_leases"].as_i64(), settings["client_names"][0].as_str()),
+            (Some(7), Some("t3-client"))
+        );
+        assert_eq!(keys(&host.tenant("t3"), 0).await, saved);
+
+        let status = async || run(&mut host.command(&format!("status --backups {}", host.place))).await;
+        assert!(!status().await.unwrap_or_else(|said| said).contains("files are missing"));
+        fs::remove_dir_all(bundles).expect("removed");
+        assert!(status().await.expect_err("a problem").contains("files are missing"));
     });
 }
 

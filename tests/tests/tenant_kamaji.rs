@@ -2,6 +2,7 @@
 //! controller and its migration job send them.
 
 use daymark_client::auth::Access;
+use daymark_client::txn::{Op, Txn};
 use daymark_client::watch::Update;
 use daymark_client::{Client, KeyRange};
 
@@ -105,7 +106,8 @@ fn each_control_plane_of_kamaji_gets_a_tenant() {
         assert_eq!(kamaji.delete_data("default_blue").await, 0, "Kamaji repeats its steps");
 
         kamaji.set_up("default_blue", "default_blue").await;
-        assert_eq!(put(&blue, "/default_blue/new").await, 2, "the same name begins anew");
+        assert!(put(&blue, "/default_blue/new").await > 4, "the same name uses no revision again");
+        assert_eq!(keys(&blue, KeyRange::All).await, ["/default_blue/new"]);
     });
 }
 
@@ -134,6 +136,28 @@ fn kamaji_migrates_into_a_tenant_and_out_of_it() {
         target.delete_user("u").await;
         assert_eq!(target.tenants().await, ["x:"], "data outlives its user");
         assert!(host.client(0, "u").kv().get(prefix("x")).await.is_err());
+    });
+}
+
+#[test]
+fn a_large_plane_is_cleaned_up_and_does_not_return() {
+    let host = SecureFleet::start(1, &[FLAG]);
+    runtime().block_on(async {
+        let (kamaji, plane) = (Kamaji(host.client(0, "root")), host.client(0, "u"));
+        kamaji.set_up("u", "x").await;
+        // More than one delete of a tenant may take.
+        for part in 0..40 {
+            let put = |number| Op::put(format!("/x/{part}/{number}"), vec![b'v'; 8000], Default::default());
+            plane.kv().txn(Txn::new().then((0..125).map(put))).await.unwrap();
+        }
+        let seen = put(&plane, "/x/last").await;
+        assert_eq!(kamaji.delete_data("x").await, 5001);
+        assert!(put(&kamaji.0, "/x/migrated").await > seen);
+        assert_eq!(keys(&plane, KeyRange::All).await, ["/x/migrated"]);
+
+        kamaji.0.tenants().delete("x").await.unwrap();
+        assert!(plane.kv().get("/x/migrated").await.is_err());
+        assert_eq!(kamaji.tenants().await, [""; 0]);
     });
 }
 

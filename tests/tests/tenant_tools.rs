@@ -14,7 +14,7 @@ use daymark_tests::process::{Program, Server};
 use daymark_tests::{etcd, wire::runtime};
 use serde_json::json;
 
-use crate::restore::running::{Running, client, daymark, events, keys, revision, run};
+use crate::restore::running::{Running, client, daymark, events, is_fenced, is_frozen, keys, revision, run};
 use crate::tenant_host::{Host, enable_auth};
 
 /// Writes more than fits into one part of a restore, a lease and a reader, and compacts a part. Returns the compact
@@ -205,7 +205,8 @@ async fn write_until_fenced(client: Client) -> i64 {
         ticks.tick().await;
         match client.kv().put(format!("busy/{}", last % 7), "").await {
             Ok(put) => last = put.header.expect("a header").revision,
-            Err(error) if error.to_string().contains("corrupt cluster") => return last,
+            Err(error) if is_fenced(&error) => return last,
+            Err(error) if is_frozen(&error) => {}
             Err(error) => panic!("{error}"),
         }
     }
@@ -229,8 +230,8 @@ fn a_tenant_moves_under_load_and_fences_only_itself() {
         old.refuses(&format!("tenant move blue {target} --resume"), "without --resume").await;
         // The first run is killed.
         Running::start(&mut old.command(&format!("tenant move blue {target}"))).says("ready: type switch", 1).await;
-        old.refuses(&format!("tenant move blue {target} --switch"), "--resume").await;
-        let mut moving = Running::start(&mut old.command(&format!("tenant move blue {target} --resume")));
+        let mut moving = Running::start(&mut old.command(&format!("tenant move blue {target}")));
+        moving.says("continuing the move", 1).await;
         moving.says("ready: type switch", 1).await;
         blue.lease().grant(900, 78).await.expect("granted");
         moving.type_line("switch");
@@ -238,7 +239,7 @@ fn a_tenant_moves_under_load_and_fences_only_itself() {
 
         let (last, moved) = (writer.await.expect("it ends"), new.tenant("blue"));
         assert_eq!(revision(&moved).await, last);
-        assert_copy(&new, "blue", &blue, compacted).await;
+        assert_copy(&new, "blue", &blue.as_host(), compacted).await;
         assert_eq!(moved.lease().time_to_live(78, false).await.expect("known").granted_ttl, 900);
         assert_eq!(new.json("tenant show blue").await["settings"], old.json("tenant show blue").await["settings"]);
         let Update::Events(waiting) = moved.bookmarks().watch(&bookmark).next().await.expect("it resumes") else {

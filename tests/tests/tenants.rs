@@ -5,6 +5,7 @@ mod attempts;
 mod faults;
 mod lifecycle;
 mod limits;
+mod neighbours;
 mod own_store;
 mod selection;
 

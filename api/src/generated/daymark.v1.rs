@@ -1055,6 +1055,100 @@ pub struct TenantSettings {
     /// Automatic compaction keeps this many revisions.
     #[prost(int64, tag = "11")]
     pub keep_revisions: i64,
+    /// A protected tenant cannot be deleted or replaced, unless it has moved away or is still arriving.
+    #[prost(bool, tag = "12")]
+    pub protected: bool,
+}
+/// Where a store stands in a move. At any moment, at most one copy of a store takes the writes of clients.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fence {
+    /// The state. The other fields are set while it is FROZEN or MOVED.
+    #[prost(enumeration = "fence::State", tag = "1")]
+    pub state: i32,
+    /// A random number that names one attempt at the switch.
+    #[prost(uint64, tag = "2")]
+    pub attempt: u64,
+    /// The last revision of the store.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The epoch of the copy, or its cluster id if it is no tenant.
+    #[prost(uint64, tag = "4")]
+    pub destination_epoch: u64,
+    /// Where the copy is, for people.
+    #[prost(string, tag = "5")]
+    pub destination: ::prost::alloc::string::String,
+    /// When the state began, in seconds since 1970.
+    #[prost(int64, tag = "6")]
+    pub unix_seconds: i64,
+    /// How long the freeze may last. 0 means 3 seconds.
+    #[prost(int64, tag = "7")]
+    pub hold_millis: i64,
+}
+/// Nested message and enum types in `Fence`.
+pub mod fence {
+    /// What the store serves.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// Everything.
+        Serving = 0,
+        /// Reads, during the switch of a move. The leader ends this state after hold_millis.
+        Frozen = 1,
+        /// Nothing: it has been handed over to its copy.
+        Moved = 2,
+        /// Nothing: it is the copy, and has not been opened yet. Only the move writes to it.
+        Arriving = 3,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Serving => "SERVING",
+                Self::Frozen => "FROZEN",
+                Self::Moved => "MOVED",
+                Self::Arriving => "ARRIVING",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "SERVING" => Some(Self::Serving),
+                "FROZEN" => Some(Self::Frozen),
+                "MOVED" => Some(Self::Moved),
+                "ARRIVING" => Some(Self::Arriving),
+                _ => None,
+            }
+        }
+    }
+}
+/// The store from which a move has copied a tenant.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveOrigin {
+    /// The cluster id in the headers of that store.
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// Whether it was a tenant. The copy then keeps that cluster id.
+    #[prost(bool, tag = "2")]
+    pub is_tenant: bool,
+    /// Its epoch, or 0 if it has none.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// Where it is, for people.
+    #[prost(string, tag = "4")]
+    pub source: ::prost::alloc::string::String,
 }
 /// A tenant, as all members know it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1083,8 +1177,22 @@ pub struct Tenant {
     /// Whether the Kamaji mode has made it.
     #[prost(bool, tag = "8")]
     pub kamaji: bool,
+    /// A random number that no other copy of the same data has. It is 0 if the tenant was created by Daymark 0.3.0, or
+    /// while a member ran that version.
+    #[prost(uint64, tag = "9")]
+    pub epoch: u64,
+    /// The cluster id that it has brought along in a move, or 0 if it has one of its own.
+    #[prost(uint64, tag = "10")]
+    pub cluster_id: u64,
+    /// Missing while the tenant serves as usual.
+    #[prost(message, optional, tag = "11")]
+    pub fence: ::core::option::Option<Fence>,
+    /// Set if a move has made it.
+    #[prost(message, optional, tag = "12")]
+    pub origin: ::core::option::Option<MoveOrigin>,
 }
-/// What a tenant uses. The first group of fields is replicated. The second is that of the member that answers.
+/// What a tenant uses. The first group of fields is replicated. The second is that of the member that answers,
+/// or the sum over all members if the request asks for that.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TenantUsage {
     /// The current revision.
@@ -1111,6 +1219,9 @@ pub struct TenantUsage {
     /// The cluster id in the headers of the tenant's responses.
     #[prost(uint64, tag = "8")]
     pub cluster_id: u64,
+    /// Bookmarks that have lagged too far.
+    #[prost(int64, tag = "9")]
+    pub lost_bookmarks: i64,
     /// Requests since the member has started.
     #[prost(uint64, tag = "20")]
     pub requests: u64,
@@ -1155,6 +1266,12 @@ pub struct CreateTenantRequest {
     /// With fill: a tenant with this name may exist, and is deleted once the new one takes its place.
     #[prost(bool, tag = "6")]
     pub replace: bool,
+    /// With fill: the tenant is the copy of a move. Once it is filled, it is ARRIVING.
+    #[prost(message, optional, tag = "7")]
+    pub origin: ::core::option::Option<MoveOrigin>,
+    /// Whether the Kamaji mode is to treat it as one of its own.
+    #[prost(bool, tag = "8")]
+    pub kamaji: bool,
 }
 /// The request of Update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1171,6 +1288,89 @@ pub struct UpdateTenantRequest {
     /// Replaces all settings. Without it they stay.
     #[prost(message, optional, tag = "4")]
     pub settings: ::core::option::Option<TenantSettings>,
+    /// Whether settings are the cluster's defaults instead. Of them, only limits and history may be set, and 0 means the
+    /// default of the program. They hold for later requests, and change no tenant. The name must be empty.
+    #[prost(bool, tag = "5")]
+    pub defaults: bool,
+}
+/// The request of Fence.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceRequest {
+    /// The id of the tenant, or 0 for the store outside the tenants.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The action.
+    #[prost(enumeration = "fence_request::Action", tag = "2")]
+    pub action: i32,
+    /// The arguments of the action.
+    #[prost(message, optional, tag = "3")]
+    pub fence: ::core::option::Option<Fence>,
+    /// With HAND_OVER: unless this is 0, the call fails if the tenant has another version.
+    #[prost(int64, tag = "4")]
+    pub version: i64,
+    /// With TAKE_BACK and OPEN: the other side of the move is lost, and may have had later revisions. The store continues
+    /// far above them.
+    #[prost(bool, tag = "5")]
+    pub other_is_lost: bool,
+}
+/// Nested message and enum types in `FenceRequest`.
+pub mod fence_request {
+    /// What to do. Each action may be repeated.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        /// Nothing.
+        Read = 0,
+        /// From SERVING to FROZEN. It takes attempt, destination_epoch, destination and hold_millis from the fence.
+        Freeze = 1,
+        /// From FROZEN to SERVING, if the freeze is that of the attempt. It succeeds in any state, which the response shows.
+        Thaw = 2,
+        /// From FROZEN to MOVED, if the freeze is that of the attempt, and at the revision in the fence. Also from
+        /// ARRIVING to MOVED, to give a copy up.
+        HandOver = 3,
+        /// From MOVED to SERVING, if the hand-over was that of the attempt. The caller must have stopped the copy.
+        TakeBack = 4,
+        /// From ARRIVING to SERVING. The caller must have handed the original over.
+        Open = 5,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Read => "READ",
+                Self::Freeze => "FREEZE",
+                Self::Thaw => "THAW",
+                Self::HandOver => "HAND_OVER",
+                Self::TakeBack => "TAKE_BACK",
+                Self::Open => "OPEN",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "READ" => Some(Self::Read),
+                "FREEZE" => Some(Self::Freeze),
+                "THAW" => Some(Self::Thaw),
+                "HAND_OVER" => Some(Self::HandOver),
+                "TAKE_BACK" => Some(Self::TakeBack),
+                "OPEN" => Some(Self::Open),
+                _ => None,
+            }
+        }
+    }
 }
 /// The request of Delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1197,6 +1397,9 @@ pub struct ListTenantsRequest {
     /// Whether the member answers from its own state, without asking the leader.
     #[prost(bool, tag = "4")]
     pub serializable: bool,
+    /// Whether requests, connections and watchers are summed up over all members that answer within a second.
+    #[prost(bool, tag = "5")]
+    pub all_members: bool,
 }
 /// Nested message and enum types in `ListTenantsRequest`.
 pub mod list_tenants_request {
@@ -1261,6 +1464,19 @@ pub struct ListedTenant {
     /// Missing while the tenant is being filled.
     #[prost(message, optional, tag = "2")]
     pub usage: ::core::option::Option<TenantUsage>,
+    /// Those of its client names that do not reach it unless the client names it.
+    #[prost(message, repeated, tag = "3")]
+    pub shared_names: ::prost::alloc::vec::Vec<SharedName>,
+}
+/// A client name that several tenants have.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedName {
+    /// The client name.
+    #[prost(string, tag = "1")]
+    pub client_name: ::prost::alloc::string::String,
+    /// The tenant that it reaches by itself. Empty if that tenant is gone, or has lost the name.
+    #[prost(string, tag = "2")]
+    pub reaches: ::prost::alloc::string::String,
 }
 /// The response of List.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1280,6 +1496,12 @@ pub struct ListTenantsResponse {
     /// The sum of their quotas. A tenant without one counts with its bytes.
     #[prost(int64, tag = "5")]
     pub quota_bytes: i64,
+    /// The defaults of the cluster, if any were set.
+    #[prost(message, optional, tag = "6")]
+    pub defaults: ::core::option::Option<TenantSettings>,
+    /// With all_members: the members whose figures are missing.
+    #[prost(string, repeated, tag = "7")]
+    pub members_missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The request of Branch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1335,7 +1557,8 @@ pub struct FillTenantRequest {
     /// Pairs from before the compact revision, in any order, each key once. They come before all changes.
     #[prost(message, repeated, tag = "3")]
     pub compacted: ::prost::alloc::vec::Vec<FillChange>,
-    /// Changes in the order of their revisions. Above the compact revision, none may be missing.
+    /// Changes in the order of their revisions. Above the compact revision, none may be missing. A tenant that is
+    /// ARRIVING takes only these, whole revisions whose leases it has, and needs no version. It skips those that it has.
     #[prost(message, repeated, tag = "4")]
     pub changes: ::prost::alloc::vec::Vec<FillChange>,
     /// Leases. A key whose lease is missing at the end loses it.
@@ -1369,6 +1592,9 @@ pub struct TenantResponse {
     /// The tenant.
     #[prost(message, optional, tag = "2")]
     pub tenant: ::core::option::Option<Tenant>,
+    /// Its revision after the call. It is 0 while it is being filled, and from members of Daymark 0.3.0.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
 }
 /// Generated client implementations.
 pub mod tenants_client {
@@ -1558,7 +1784,7 @@ pub mod tenants_client {
             req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Branch"));
             self.inner.unary(req, path, codec).await
         }
-        /// Adds the next part of its data to a tenant that is being filled.
+        /// Adds the next part of its data to a tenant that is being filled, or the next revisions to one that is arriving.
         pub async fn fill(
             &mut self,
             request: impl tonic::IntoRequest<super::FillTenantRequest>,
@@ -1575,6 +1801,26 @@ pub mod tenants_client {
             let path = http::uri::PathAndQuery::from_static("/daymark.v1.Tenants/Fill");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Fill"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads or changes the fence of a tenant, or of the store outside the tenants. For that store, the tenant in the
+        /// response has only the fence.
+        pub async fn fence(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FenceRequest>,
+        ) -> std::result::Result<tonic::Response<super::TenantResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.Tenants/Fence");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Fence"));
             self.inner.unary(req, path, codec).await
         }
     }

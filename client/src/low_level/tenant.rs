@@ -9,7 +9,7 @@ use std::{
 };
 
 use daymark_api::daymark::v1::{
-    BranchTenantRequest, DeleteTenantRequest, TenantResponse, UpdateTenantRequest, tenants_client::TenantsClient,
+    BranchTenantRequest, DeleteTenantRequest, UpdateTenantRequest, tenants_client::TenantsClient,
 };
 use tonic::{
     Code, Request,
@@ -18,8 +18,9 @@ use tonic::{
 };
 
 pub use daymark_api::daymark::v1::{
-    CreateTenantRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest, ListTenantsResponse,
-    ListedTenant, Tenant, TenantSettings, TenantUsage, list_tenants_request::Order,
+    CreateTenantRequest, Fence, FenceRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest,
+    ListTenantsResponse, ListedTenant, MoveOrigin, SharedName, Tenant, TenantResponse, TenantSettings, TenantUsage,
+    fence::State as FenceState, fence_request::Action as FenceAction, list_tenants_request::Order,
 };
 
 use super::{
@@ -236,6 +237,57 @@ impl Tenants {
             tokio::time::sleep(self.pool.backoff(attempt).max(Duration::from_millis(250))).await;
         }
     }
+
+    /// Adds the next `changes` of its original to the tenant `id`, which is arriving in a move. They are whole revisions,
+    /// whose leases it must have. Returns its revision. The call may be repeated.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result, tenant::FillChange};
+    /// # async fn example(root: Client, id: u64, changes: Vec<FillChange>) -> Result<()> {
+    /// let revision = root.tenants().append(id, changes).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn append(&self, id: u64, changes: Vec<FillChange>) -> Result<i64> {
+        // No part has this version, so a tenant that is not arriving refuses it.
+        let message = FillTenantRequest { id, version: -1, changes, ..Default::default() };
+        let answer = retry::write(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).fill(request).await }
+        });
+        Ok(answer.await?.revision)
+    }
+
+    /// Reads or changes the fence of a tenant, or of the store outside the tenants. `daymark tenant move` does that; a
+    /// wrong step can give a store two copies that take writes. Each call may be repeated.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result, tenant::FenceRequest};
+    /// # async fn example(root: Client, id: u64) -> Result<()> {
+    /// let answer = root.tenants().fence(FenceRequest { id, ..Default::default() }).await?;
+    /// println!("{:?} at revision {}", answer.tenant.and_then(|tenant| tenant.fence), answer.revision);
+    /// # Ok(()) }
+    /// ```
+    pub async fn fence(&self, message: FenceRequest) -> Result<TenantResponse> {
+        retry::read(&self.pool, |channel| {
+            let request = self.pool.request(message.clone());
+            async move { client(channel).fence(request).await }
+        })
+        .await
+    }
+
+    /// Replaces the cluster's defaults for limits and history. They hold wherever a later request has a 0, and change no
+    /// tenant. [`Tenants::list_with`] returns them.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Result, tenant::TenantSettings};
+    /// # async fn example(root: Client) -> Result<()> {
+    /// root.tenants().set_defaults(TenantSettings { requests_per_second: 500, ..Default::default() }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn set_defaults(&self, settings: TenantSettings) -> Result<()> {
+        let message = UpdateTenantRequest { defaults: true, settings: Some(settings), ..Default::default() };
+        self.send_update(message).await.map(drop)
+    }
 }
 
 fn tenant_of(response: TenantResponse) -> Result<Tenant> {
@@ -252,6 +304,8 @@ pub(crate) struct Selection {
     name: MetadataValue<Ascii>,
     /// Whether the cluster is known to obey the name.
     is_obeyed: AtomicBool,
+    /// Whether the calls say that they are of a tool of the host.
+    claims_host: bool,
 }
 
 impl Selection {
@@ -260,12 +314,20 @@ impl Selection {
         let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
         let value = MetadataValue::try_from(name).ok().filter(|_| is_name);
         let name = value.ok_or_else(|| ClientError::Config(format!("{name:?} cannot be the name of a tenant")))?;
-        Ok(Self { name, is_obeyed: AtomicBool::new(false) })
+        Ok(Self { name, is_obeyed: AtomicBool::new(false), claims_host: false })
+    }
+
+    /// The same tenant, for a tool of the host.
+    pub(crate) fn for_host(&self) -> Self {
+        Self { name: self.name.clone(), is_obeyed: AtomicBool::new(self.is_obeyed()), claims_host: true }
     }
 
     /// Names the tenant in `request`.
     pub(crate) fn add_to<T>(&self, request: &mut Request<T>) {
         request.metadata_mut().insert("daymark-tenant", self.name.clone());
+        if self.claims_host {
+            request.metadata_mut().insert("daymark-host", MetadataValue::from_static("true"));
+        }
     }
 
     /// Whether [`Selection::check`] has succeeded.

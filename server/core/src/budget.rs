@@ -39,11 +39,17 @@ impl Budget {
         })
     }
 
-    /// Creates a budget for one tenant, who may take a quarter of this one. Its shares count in both.
-    pub fn quarter(self: &Arc<Self>) -> Arc<Self> {
-        let bytes_max = self.bytes_max / 4;
+    /// Creates a budget for one tenant, who may take all of this one but a quarter, which stays for the others. Its
+    /// shares count in both.
+    pub fn for_tenant(self: &Arc<Self>) -> Arc<Self> {
+        let bytes_max = self.bytes_max - self.bytes_max / 4;
         let each_bytes_max = self.each_bytes_max.min(bytes_max);
         Arc::new(Self { bytes_max, each_bytes_max, used: AtomicUsize::new(0), whole: Some(self.clone()) })
+    }
+
+    /// The budget of which this one is a part, or else this one.
+    pub fn whole(self: &Arc<Self>) -> &Arc<Self> {
+        self.whole.as_ref().unwrap_or(self)
     }
 
     /// This budget, and the one of which it is a part.

@@ -213,7 +213,10 @@ pub struct TenantCommand {
     /// Whether the Kamaji mode creates the tenant.
     #[prost(bool, tag = "3")]
     pub kamaji: bool,
-    #[prost(oneof = "TenantChange", tags = "10, 11, 12, 13")]
+    /// The epoch of a new tenant. It is 0 while a member may not know epochs.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    #[prost(oneof = "TenantChange", tags = "10, 11, 12, 13, 14")]
     pub change: Option<TenantChange>,
 }
 
@@ -228,6 +231,8 @@ pub enum TenantChange {
     Delete(v1::DeleteTenantRequest),
     #[prost(message, tag = "13")]
     Fill(v1::FillTenantRequest),
+    #[prost(message, tag = "14")]
+    Fence(v1::FenceRequest),
 }
 
 /// A decoded command with its message. [`Kind`] describes the variants.

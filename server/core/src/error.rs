@@ -297,6 +297,17 @@ errors! {
     TenantNotFilling, FailedPrecondition, "daymark: the tenant is not being filled";
     TenantsUnprotected, FailedPrecondition, "daymark: tenants need authentication outside them, or anybody may use and delete all of them";
     TenantsNotEverywhere, FailedPrecondition, "daymark: the first tenant needs all members to run, in a version that has tenants";
+    FencesNotEverywhere, FailedPrecondition, "daymark: this needs all members to run, in version 0.4.0 or later";
+    TenantProtected, FailedPrecondition, "daymark: the tenant is protected: end that first";
+    /// Nothing was written.
+    Frozen, Unavailable, "daymark: the store is being moved, and takes no writes for a moment";
+    /// Nothing was written.
+    Moved, Unavailable, "daymark: the store has moved to another cluster";
+    Arriving, Unavailable, "daymark: the tenant is being moved here, and does not serve yet";
+    FenceChanged, FailedPrecondition, "daymark: the store is in another state of a move: read its fence";
+    TooManyUsers, ResourceExhausted, "daymark: the users and roles of the tenant take too much space: delete some";
+    SnapshotTooSlow, ResourceExhausted, "daymark: the tenant has written more than its quota while the snapshot was read: read it faster";
+    KamajiUserTaken, FailedPrecondition, "daymark: this user has the tenant of another control plane: give each its own dataStoreUsername";
     ClientNameIsUser, FailedPrecondition, "daymark: the client name of a tenant cannot also be a user outside the tenants";
     TooManyTenants, ResourceExhausted, "daymark: there are 100000 tenants: delete some";
     TooManyLeases, ResourceExhausted, "daymark: the tenant has too many leases: revoke some";

@@ -25,6 +25,7 @@ mod replication_errors;
 pub mod request;
 pub mod rpc;
 pub mod subject;
+pub mod tenant_settings;
 pub mod text;
 pub mod threads;
 #[allow(clippy::disallowed_methods, reason = "it notes times, for traces only")]

@@ -133,10 +133,10 @@ pub fn queue_bytes(bytes_max: usize, machine_bytes: u64) -> usize {
 /// disconnected.
 pub const RANGE_PIECE_BYTES: usize = 256 << 10;
 /// Threads in the pool of one net thread.
-pub const POOL_THREADS: usize = 4;
+pub const POOL_THREADS: usize = 5;
 /// Reads that run at the same time on the pool of one net thread. One thread of the pool is left for watchers that
 /// catch up.
-pub const POOL_READS_MAX: usize = POOL_THREADS - 1;
+pub const POOL_READS_MAX: usize = POOL_THREADS - 2;
 
 // The log.
 

@@ -8,6 +8,10 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::limits;
 
+/// The member id in the alarm CORRUPT with which `daymark migrate` stops a cluster that has no fence, such as etcd. It
+/// spells "migrated", and tells the switch from damage.
+pub const SWITCH_MEMBER_ID: u64 = u64::from_be_bytes(*b"migrated");
+
 /// What the `errors` of a `Status` response say of a member that refuses writes for its disk: first those that add
 /// data, then nearly all. That field has only texts, so these must not change.
 pub const DISK_LOW: &str = "the disk is nearly full: writes that add data are refused";

@@ -12,7 +12,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::v3electionpb;
 use futures_util::stream::LocalBoxStream;
 use smallvec::SmallVec;
+use tokio::sync::Notify;
 
 use crate::error::Error;
 use crate::limits;
@@ -47,6 +48,9 @@ pub struct Context {
     pub client_api_version: Option<Result<String, Bytes>>,
     /// What may select a tenant; `None` if there is nothing of the kind.
     pub route: Option<Arc<Route>>,
+    /// Whether the call is in a tenant, and of the host: root of the cluster. Only the code that selects tenants sets
+    /// this. The tenant's limits do not count for the host.
+    pub is_host: bool,
 }
 
 /// What a connection says about the tenant that it wants. Its calls share one route for as long as they say the same.
@@ -58,8 +62,35 @@ pub struct Route {
     pub host: Option<Box<str>>,
     /// The common name of the connection's verified certificate, even where that identifies no user.
     pub client_name: Option<Arc<str>>,
+    /// Whether the metadata `daymark-host` says that the caller is a tool of the host. It grants nothing.
+    pub claims_host: bool,
+    /// Closes the connection.
+    pub hang_up: Arc<HangUp>,
     /// Belongs to the code that selects tenants. It is dropped with the route, which is how connections are counted.
     pub seat: Mutex<Option<Box<dyn Any + Send>>>,
+}
+
+/// Tells the transport to close one connection, after the responses that are under way.
+#[derive(Debug, Default)]
+pub struct HangUp {
+    delay: OnceLock<Duration>,
+    ordered: Notify,
+}
+
+impl HangUp {
+    /// Has the connection closed after `delay`. Only the first order counts.
+    pub fn order(&self, delay: Duration) {
+        if self.delay.set(delay).is_ok() {
+            self.ordered.notify_one();
+        }
+    }
+
+    /// For the transport: completes when the connection is to be closed.
+    #[allow(clippy::disallowed_methods, reason = "only the transport waits here")]
+    pub async fn wait(&self) {
+        self.ordered.notified().await;
+        Box::pin(tokio::time::sleep(self.delay.get().copied().unwrap_or_default())).await;
+    }
 }
 
 impl std::fmt::Debug for Context {
@@ -187,7 +218,12 @@ struct SinkState {
     client: Client,
     /// The sum of the sizes of all messages so far.
     pushed_bytes: usize,
+    /// See [`Sink::set_meter`].
+    meter: Option<Rc<EventMeter>>,
 }
+
+/// Gets the bytes of events that a stream is sent, and whether they are live, as opposed to read from history.
+pub type EventMeter = dyn Fn(usize, bool);
 
 /// An empty queue keeps its memory up to this capacity.
 const KEPT_CAPACITY: usize = 16;
@@ -254,6 +290,7 @@ impl Sink {
                 awaits_credit: false,
                 client: Client::default(),
                 pushed_bytes: 0,
+                meter: None,
             })),
         }
     }
@@ -266,6 +303,16 @@ impl Sink {
     /// What was passed to [`Sink::set_client`].
     pub fn client(&self) -> Client {
         self.shared.borrow().client.clone()
+    }
+
+    /// Sets what [`Sink::meter_events`] calls.
+    pub fn set_meter(&self, meter: Rc<EventMeter>) {
+        self.shared.borrow_mut().meter = Some(meter);
+    }
+
+    /// Reports events to the meter, if there is one.
+    pub fn meter_events(&self, bytes: usize, is_live: bool) {
+        self.shared.borrow().meter.iter().for_each(|meter| meter(bytes, is_live));
     }
 
     /// The bytes of all messages that were queued so far.

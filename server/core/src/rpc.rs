@@ -1,5 +1,7 @@
 //! The list of all gRPC methods that clients can call. The macro `rpcs!` generates three enums from one table: [`Rpc`]
-//! names each method, and [`Request`] and [`Reply`] hold the messages of the unary methods.
+//! names each method, and [`Request`] and [`Reply`] hold the messages of the unary methods. The table also says for each
+//! method where it is served ([`Scope`]), whether it needs a read [`Barrier`], and what it [`Writes`]. None of these has
+//! a default.
 //!
 //! The gRPC server finds the method with [`Rpc::from_path`]; the JSON gateway has its own table of paths. Both decode
 //! the request with [`Request::decode`], pass it on to the services, and encode their reply with [`Reply::encode`].
@@ -29,10 +31,49 @@ impl RpcKind {
     }
 }
 
+/// Where a method is served.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// In every store: outside the tenants, and in each of them.
+    Store,
+    /// Only outside the tenants, because it concerns the whole cluster.
+    Cluster,
+    /// Only outside the tenants, by the service that administers them.
+    Tenants,
+}
+
+/// Whether a call waits for Raft's read index before its caller is authorized.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Barrier {
+    /// It goes through the log, asks the leader by itself, or is about this member.
+    Never,
+    Always,
+    /// A field of the request decides.
+    ByRequest,
+}
+
+/// What a method writes. That decides whether an alarm or a full disk refuses it, and which turn it takes in a tenant.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Writes {
+    Nothing,
+    /// It may add data.
+    Data,
+    /// It deletes keys, which adds to history until a compaction.
+    History,
+    /// A few bytes in a table, which no lack of space may refuse.
+    Tables,
+    /// Users, roles or tokens.
+    Users,
+    /// Its own calls of other methods write.
+    Indirectly,
+    /// The operations of the transaction decide.
+    ByRequest,
+}
+
 macro_rules! rpcs {
     (
-        unary { $($unary:ident $service:literal $method:literal ($request:ty) -> $reply:ty;)* }
-        others { $($other:ident $kind:ident $other_service:literal $other_method:literal;)* }
+        unary { $($unary:ident $service:literal $method:literal [$scope:ident $barrier:ident $writes:ident] ($request:ty) -> $reply:ty;)* }
+        others { $($other:ident $kind:ident $other_service:literal $other_method:literal [$other_scope:ident $other_barrier:ident $other_writes:ident];)* }
     ) => {
         /// A gRPC method of the client API.
         #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -72,6 +113,24 @@ macro_rules! rpcs {
             pub fn kind(self) -> RpcKind {
                 match self { $(Self::$other => RpcKind::$kind,)* _ => RpcKind::Unary }
             }
+
+            /// Where the method is served.
+            #[inline]
+            pub fn scope(self) -> Scope {
+                match self { $(Self::$unary => Scope::$scope,)* $(Self::$other => Scope::$other_scope,)* }
+            }
+
+            /// Whether it needs a read barrier.
+            #[inline]
+            pub fn barrier(self) -> Barrier {
+                match self { $(Self::$unary => Barrier::$barrier,)* $(Self::$other => Barrier::$other_barrier,)* }
+            }
+
+            /// What it writes.
+            #[inline]
+            pub fn writes(self) -> Writes {
+                match self { $(Self::$unary => Writes::$writes,)* $(Self::$other => Writes::$other_writes,)* }
+            }
         }
 
         /// The decoded request of a unary method. The health checks have no variant, because the transport answers
@@ -86,6 +145,12 @@ macro_rules! rpcs {
         pub enum Reply { $($unary($reply),)* }
 
         impl Request {
+            /// The method of this request.
+            #[inline]
+            pub fn rpc(&self) -> Rpc {
+                match self { $(Self::$unary(_) => Rpc::$unary,)* }
+            }
+
             /// Decodes the request message of `rpc`. Returns `None` if `Request` has no variant for that method.
             pub fn decode(rpc: Rpc, message: impl Buf) -> Option<Result<Self, DecodeError>> {
                 match rpc {
@@ -114,81 +179,84 @@ macro_rules! rpcs {
     };
 }
 
-// Frequent methods come first, because paths are compared in this order.
+// Frequent methods come first, because paths are compared in this order. The brackets have scope, barrier and writes.
+// Some writes have a barrier: only the front end checks the caller of `BookmarkRewind`, and the others may raise the
+// format or look at the directory before they are proposed.
 rpcs! {
     unary {
-        Put "etcdserverpb.KV" "Put" (pb::PutRequest) -> pb::PutResponse;
-        Range "etcdserverpb.KV" "Range" (pb::RangeRequest) -> pb::RangeResponse;
-        Txn "etcdserverpb.KV" "Txn" (pb::TxnRequest) -> pb::TxnResponse;
-        DeleteRange "etcdserverpb.KV" "DeleteRange" (pb::DeleteRangeRequest) -> pb::DeleteRangeResponse;
-        Compact "etcdserverpb.KV" "Compact" (pb::CompactionRequest) -> pb::CompactionResponse;
-        LeaseGrant "etcdserverpb.Lease" "LeaseGrant" (pb::LeaseGrantRequest) -> pb::LeaseGrantResponse;
-        LeaseRevoke "etcdserverpb.Lease" "LeaseRevoke" (pb::LeaseRevokeRequest) -> pb::LeaseRevokeResponse;
-        LeaseTimeToLive "etcdserverpb.Lease" "LeaseTimeToLive" (pb::LeaseTimeToLiveRequest) -> pb::LeaseTimeToLiveResponse;
-        LeaseLeases "etcdserverpb.Lease" "LeaseLeases" (pb::LeaseLeasesRequest) -> pb::LeaseLeasesResponse;
-        MemberAdd "etcdserverpb.Cluster" "MemberAdd" (pb::MemberAddRequest) -> pb::MemberAddResponse;
-        MemberRemove "etcdserverpb.Cluster" "MemberRemove" (pb::MemberRemoveRequest) -> pb::MemberRemoveResponse;
-        MemberUpdate "etcdserverpb.Cluster" "MemberUpdate" (pb::MemberUpdateRequest) -> pb::MemberUpdateResponse;
-        MemberList "etcdserverpb.Cluster" "MemberList" (pb::MemberListRequest) -> pb::MemberListResponse;
-        MemberPromote "etcdserverpb.Cluster" "MemberPromote" (pb::MemberPromoteRequest) -> pb::MemberPromoteResponse;
-        ReplicaAdd "daymark.v1.Replicas" "Add" (v1::AddReplicaRequest) -> v1::ReplicasResponse;
-        ReplicaDemote "daymark.v1.Replicas" "Demote" (v1::DemoteRequest) -> v1::ReplicasResponse;
-        ReplicaList "daymark.v1.Replicas" "List" (v1::ListReplicasRequest) -> v1::ReplicasResponse;
-        Alarm "etcdserverpb.Maintenance" "Alarm" (pb::AlarmRequest) -> pb::AlarmResponse;
-        Status "etcdserverpb.Maintenance" "Status" (pb::StatusRequest) -> pb::StatusResponse;
-        Defragment "etcdserverpb.Maintenance" "Defragment" (pb::DefragmentRequest) -> pb::DefragmentResponse;
-        Hash "etcdserverpb.Maintenance" "Hash" (pb::HashRequest) -> pb::HashResponse;
-        HashKv "etcdserverpb.Maintenance" "HashKV" (pb::HashKvRequest) -> pb::HashKvResponse;
-        MoveLeader "etcdserverpb.Maintenance" "MoveLeader" (pb::MoveLeaderRequest) -> pb::MoveLeaderResponse;
-        Downgrade "etcdserverpb.Maintenance" "Downgrade" (pb::DowngradeRequest) -> pb::DowngradeResponse;
-        AuthEnable "etcdserverpb.Auth" "AuthEnable" (pb::AuthEnableRequest) -> pb::AuthEnableResponse;
-        AuthDisable "etcdserverpb.Auth" "AuthDisable" (pb::AuthDisableRequest) -> pb::AuthDisableResponse;
-        AuthStatus "etcdserverpb.Auth" "AuthStatus" (pb::AuthStatusRequest) -> pb::AuthStatusResponse;
-        Authenticate "etcdserverpb.Auth" "Authenticate" (pb::AuthenticateRequest) -> pb::AuthenticateResponse;
-        UserAdd "etcdserverpb.Auth" "UserAdd" (pb::AuthUserAddRequest) -> pb::AuthUserAddResponse;
-        UserGet "etcdserverpb.Auth" "UserGet" (pb::AuthUserGetRequest) -> pb::AuthUserGetResponse;
-        UserList "etcdserverpb.Auth" "UserList" (pb::AuthUserListRequest) -> pb::AuthUserListResponse;
-        UserDelete "etcdserverpb.Auth" "UserDelete" (pb::AuthUserDeleteRequest) -> pb::AuthUserDeleteResponse;
-        UserChangePassword "etcdserverpb.Auth" "UserChangePassword" (pb::AuthUserChangePasswordRequest) -> pb::AuthUserChangePasswordResponse;
-        UserGrantRole "etcdserverpb.Auth" "UserGrantRole" (pb::AuthUserGrantRoleRequest) -> pb::AuthUserGrantRoleResponse;
-        UserRevokeRole "etcdserverpb.Auth" "UserRevokeRole" (pb::AuthUserRevokeRoleRequest) -> pb::AuthUserRevokeRoleResponse;
-        RoleAdd "etcdserverpb.Auth" "RoleAdd" (pb::AuthRoleAddRequest) -> pb::AuthRoleAddResponse;
-        RoleGet "etcdserverpb.Auth" "RoleGet" (pb::AuthRoleGetRequest) -> pb::AuthRoleGetResponse;
-        RoleList "etcdserverpb.Auth" "RoleList" (pb::AuthRoleListRequest) -> pb::AuthRoleListResponse;
-        RoleDelete "etcdserverpb.Auth" "RoleDelete" (pb::AuthRoleDeleteRequest) -> pb::AuthRoleDeleteResponse;
-        RoleGrantPermission "etcdserverpb.Auth" "RoleGrantPermission" (pb::AuthRoleGrantPermissionRequest) -> pb::AuthRoleGrantPermissionResponse;
-        RoleRevokePermission "etcdserverpb.Auth" "RoleRevokePermission" (pb::AuthRoleRevokePermissionRequest) -> pb::AuthRoleRevokePermissionResponse;
-        Lock "v3lockpb.Lock" "Lock" (v3lockpb::LockRequest) -> v3lockpb::LockResponse;
-        Unlock "v3lockpb.Lock" "Unlock" (v3lockpb::UnlockRequest) -> v3lockpb::UnlockResponse;
-        Campaign "v3electionpb.Election" "Campaign" (v3electionpb::CampaignRequest) -> v3electionpb::CampaignResponse;
-        Proclaim "v3electionpb.Election" "Proclaim" (v3electionpb::ProclaimRequest) -> v3electionpb::ProclaimResponse;
-        Leader "v3electionpb.Election" "Leader" (v3electionpb::LeaderRequest) -> v3electionpb::LeaderResponse;
-        Resign "v3electionpb.Election" "Resign" (v3electionpb::ResignRequest) -> v3electionpb::ResignResponse;
-        BookmarkCreate "daymark.v1.Bookmarks" "Create" (v1::CreateRequest) -> v1::CreateResponse;
-        BookmarkAdvance "daymark.v1.Bookmarks" "Advance" (v1::AdvanceRequest) -> v1::AdvanceResponse;
-        BookmarkList "daymark.v1.Bookmarks" "List" (v1::ListRequest) -> v1::ListResponse;
-        BookmarkDelete "daymark.v1.Bookmarks" "Delete" (v1::DeleteRequest) -> v1::DeleteResponse;
-        BookmarkRewind "daymark.v1.Bookmarks" "Rewind" (v1::RewindRequest) -> v1::RewindResponse;
-        TenantCreate "daymark.v1.Tenants" "Create" (Box<v1::CreateTenantRequest>) -> Box<v1::TenantResponse>;
-        TenantUpdate "daymark.v1.Tenants" "Update" (Box<v1::UpdateTenantRequest>) -> Box<v1::TenantResponse>;
-        TenantDelete "daymark.v1.Tenants" "Delete" (Box<v1::DeleteTenantRequest>) -> Box<v1::TenantResponse>;
-        TenantList "daymark.v1.Tenants" "List" (Box<v1::ListTenantsRequest>) -> Box<v1::ListTenantsResponse>;
-        TenantBranch "daymark.v1.Tenants" "Branch" (Box<v1::BranchTenantRequest>) -> Box<v1::TenantResponse>;
-        TenantFill "daymark.v1.Tenants" "Fill" (Box<v1::FillTenantRequest>) -> Box<v1::TenantResponse>;
-        Top "daymark.v1.Load" "Top" (v1::TopRequest) -> Box<v1::TopResponse>;
+        Put "etcdserverpb.KV" "Put" [Store Never Data] (pb::PutRequest) -> pb::PutResponse;
+        Range "etcdserverpb.KV" "Range" [Store ByRequest Nothing] (pb::RangeRequest) -> pb::RangeResponse;
+        Txn "etcdserverpb.KV" "Txn" [Store ByRequest ByRequest] (pb::TxnRequest) -> pb::TxnResponse;
+        DeleteRange "etcdserverpb.KV" "DeleteRange" [Store Never History] (pb::DeleteRangeRequest) -> pb::DeleteRangeResponse;
+        Compact "etcdserverpb.KV" "Compact" [Store Never Tables] (pb::CompactionRequest) -> pb::CompactionResponse;
+        LeaseGrant "etcdserverpb.Lease" "LeaseGrant" [Store Never Data] (pb::LeaseGrantRequest) -> pb::LeaseGrantResponse;
+        LeaseRevoke "etcdserverpb.Lease" "LeaseRevoke" [Store Never History] (pb::LeaseRevokeRequest) -> pb::LeaseRevokeResponse;
+        LeaseTimeToLive "etcdserverpb.Lease" "LeaseTimeToLive" [Store ByRequest Nothing] (pb::LeaseTimeToLiveRequest) -> pb::LeaseTimeToLiveResponse;
+        LeaseLeases "etcdserverpb.Lease" "LeaseLeases" [Store Never Nothing] (pb::LeaseLeasesRequest) -> pb::LeaseLeasesResponse;
+        MemberAdd "etcdserverpb.Cluster" "MemberAdd" [Cluster Never Tables] (pb::MemberAddRequest) -> pb::MemberAddResponse;
+        MemberRemove "etcdserverpb.Cluster" "MemberRemove" [Cluster Never Tables] (pb::MemberRemoveRequest) -> pb::MemberRemoveResponse;
+        MemberUpdate "etcdserverpb.Cluster" "MemberUpdate" [Cluster Never Tables] (pb::MemberUpdateRequest) -> pb::MemberUpdateResponse;
+        MemberList "etcdserverpb.Cluster" "MemberList" [Store Never Nothing] (pb::MemberListRequest) -> pb::MemberListResponse;
+        MemberPromote "etcdserverpb.Cluster" "MemberPromote" [Cluster Never Tables] (pb::MemberPromoteRequest) -> pb::MemberPromoteResponse;
+        ReplicaAdd "daymark.v1.Replicas" "Add" [Cluster Always Tables] (v1::AddReplicaRequest) -> v1::ReplicasResponse;
+        ReplicaDemote "daymark.v1.Replicas" "Demote" [Cluster Always Tables] (v1::DemoteRequest) -> v1::ReplicasResponse;
+        ReplicaList "daymark.v1.Replicas" "List" [Cluster Never Nothing] (v1::ListReplicasRequest) -> v1::ReplicasResponse;
+        Alarm "etcdserverpb.Maintenance" "Alarm" [Store Never Tables] (pb::AlarmRequest) -> pb::AlarmResponse;
+        Status "etcdserverpb.Maintenance" "Status" [Store Never Nothing] (pb::StatusRequest) -> pb::StatusResponse;
+        Defragment "etcdserverpb.Maintenance" "Defragment" [Store Never Nothing] (pb::DefragmentRequest) -> pb::DefragmentResponse;
+        Hash "etcdserverpb.Maintenance" "Hash" [Store Never Nothing] (pb::HashRequest) -> pb::HashResponse;
+        HashKv "etcdserverpb.Maintenance" "HashKV" [Store Never Nothing] (pb::HashKvRequest) -> pb::HashKvResponse;
+        MoveLeader "etcdserverpb.Maintenance" "MoveLeader" [Cluster Never Nothing] (pb::MoveLeaderRequest) -> pb::MoveLeaderResponse;
+        Downgrade "etcdserverpb.Maintenance" "Downgrade" [Cluster Never Nothing] (pb::DowngradeRequest) -> pb::DowngradeResponse;
+        AuthEnable "etcdserverpb.Auth" "AuthEnable" [Store Never Users] (pb::AuthEnableRequest) -> pb::AuthEnableResponse;
+        AuthDisable "etcdserverpb.Auth" "AuthDisable" [Store Never Users] (pb::AuthDisableRequest) -> pb::AuthDisableResponse;
+        AuthStatus "etcdserverpb.Auth" "AuthStatus" [Store Always Nothing] (pb::AuthStatusRequest) -> pb::AuthStatusResponse;
+        Authenticate "etcdserverpb.Auth" "Authenticate" [Store Always Users] (pb::AuthenticateRequest) -> pb::AuthenticateResponse;
+        UserAdd "etcdserverpb.Auth" "UserAdd" [Store Never Users] (pb::AuthUserAddRequest) -> pb::AuthUserAddResponse;
+        UserGet "etcdserverpb.Auth" "UserGet" [Store Always Nothing] (pb::AuthUserGetRequest) -> pb::AuthUserGetResponse;
+        UserList "etcdserverpb.Auth" "UserList" [Store Always Nothing] (pb::AuthUserListRequest) -> pb::AuthUserListResponse;
+        UserDelete "etcdserverpb.Auth" "UserDelete" [Store Never Users] (pb::AuthUserDeleteRequest) -> pb::AuthUserDeleteResponse;
+        UserChangePassword "etcdserverpb.Auth" "UserChangePassword" [Store Never Users] (pb::AuthUserChangePasswordRequest) -> pb::AuthUserChangePasswordResponse;
+        UserGrantRole "etcdserverpb.Auth" "UserGrantRole" [Store Never Users] (pb::AuthUserGrantRoleRequest) -> pb::AuthUserGrantRoleResponse;
+        UserRevokeRole "etcdserverpb.Auth" "UserRevokeRole" [Store Never Users] (pb::AuthUserRevokeRoleRequest) -> pb::AuthUserRevokeRoleResponse;
+        RoleAdd "etcdserverpb.Auth" "RoleAdd" [Store Never Users] (pb::AuthRoleAddRequest) -> pb::AuthRoleAddResponse;
+        RoleGet "etcdserverpb.Auth" "RoleGet" [Store Always Nothing] (pb::AuthRoleGetRequest) -> pb::AuthRoleGetResponse;
+        RoleList "etcdserverpb.Auth" "RoleList" [Store Always Nothing] (pb::AuthRoleListRequest) -> pb::AuthRoleListResponse;
+        RoleDelete "etcdserverpb.Auth" "RoleDelete" [Store Never Users] (pb::AuthRoleDeleteRequest) -> pb::AuthRoleDeleteResponse;
+        RoleGrantPermission "etcdserverpb.Auth" "RoleGrantPermission" [Store Never Users] (pb::AuthRoleGrantPermissionRequest) -> pb::AuthRoleGrantPermissionResponse;
+        RoleRevokePermission "etcdserverpb.Auth" "RoleRevokePermission" [Store Never Users] (pb::AuthRoleRevokePermissionRequest) -> pb::AuthRoleRevokePermissionResponse;
+        Lock "v3lockpb.Lock" "Lock" [Store Never Indirectly] (v3lockpb::LockRequest) -> v3lockpb::LockResponse;
+        Unlock "v3lockpb.Lock" "Unlock" [Store Never Indirectly] (v3lockpb::UnlockRequest) -> v3lockpb::UnlockResponse;
+        Campaign "v3electionpb.Election" "Campaign" [Store Never Indirectly] (v3electionpb::CampaignRequest) -> v3electionpb::CampaignResponse;
+        Proclaim "v3electionpb.Election" "Proclaim" [Store Never Indirectly] (v3electionpb::ProclaimRequest) -> v3electionpb::ProclaimResponse;
+        Leader "v3electionpb.Election" "Leader" [Store Never Nothing] (v3electionpb::LeaderRequest) -> v3electionpb::LeaderResponse;
+        Resign "v3electionpb.Election" "Resign" [Store Never Indirectly] (v3electionpb::ResignRequest) -> v3electionpb::ResignResponse;
+        BookmarkCreate "daymark.v1.Bookmarks" "Create" [Store ByRequest Data] (v1::CreateRequest) -> v1::CreateResponse;
+        BookmarkAdvance "daymark.v1.Bookmarks" "Advance" [Store Never Tables] (v1::AdvanceRequest) -> v1::AdvanceResponse;
+        BookmarkList "daymark.v1.Bookmarks" "List" [Store Always Nothing] (v1::ListRequest) -> v1::ListResponse;
+        BookmarkDelete "daymark.v1.Bookmarks" "Delete" [Store Never Tables] (v1::DeleteRequest) -> v1::DeleteResponse;
+        BookmarkRewind "daymark.v1.Bookmarks" "Rewind" [Store Always Data] (v1::RewindRequest) -> v1::RewindResponse;
+        TenantCreate "daymark.v1.Tenants" "Create" [Tenants Always Data] (Box<v1::CreateTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantUpdate "daymark.v1.Tenants" "Update" [Tenants Always Tables] (Box<v1::UpdateTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantDelete "daymark.v1.Tenants" "Delete" [Tenants Always Tables] (Box<v1::DeleteTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantList "daymark.v1.Tenants" "List" [Tenants ByRequest Nothing] (Box<v1::ListTenantsRequest>) -> Box<v1::ListTenantsResponse>;
+        TenantBranch "daymark.v1.Tenants" "Branch" [Tenants Always Data] (Box<v1::BranchTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantFill "daymark.v1.Tenants" "Fill" [Tenants Never Data] (Box<v1::FillTenantRequest>) -> Box<v1::TenantResponse>;
+        TenantFence "daymark.v1.Tenants" "Fence" [Tenants Always Tables] (Box<v1::FenceRequest>) -> Box<v1::TenantResponse>;
+        Top "daymark.v1.Load" "Top" [Cluster Never Nothing] (v1::TopRequest) -> Box<v1::TopResponse>;
     }
     others {
-        RangeStream ServerStream "etcdserverpb.KV" "RangeStream";
-        Watch BidiStream "etcdserverpb.Watch" "Watch";
-        LeaseKeepAlive BidiStream "etcdserverpb.Lease" "LeaseKeepAlive";
-        Snapshot ServerStream "etcdserverpb.Maintenance" "Snapshot";
-        Observe ServerStream "v3electionpb.Election" "Observe";
-        BookmarkWatch BidiStream "daymark.v1.Bookmarks" "Watch";
-        HealthCheck Unary "grpc.health.v1.Health" "Check";
-        HealthList Unary "grpc.health.v1.Health" "List";
-        HealthWatch ServerStream "grpc.health.v1.Health" "Watch";
-        ReflectionV1 BidiStream "grpc.reflection.v1.ServerReflection" "ServerReflectionInfo";
-        ReflectionV1Alpha BidiStream "grpc.reflection.v1alpha.ServerReflection" "ServerReflectionInfo";
+        RangeStream ServerStream "etcdserverpb.KV" "RangeStream" [Store ByRequest Nothing];
+        Watch BidiStream "etcdserverpb.Watch" "Watch" [Store Never Nothing];
+        LeaseKeepAlive BidiStream "etcdserverpb.Lease" "LeaseKeepAlive" [Store Never Nothing];
+        Snapshot ServerStream "etcdserverpb.Maintenance" "Snapshot" [Store Never Nothing];
+        Observe ServerStream "v3electionpb.Election" "Observe" [Store Never Nothing];
+        BookmarkWatch BidiStream "daymark.v1.Bookmarks" "Watch" [Store Never Indirectly];
+        HealthCheck Unary "grpc.health.v1.Health" "Check" [Store Never Nothing];
+        HealthList Unary "grpc.health.v1.Health" "List" [Store Never Nothing];
+        HealthWatch ServerStream "grpc.health.v1.Health" "Watch" [Store Never Nothing];
+        ReflectionV1 BidiStream "grpc.reflection.v1.ServerReflection" "ServerReflectionInfo" [Store Never Nothing];
+        ReflectionV1Alpha BidiStream "grpc.reflection.v1alpha.ServerReflection" "ServerReflectionInfo" [Store Never Nothing];
     }
 }
 

@@ -20,7 +20,7 @@ pub struct Client {
     pub peer: Option<SocketAddr>,
     /// Empty if the caller has shown neither a valid token nor a certificate.
     pub user: Bytes,
-    /// Whether the call is in a tenant. `user` is then `tenant/` and its name, and its keys are shown to nobody.
+    /// Whether the call is in a tenant. `user` is then `tenant/` and its name, and its keys are shown only to root.
     pub is_tenant: bool,
 }
 
@@ -49,7 +49,20 @@ impl Subject {
         };
         Self { key: copy(key), range_end: copy(range_end) }
     }
+
+    /// The same range among the keys of all stores: `user`, which names its tenant, and a colon come before each key.
+    pub fn of_tenant(&self, user: &[u8]) -> Self {
+        let range_end = match &self.range_end[..] {
+            [] => Vec::new(),
+            [0] => [user, b";"].concat(),
+            end => [user, b":", end].concat(),
+        };
+        if self.key.is_empty() { Self::default() } else { Self::copy_of(&[user, b":", &self.key].concat(), &range_end) }
+    }
 }
+
+/// What the name of a tenant follows where it stands for a user, or before a key.
+pub const TENANT_PREFIX: &str = "tenant/";
 
 impl fmt::Display for Subject {
     /// As in etcd's log: `key:"a" range_end:"b"`. Nothing without a key.

@@ -352,7 +352,11 @@ impl Access {
 
 /// Describes a caller in the tenant `name`. Those who read logs and `daymark top` are not the tenant's users.
 pub fn client_in(name: &str, context: &Context) -> Client {
-    Client { peer: context.peer, user: format!("tenant/{name}").into(), is_tenant: true }
+    Client {
+        peer: context.peer,
+        user: format!("{}{name}", daymark_core::subject::TENANT_PREFIX).into(),
+        is_tenant: true,
+    }
 }
 
 /// Returns a context for the later steps of a call whose `caller` was identified at its start. The new context carries

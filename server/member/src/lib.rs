@@ -12,6 +12,8 @@ pub mod background;
 pub mod bootstrap;
 #[allow(clippy::disallowed_methods, reason = "the net thread has ticks")]
 pub mod frontend;
+#[allow(clippy::disallowed_methods, reason = "they are due at times")]
+pub mod jobs;
 #[allow(clippy::disallowed_methods, reason = "it starts and stops everything")]
 pub mod member;
 #[allow(clippy::disallowed_methods, reason = "other members take time to answer")]

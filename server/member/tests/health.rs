@@ -45,13 +45,13 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
     let (reserves, assumed_mib) = (space::FREE_RESERVES_MIN, space::RESERVE_BYTES_ASSUMED >> 20);
     let lag_mib = (LAG_BYTES_DEFAULT * consumers::LAG_PERCENT_MAX / 100) >> 20;
-    let expected: [(&str, &str, String); 19] = [
+    let expected: [(&str, &str, String); 21] = [
         ("MemberDown", "member-down", remedies::MEMBER_DOWN.into()),
         ("MemberLost", "member-down", remedies::MEMBER_DISCONNECTED.into()),
         ("NoLeader", "quorum-lost", quorum),
         ("MemberLagging", "member-lags", remedies::catch_up(member)),
         ("ReplicaBehind", "replica-behind", remedies::replica_behind(member)),
-        ("DataCorrupt", "corrupt", remedies::CORRUPT.into()),
+        ("DataCorrupt", "corrupt", remedies::corrupt("")),
         ("DiskNearlyFull", "disk-low", remedies::disk_low(member)),
         ("DiskFull", "disk-full", remedies::disk_full(member)),
         ("QuotaNearlyReached", "quota-near", remedies::quota_near()),
@@ -63,6 +63,8 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("SlowWatchers", "slow-watchers", remedies::SLOW_WATCHERS.into()),
         ("TenantQuotaNearlyReached", "tenant-quota-near", remedies::tenant_quota_near("NAME")),
         ("TenantQuotaReached", "tenant-quota-reached", remedies::tenant_quota_reached("NAME")),
+        ("TenantDataCorrupt", "tenant-corrupt", remedies::corrupt(" --tenant NAME")),
+        ("TenantBookmarkLost", "tenant-bookmark-lost", remedies::TENANT_BOOKMARK_LOST.into()),
         ("TenantFillStuck", "tenant-fill-stuck", remedies::TENANT_FILL_STUCK.into()),
         ("BackupStale", "backup-stale", remedies::RUN_BACKUP.into()),
     ];
@@ -106,7 +108,15 @@ fn names_are_escaped_and_quoted_in_findings() {
     ];
     let survey = &Survey { cluster_id: None, members, strays: Vec::new() };
     let lag_time = consumers::LAG_TIME;
-    let evidence = Evidence { survey, earlier: None, bookmarks: &bookmarks, tenants: None, lag_time, now_secs: 0 };
+    let evidence = Evidence {
+        survey,
+        earlier: None,
+        bookmarks: &bookmarks,
+        tenants: None,
+        bookmarks_of_tenants: &[],
+        lag_time,
+        now_secs: 0,
+    };
     let findings = health::findings(&evidence, Vec::new());
     let text: String = findings.iter().map(|it| [&*it.summary, &it.cause, &it.remedy].concat()).collect();
     assert!(!text.contains(is_hidden), "{text:?}");
@@ -124,7 +134,7 @@ fn names_are_escaped_and_quoted_in_findings() {
 fn a_fill_is_reported_after_an_hour() {
     let tenant = |name: &str, filling, created_unix_seconds| {
         let tenant = Tenant { name: name.into(), filling, created_unix_seconds, ..Default::default() };
-        ListedTenant { tenant: Some(tenant), usage: None }
+        ListedTenant { tenant: Some(tenant), ..Default::default() }
     };
     let list = [tenant("done", false, 0), tenant("stuck", true, 100), tenant("young", true, 3000)];
     let survey = Survey { cluster_id: None, members: Vec::new(), strays: Vec::new() };

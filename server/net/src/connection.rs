@@ -6,10 +6,12 @@
 //! the gRPC server or to the code for other HTTP requests.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
+use daymark_core::request::HangUp;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
@@ -117,6 +119,10 @@ impl<D: Handler> Service for ClientStreams<D> {
         }
         http::http2::begin(&self.thread, &self.caller, head, body);
         None
+    }
+
+    fn hang_up(&self) -> Arc<HangUp> {
+        self.caller.routes.hang_up.clone()
     }
 
     fn error_head(error: Error) -> Vec<u8> {

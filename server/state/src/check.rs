@@ -15,6 +15,7 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Request, StreamRequest};
+use daymark_core::rpc::{Barrier, Writes};
 use daymark_core::values;
 use daymark_storage::mvcc::KeyRange;
 use hashbrown::HashSet;
@@ -62,19 +63,16 @@ pub fn alarms(request: &Request, active: &[pb::AlarmMember]) -> Result<(), Error
 /// Whether the request may add data.
 fn adds_data(request: &Request) -> bool {
     match request {
-        Request::Put(_) | Request::LeaseGrant(_) | Request::BookmarkCreate(_) | Request::BookmarkRewind(_) => true,
-        Request::TenantCreate(_) | Request::TenantBranch(_) | Request::TenantFill(_) => true,
         Request::Txn(txn) => contains_put(txn),
-        _ => false,
+        request => request.rpc().writes() == Writes::Data,
     }
 }
 
 /// Whether the request may add to history. Deletes free space only after a compaction.
 fn writes(request: &Request) -> bool {
     match request {
-        Request::DeleteRange(_) | Request::LeaseRevoke(_) => true,
         Request::Txn(txn) => contains_write(txn),
-        request => adds_data(request),
+        request => matches!(request.rpc().writes(), Writes::Data | Writes::History),
     }
 }
 
@@ -203,21 +201,16 @@ pub fn request_size(request: &Request, bytes_max: usize) -> Result<(), Error> {
 /// Whether the front end must wait for a read barrier (Raft's ReadIndex) before the request is answered. The barrier
 /// ensures that the answer reflects every write that was acknowledged before the request arrived. Writes and
 /// serializable reads need no barrier.
+#[inline]
 pub fn needs_read_barrier(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
         Request::Txn(txn) => is_read_only(txn) && !is_serializable(txn),
-        Request::Authenticate(_) | Request::AuthStatus(_) | Request::BookmarkList(_) => true,
-        Request::UserGet(_) | Request::UserList(_) | Request::RoleGet(_) | Request::RoleList(_) => true,
         Request::TenantList(list) => !list.serializable,
-        Request::TenantCreate(_) | Request::TenantBranch(_) => true,
-        // Only the front end checks that the caller of these is root.
-        Request::BookmarkRewind(_) => true,
-        // They raise the format before the leader checks the caller again.
-        Request::ReplicaAdd(_) | Request::ReplicaDemote(_) => true,
         Request::BookmarkCreate(create) => create.id != 0 || !create.owner.is_empty(),
         Request::LeaseTimeToLive(request) => request.keys,
-        _ => false,
+        // A method that the table leaves to its request, and that is missing above, is on the safe side.
+        request => request.rpc().barrier() != Barrier::Never,
     }
 }
 

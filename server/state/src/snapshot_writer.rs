@@ -30,12 +30,14 @@ use daymark_storage::mvcc::{Event, EventKind, HistoryChunk, KeyRange, Keyspace, 
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, int64};
 
-use crate::apply::state::{alarms, auth, lease};
+use crate::apply::state::{alarms, auth, directory, lease};
 use crate::published::members::MemberList;
 use crate::query;
 
 /// The bucket with the tenants. etcd ignores it.
 pub const TENANTS_BUCKET: &str = "daymark.tenants";
+/// The bucket with the rows of the tenants' directory that Daymark 0.3.0 would refuse. It ignores the bucket.
+pub const FENCES_BUCKET: &str = "daymark.fences";
 
 /// Bytes that are read from the history at once.
 const PIECE_BYTES: usize = 4 << 20;
@@ -282,9 +284,11 @@ impl Content {
         }
         bucket.finish();
         if let Some(tenants) = &self.tenants {
-            let mut bucket = writer.bucket(TENANTS_BUCKET.as_bytes());
+            let (mut bucket, mut apart) = (writer.bucket(TENANTS_BUCKET.as_bytes()), Rows::new());
             tenants.visit(&mut |key, value| {
-                if bucket.is_draft() {
+                if directory::is_row_of_fences(key) {
+                    apart.insert(key.to_vec(), value.to_vec());
+                } else if bucket.is_draft() {
                     bucket.count(key, value.len());
                 } else {
                     bucket.put(key, value);
@@ -296,6 +300,14 @@ impl Content {
                 out.pass(&mut bucket)
             })?;
             bucket.finish();
+            if !apart.is_empty() {
+                let mut bucket = writer.bucket(FENCES_BUCKET.as_bytes());
+                for (key, value) in &apart {
+                    bucket.put(key, value);
+                    out.pass(&mut bucket)?;
+                }
+                bucket.finish();
+            }
         }
         Ok(writer.finish())
     }

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use daymark_api::authpb;
 use daymark_client::tenant::{
-    CreateTenantRequest, FillChange, FillLease, FillTenantRequest, Tenant, TenantSettings, Tenants,
+    CreateTenantRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest, MoveOrigin, SharedName, Tenant,
+    TenantSettings, Tenants,
 };
 use daymark_client::{Client, ClientError};
 use daymark_core::error::Error as ServerError;
@@ -35,11 +36,17 @@ const PART_ITEMS_MAX: usize = 1_000;
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// A cluster of 0.3.0 does not know the revisions that a name has used. The tenant that is replaced there may make so
+/// many more before the end of the restore.
+const REPLACED_REVISIONS: i64 = 1_000_000_000;
+
 /// The remedy for "permission denied" from the Tenants service.
 const NEEDS_CLUSTER_ROOT: &str = "only root of the cluster manages tenants, and not with the certificate of a tenant";
 
 /// Parts of the refusals of the Tenants service, and what the operator can do about each.
-const REMEDIES: [(&str, &str); 6] = [
+const REMEDIES: [(&str, &str); 8] = [
+    ("the tenant is protected", "`daymark tenant update NAME --protected=false` does"),
+    ("in version 0.4.0 or later", "`daymark status` shows which member is down or needs an upgrade"),
     ("(Unimplemented)", "this server has no tenants: it is etcd, or a Daymark that needs an upgrade"),
     ("a tenant is selected, but", "to move all of it into a tenant, give --from-cluster"),
     ("need authentication outside", "run `daymark auth enable` first, or accept that with --allow-unprotected"),
@@ -59,6 +66,12 @@ pub struct Destination {
     pub replace: bool,
     /// Whether the cluster may have tenants although its authentication is off.
     pub allow_unprotected: bool,
+    /// Those of its client names that may lead to another tenant. The others have to lead to this one.
+    pub shared_names: Vec<String>,
+    /// Set if it is the copy of a move.
+    pub origin: Option<MoveOrigin>,
+    /// Whether the Kamaji mode is to treat it as one of its own.
+    pub kamaji: bool,
 }
 
 /// Creates the tenant `destination` from the snapshot `file` and the `later` changes. Returns the tenant, and the
@@ -79,15 +92,80 @@ pub(crate) fn fill(
         Numbering::Keep => file.compact_revision()?.max(0),
         _ => file.revision()?.max(later.map_or(0, LaterChanges::last_revision)),
     };
-    let Destination { name, settings, replace, allow_unprotected } = destination.clone();
+    let Destination { name, settings, replace, allow_unprotected, shared_names, origin, kamaji } = destination.clone();
     let (tenants, settings, compact_revision) = (root.tenants(), Some(settings), compact);
-    let request = CreateTenantRequest { name, settings, allow_unprotected, fill: true, compact_revision, replace };
+    let request = CreateTenantRequest {
+        name,
+        settings,
+        allow_unprotected,
+        fill: true,
+        compact_revision,
+        replace,
+        origin,
+        kamaji,
+    };
     let tenant = runtime.wait(tenants.create_with(request))?;
     let mut sender = Sender { runtime, tenants, tenant, part: Default::default(), part_bytes: 0, part_items: 0 };
-    match send_all(&mut sender, file, later, compact, numbering) {
-        Ok(revision) => Ok((sender.tenant, revision)),
-        Err(error) => Err(sender.abandon(error)),
+    let checked = runtime.wait(check_client_names(root, &sender.tenant, &shared_names));
+    let sent = checked.and_then(|()| send_all(&mut sender, file, later, compact, numbering));
+    let revision = sent.map_err(|error| sender.abandon(error))?;
+    // The cluster raises the revision further if the name has used it before. The restore is complete in any case.
+    let listed = runtime.wait(sender.tenants.get(&destination.name)).ok().flatten();
+    let compacted = listed.and_then(|listed| listed.usage).map_or(0, |usage| usage.compact_revision);
+    if compacted > revision {
+        errln!(
+            "the name {} or one of its client names has used later revisions, so the tenant continues at {compacted}; \
+             its history is compacted, and running clients list again",
+            destination.name
+        );
     }
+    Ok((sender.tenant, revision.max(compacted)))
+}
+
+/// Fails if `tenant` lacks the protection that was `asked` for. A member of 0.3.0 drops that setting in silence.
+pub(crate) fn check_protection(tenant: &Tenant, asked: &TenantSettings) -> anyhow::Result<()> {
+    let has_it = tenant.settings.as_ref().is_some_and(|settings| settings.protected);
+    anyhow::ensure!(
+        has_it || !asked.protected,
+        "the tenant {} is NOT protected, because a member runs Daymark 0.3.0; its other settings are stored",
+        tenant.name
+    );
+    Ok(())
+}
+
+/// The client names of `tenant` that do not reach it by themselves.
+pub(crate) async fn shared_names(root: &Client, tenant: &Tenant) -> Result<Vec<SharedName>, ClientError> {
+    let names = tenant.settings.iter().flat_map(|settings| &settings.client_names);
+    if tenant.replaces || names.clone().next().is_none() {
+        return Ok(Vec::new());
+    }
+    if tenant.epoch != 0 {
+        let request = ListTenantsRequest { name: tenant.name.clone(), ..Default::default() };
+        let mut listed = root.tenants().list_with(request).await?.tenants.into_iter();
+        let own = listed.find(|listed| listed.tenant.as_ref().is_some_and(|listed| listed.id == tenant.id));
+        return Ok(own.map(|own| own.shared_names).unwrap_or_default());
+    }
+    // A member of 0.3.0 does not say which tenant has got a name first. The oldest one is the best guess.
+    let mut older: Vec<_> = root.tenants().list().await?.into_iter().filter_map(|listed| listed.tenant).collect();
+    older.retain(|other| other.id < tenant.id && !other.replaces);
+    let shared = |name: &String| {
+        let has_name = |other: &&Tenant| other.settings.as_ref().is_some_and(|it| it.client_names.contains(name));
+        let first = older.iter().filter(has_name).min_by_key(|other| other.id)?;
+        Some(SharedName { client_name: name.clone(), reaches: first.name.clone() })
+    };
+    Ok(names.filter_map(shared).collect())
+}
+
+/// Fails if a client name of `tenant` would lead its certificate elsewhere, unless it is one of `shared`.
+pub(crate) async fn check_client_names(root: &Client, tenant: &Tenant, shared: &[String]) -> anyhow::Result<()> {
+    let taken = shared_names(root, tenant).await?.into_iter().find(|name| !shared.contains(&name.client_name));
+    let Some(SharedName { client_name, reaches }) = taken else { return Ok(()) };
+    let there = if reaches.is_empty() { "no tenant".to_owned() } else { format!("the tenant {reaches}") };
+    bail!(
+        "a certificate with the client name {client_name:?} would reach {there}, and not {}: give one of the tenants \
+         another client name",
+        tenant.name
+    )
 }
 
 /// Adds the remedy to the error of a call of the Tenants service. Other errors stay as they are.
@@ -160,11 +238,14 @@ fn send_all(
     }
     sender.flush()?;
 
-    let bump_revision = match numbering {
-        Numbering::Keep => 0,
-        Numbering::RaiseBy(bump) => bump,
-        Numbering::RaiseTo(raised) => (raised - revision).max(1),
-    };
+    let mut bump_revision = numbering.bump(revision);
+    if sender.tenant.replaces && sender.tenant.epoch == 0 {
+        let replaced = sender.runtime.wait(sender.tenants.get(&sender.tenant.name))?.and_then(|listed| listed.usage);
+        let used = replaced.map_or(0, |usage| usage.revision);
+        if revision.saturating_add(bump_revision) < used + REPLACED_REVISIONS / 2 || bump_revision == 0 {
+            bump_revision = Numbering::RaiseTo(used + REPLACED_REVISIONS).bump(revision);
+        }
+    }
     let revision = revision.checked_add(bump_revision).context("the raised revision is too large")?;
     file.check()?;
     let (auth_enabled, auth_revision) = (auth.is_enabled, auth.revision);

@@ -257,8 +257,13 @@ impl Import {
         keyspace.flush()
     }
 
+    /// The current and the compact revision that the keyspace would have without a bump.
+    pub fn position(&self) -> (i64, i64) {
+        (self.revision().max(self.compact_revision), self.compact_revision)
+    }
+
     fn add_position(&mut self, applied: Option<LogId>, bump: i64) -> Result<()> {
-        let revision = self.revision().max(self.compact_revision);
+        let (revision, _) = self.position();
         let too_large = || self.wrong(&format!("revision {revision} cannot be raised by {bump}"));
         let current_revision = revision.checked_add(bump).filter(|raised| *raised < i64::MAX).ok_or_else(too_large)?;
         let compact_revision = if bump > 0 { current_revision } else { self.compact_revision };

@@ -29,10 +29,12 @@ pub const FORMAT_BOOKMARK_BOUND: u32 = 3;
 pub const FORMAT_BOOKMARK_ORIGIN: u32 = 3;
 /// The format version from which a store may have tenants.
 pub const FORMAT_TENANTS: u32 = 4;
+/// The format version from which the directory of tenants has fences, defaults, and the last revision of each name.
+pub const FORMAT_FENCES: u32 = 5;
 /// The format version of a tenant's own rows.
 pub const FORMAT_OF_TENANT: u32 = 3;
 /// The newest format version that this program opens.
-pub const FORMAT_VERSION_MAX: u32 = 4;
+pub const FORMAT_VERSION_MAX: u32 = 5;
 /// A value of this size or more is large. A large value costs each read of it one more lookup. A smaller one is copied
 /// by the next change of its key, is rewritten by merges, and is read by lists that want only keys.
 pub const LARGE_VALUE_BYTES_MIN: usize = 16 << 10;

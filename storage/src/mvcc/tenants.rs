@@ -15,6 +15,11 @@ use crate::error::{Result, StorageError};
 /// Prefix of the rows of the directory that say that a tenant exists. The id follows, as u64 BE.
 pub const RECORD_PREFIX: &[u8] = b"tenant/";
 
+/// The size of the cache of records that the writer of `keyspace` was opened with.
+pub fn cache_bytes(keyspace: &Keyspace) -> usize {
+    keyspace.cache_bytes_max
+}
+
 /// The maintenance of a tenant's keyspace.
 pub struct Care(Arc<KeyspaceState>);
 

@@ -307,6 +307,16 @@ impl Writer {
         Ok(())
     }
 
+    /// Makes all revisions below `revision` compacted ones, and raises the current revision to it if that is lower. No
+    /// key changes. Whoever has seen one of the lower revisions has to read the keys again.
+    pub fn skip_to(&mut self, revision: i64) -> ReadResult<()> {
+        if revision <= self.latest.compact_revision {
+            return Ok(());
+        }
+        self.latest.current_revision = self.latest.current_revision.max(revision);
+        self.compact(revision)
+    }
+
     /// Sets a row of one of the server's tables, as part of the batch. `family` must be `Lease` or `Meta`. Keys of
     /// `Meta` that begin with `mvcc/` are reserved for the keyspace.
     pub fn table_put(&mut self, family: Family, key: &[u8], value: &[u8]) {
@@ -421,9 +431,16 @@ impl Writer {
         self.unpublished_bytes += self.overlay.batch.byte_len() as u64;
         outer.add_rows_of(id, &mut self.overlay.batch);
         // Thousands of tenants must not each keep the buffers of their largest batch.
-        self.overlay = Overlay::with_key_changes(mem::take(&mut self.overlay.key_changes));
-        self.scratch = Vec::new();
+        if self.cache.capacity() == 0 {
+            self.overlay = Overlay::with_key_changes(mem::take(&mut self.overlay.key_changes));
+            self.scratch = Vec::new();
+        }
         Ok(())
+    }
+
+    /// Replaces the cache of records with an empty one of this size.
+    pub fn set_cache(&mut self, bytes_max: usize) {
+        self.cache = Cache::with(bytes_max as u64, ByBytes, Default::default(), Default::default());
     }
 
     /// Moves `rows`, which are those of the tenant `id`, into the batch. This writer cannot read them back.

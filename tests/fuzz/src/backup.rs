@@ -1,5 +1,5 @@
-//! The files of `daymark backup`: their names, files of changes, fingerprints and lists of tenants. What is accepted
-//! survives our encoders, and the catalog never names a file that does not exist.
+//! The files of `daymark backup`: their names, files of changes, bundles, fingerprints and lists of tenants. What is
+//! accepted survives our encoders, and the catalog never names a file that does not exist.
 //!
 //! The first byte of an input says what follows.
 
@@ -9,6 +9,7 @@ use daymark_api::daymark::v1::Tenant;
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::history::Fingerprint;
 use daymark_state::snapshot_writer::Lease;
+use daymark_tools::backup::bundle;
 use daymark_tools::backup::catalog::{Catalog, Content, Entry, SeriesNumber, Time};
 use daymark_tools::backup::changes::{Changes, Mark, Position, unpack};
 use daymark_tools::backup::roster::{Roster, TenantKey, TenantRecord};
@@ -24,6 +25,7 @@ const NAMES: u8 = 0;
 const FILE: u8 = 1;
 /// The content of a file, which the harness compresses so that its checksum is right.
 const UNPACKED: u8 = 2;
+const BUNDLE: u8 = 3;
 
 /// The program's bound depends on the machine. This one keeps a run short.
 const UNPACKED_BYTES_MAX: u64 = 64 << 10;
@@ -36,8 +38,18 @@ fn harness(input: &[u8]) -> bool {
         Some((&NAMES, names)) => check_names(String::from_utf8_lossy(names).lines().map(str::to_owned).collect()),
         Some((&FILE, file)) => check_file(file.to_vec()),
         Some((&UNPACKED, content)) => check_file(grpc::gzip(content)),
+        Some((&BUNDLE, bundle)) => check_bundle(bundle),
         _ => false,
     }
+}
+
+fn check_bundle(bytes: &[u8]) -> bool {
+    let Ok(files) = bundle::files(bytes, ENTRY.time, bytes.len() as u64) else { return false };
+    assert!(
+        files.iter().all(|(_, entry, offset)| offset + entry.bytes <= bytes.len() as u64),
+        "a file is beyond the end"
+    );
+    true
 }
 
 fn check_names(names: Vec<String>) -> bool {
@@ -95,6 +107,7 @@ fn seeds() -> Vec<Vec<u8>> {
     vec![
         tagged(NAMES, names.join("\n").as_bytes()),
         tagged(FILE, &changes.pack().expect("memory takes everything")),
+        tagged(BUNDLE, &bundle::head([(TenantKey { id: 1, created_unix_secs: 2 }, ENTRY)].into_iter(), ENTRY.time)),
         tagged(UNPACKED, &changes.encode_to_vec()),
     ]
 }

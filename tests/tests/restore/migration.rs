@@ -17,7 +17,7 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use tokio::time::{interval, sleep};
 
 use super::path;
-use super::running::{Running, client, daymark, events, keys, revision, run};
+use super::running::{Running, client, daymark, events, is_fenced, is_frozen, keys, revision, run};
 
 const WRITERS: u64 = 20;
 const FLAGS: [&str; 2] = ["--quota-backend-bytes=8000000000", "--bcrypt-cost=4"];
@@ -29,6 +29,22 @@ async fn restore(program: &Program, file: &Path, server: &Server) {
     tool.args(["snapshot", "restore", path(file), "--data-dir", path(server.data_dir())]);
     tool.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
     run(&mut tool).await.expect("restored");
+}
+
+/// A Daymark that has moved answers no client. This starts a copy of what it holds. `flags` are for the snapshot.
+async fn copy_of_moved(old: &Server, dir: &Path, flags: &[&str]) -> Server {
+    let (file, copy) = (dir.join("moved.db"), Server::prepare(&Program::daymark(), &dir.join("moved"), &FLAGS));
+    run(daymark(&["snapshot", "save", path(&file), "--endpoints", &old.endpoint()]).args(flags)).await.expect("saved");
+    restore(&Program::daymark(), &file, &copy).await;
+    start(copy).await
+}
+
+/// Checks that `new` has all events of the Daymark `old`, which has moved.
+async fn assert_same_history(old: &Server, new: &Client) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let copy = copy_of_moved(old, dir.path(), &[]).await;
+    let (old, last) = (client(&copy), revision(&client(&copy)).await);
+    assert_eq!(events(new, 2, last).await, events(&old, 2, last).await);
 }
 
 /// Starts a member while the writers go on.
@@ -63,7 +79,8 @@ async fn write(client: Client, writer: u64, key_count: u64) -> (i64, Instant) {
         };
         match header {
             Ok(header) => last = (header.expect("a header").revision, Instant::now()),
-            Err(error) if error.to_string().contains("corrupt cluster") => break,
+            Err(error) if is_fenced(&error) => break,
+            Err(error) if is_frozen(&error) => {}
             // Users have just changed.
             Err(error) => assert!(error.to_string().contains("auth"), "{error}"),
         }
@@ -186,6 +203,11 @@ async fn migrates(from: &Program, to: &Program) {
     let (pause, rate) = (resumed_at - stopped_at, (last - loaded) as f64 / (stopped_at - loaded_at).as_secs_f64());
     println!("{}{key_count} keys, {rate:.0} writes a second: writes paused for {pause:.2?}", migration.said());
     assert!(pause < Duration::from_secs(5), "{pause:?}");
+    let copy = match from.dialect {
+        Dialect::Daymark => Some(copy_of_moved(&old_server, dir.path(), &["--user=root:old"]).await),
+        _ => None,
+    };
+    let old = copy.as_ref().map_or(old, |copy| log_in(copy.endpoint(), "root", "old"));
     assert_eq!((revision(&old).await, first), (last, last + 1));
     assert_eq!(keys(&new, last).await, keys(&old, last).await);
     assert_eq!(events(&new, compacted + 1, last).await, events(&old, compacted + 1, last).await);
@@ -263,8 +285,7 @@ fn revisions_that_change_a_key_twice_are_replayed() {
         repeated_keys(&old).await;
         let mut migrate = daymark(&["migrate", "--switch", "--endpoints", &old_server.endpoint()]);
         run(migrate.args(["--to", &new_server.endpoint()])).await.expect("switched");
-        let last = revision(&old).await;
-        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+        assert_same_history(&old_server, &new).await;
     });
 }
 
@@ -332,13 +353,18 @@ fn bookmarks_move_with_their_events() {
             let _ = old.bookmarks().advance(&busy, answer.header.expect("a header").revision).await;
         }
         assert!(migration.end().await.success());
-        let (new, mut expected) = (client(&new_server), bookmarks(&old).await);
-        expected.retain(|(bookmark, _)| bookmark.name != "lost");
-        assert_eq!(expected.iter().map(|(_, events)| events.len()).filter(|count| *count > 0).count(), 4);
-        assert!(bookmarks(&new).await == expected, "{:?}", new.bookmarks().list().await);
+        let new = client(&new_server);
+        let moved = bookmarks(&new).await;
         let mut feed = new.feed("feed", "jobs/").await.expect("opened");
         let first = &feed.next().await.expect("a batch").events[0];
         assert_eq!((&first.key, first.revision), (&unhandled[0].key, unhandled[0].revision));
+
+        // Only so does the old cluster show its own again.
+        run(self::migration(&old_server, &new_server).arg("--take-back")).await.expect("nobody has written");
+        let mut expected = bookmarks(&old).await;
+        expected.retain(|(bookmark, _)| bookmark.name != "lost");
+        assert_eq!(expected.iter().map(|(_, events)| events.len()).filter(|count| *count > 0).count(), 4);
+        assert!(moved == expected, "{:?}", moved.iter().map(|(bookmark, _)| bookmark).collect::<Vec<_>>());
     });
 }
 
@@ -413,8 +439,7 @@ fn a_lease_that_is_granted_again_gets_its_new_ttl() {
         // The short lease may have expired since the switch.
         found.retain(|lease| lease.0 != 5);
         assert_eq!(found, [(1, 3600, 2), (2, 300, 1), (3, 900, 1), (4, 700, 0)]);
-        let last = revision(&old).await;
-        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+        assert_same_history(&old_server, &new).await;
     });
 }
 
@@ -478,8 +503,7 @@ fn equal_limits_of_requests_are_enough() {
         let refused = run(migration(&old_server, &small_server).arg("--switch")).await.expect_err("too small");
         assert!(refused.contains("needs a higher --max-request-bytes"), "{refused}");
         run(migration(&old_server, &new_server).arg("--switch")).await.expect("switched");
-        let last = revision(&old).await;
-        assert_eq!(events(&new, 2, last).await, events(&old, 2, last).await);
+        assert_same_history(&old_server, &new).await;
     });
 }
 
@@ -552,10 +576,10 @@ fn a_repeated_migration_leaves_the_old_cluster_stopped() {
         // The first member of the new cluster is down, and no write shows that before the switch.
         run(&mut migrate()).await.expect("switched");
         client(&new_server).kv().put("new", "").await.expect("put");
-        assert!(run(&mut migrate()).await.expect_err("it is ahead").contains("refuses writes already"));
+        assert!(run(&mut migrate()).await.expect("nothing is left to do").contains("the move is complete"));
         let dir = tempfile::tempdir().expect("a directory");
         let refused = run(migrate().arg("--snapshot").arg(dir.path().join("file"))).await.expect_err("refused");
-        assert!(refused.contains("which a snapshot would copy"), "{refused}");
+        assert!(refused.contains("has moved"), "{refused}");
         client(&old_server).kv().put("old", "").await.expect_err("it stays stopped");
     });
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use daymark_client::kv::GetOptions;
 use daymark_client::watch::{Update, WatchOptions};
-use daymark_client::{Client, Config, KeyRange};
+use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_tests::process::{Program, Server, clear_settings};
 use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
@@ -31,6 +31,16 @@ pub fn client(server: &Server) -> Client {
 
 pub async fn revision(client: &Client) -> i64 {
     client.kv().get("none").await.expect("read").header.expect("a header").revision
+}
+
+/// Whether a store refuses a write because a migration has switched, by the alarm or by the fence.
+pub fn is_fenced(error: &ClientError) -> bool {
+    ["corrupt cluster", "has moved to another cluster"].iter().any(|words| error.to_string().contains(words))
+}
+
+/// Whether it does so for the time of the switch.
+pub fn is_frozen(error: &ClientError) -> bool {
+    error.to_string().contains("is being moved")
 }
 
 /// A process whose output goes to a file. It is killed when dropped.

@@ -110,7 +110,10 @@ async fn data_follows_a_rename_and_goes_with_a_delete() {
     let deleted = root.ok(deletion("green")).await.tenant.expect("a tenant");
     assert_eq!(told(&green.refused(get("key")).await), NO_TENANT);
     assert!(root.create_tenant("green", closed()).await.id > deleted.id);
-    assert_eq!((green.header().await.revision, green.all(0).await, leases(&green).await), (1, vec![], vec![]));
+    assert_eq!(
+        (green.header().await.revision, green.all(0).await, leases(&green).await),
+        (header.revision + 2, vec![], vec![])
+    );
     assert_eq!(green.ok(v1::ListRequest::default()).await.bookmarks, []);
     assert_eq!(green.ok(pb::AuthUserListRequest {}).await.users, [""; 0]);
     assert_ne!(green.header().await.cluster_id, header.cluster_id);

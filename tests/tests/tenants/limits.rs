@@ -119,10 +119,13 @@ async fn connections_are_bounded_for_each_tenant() {
     let third = connect().await;
     let refusal = third.tenant("blue").refused(get("key")).await;
     assert_eq!(refusal.limit.as_deref(), Some("tenant=blue limit=max_connections"));
-    third.tenant("green").put("key", "").await;
+    connect().await.tenant("green").put("key", "").await;
     assert_eq!(usage(&root, "blue").await.connections, 2);
     connections.pop();
-    wait_until("the connection's place is free", async || third.tenant("blue").call(get("key")).await.is_ok()).await;
+    wait_until("the connection's place is free", async || {
+        connect().await.tenant("blue").call(get("key")).await.is_ok()
+    })
+    .await;
 }
 
 /// Only lower bounds of times are checked, which a slow machine cannot break.

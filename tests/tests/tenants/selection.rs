@@ -53,7 +53,8 @@ async fn a_certificate_reaches_its_own_tenants() {
 
     // A connection that is open follows the settings.
     host.root_caller.ok(update("blue", closed())).await;
-    assert_eq!(reached(&blue).await, "azure");
+    assert_eq!(told(&blue.refused(get("name")).await), NO_TENANT, "it does not slip into another tenant");
+    assert_eq!(reached(&blue.tenant("azure")).await, "azure");
     assert_eq!(told(&blue.tenant("blue").refused(get("name")).await), NO_TENANT);
 }
 

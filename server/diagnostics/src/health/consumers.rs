@@ -73,7 +73,7 @@ pub fn lags(bookmark: &Bookmark, lag_max: Duration) -> bool {
 /// `earlier` is a survey taken a moment before `survey`. Slow watchers are reported only if `earlier` is given and both
 /// surveys show slow watchers on the same member, because every new watcher is slow while it catches up.
 pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark], lag_max: Duration) -> Vec<Finding> {
-    let mut findings: Vec<_> = bookmarks.iter().filter_map(|bookmark| of_bookmark(bookmark, lag_max)).collect();
+    let mut findings: Vec<_> = bookmarks.iter().filter_map(|bookmark| of_bookmark(bookmark, None, lag_max)).collect();
     let states = survey.answers().flat_map(|(_, report)| report.metrics.series("daymark_bookmarks"));
     let lost = states.filter(|series| series.label("state") == "lost").map(|series| series.value as usize).min();
     let named_lost = bookmarks.iter().filter(|bookmark| bookmark.state() == State::Lost).count();
@@ -100,12 +100,33 @@ pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark
     findings
 }
 
-fn of_bookmark(bookmark: &Bookmark, lag_max: Duration) -> Option<Finding> {
-    let (name, argument) = (text::name(&bookmark.name), argument(&bookmark.name));
+/// The same findings for the bookmarks of some tenants. `lost` is the number of the lost ones in all tenants.
+pub fn findings_of_tenants(tenants: &[(String, Vec<Bookmark>)], lost: u64, lag_max: Duration) -> Vec<Finding> {
+    let all = tenants.iter().flat_map(|(tenant, bookmarks)| bookmarks.iter().map(move |bookmark| (tenant, bookmark)));
+    let findings = all.filter_map(|(tenant, bookmark)| of_bookmark(bookmark, Some(tenant), lag_max));
+    let mut findings: Vec<_> = findings.take(NAMED_MAX).collect();
+    let more = lost.saturating_sub(findings.iter().filter(|finding| finding.kind == "bookmark-lost").count() as u64);
+    if more > 0 {
+        let summary = format!("Consumers in tenants have lost their events: {}.", count(more, "bookmark"));
+        findings.push(Problem.of(
+            "tenant-bookmark-lost",
+            summary,
+            "They have lagged too far.",
+            remedies::TENANT_BOOKMARK_LOST,
+        ));
+    }
+    findings
+}
+
+fn of_bookmark(bookmark: &Bookmark, tenant: Option<&str>, lag_max: Duration) -> Option<Finding> {
+    let (mut name, mut argument) = (format!("\"{}\"", text::name(&bookmark.name)), argument(&bookmark.name));
+    if let Some(tenant) = tenant {
+        (name, argument) = (format!("{name} in the tenant {tenant}"), format!("--tenant {tenant} {argument}"));
+    }
     if bookmark.state() == State::Lost {
         return Some(Problem.of(
             "bookmark-lost",
-            format!("The consumer of the bookmark \"{name}\" has lagged too far, and has lost its events."),
+            format!("The consumer of the bookmark {name} has lagged too far, and has lost its events."),
             format!("The bookmark has exceeded its maximum lag: {}.", bookmark.lost_reason),
             remedies::bookmark_lost(&argument),
         ));
@@ -118,7 +139,7 @@ fn of_bookmark(bookmark: &Bookmark, lag_max: Duration) -> Option<Finding> {
     };
     Some(Problem.of(
         "consumer-lags",
-        format!("The consumer of the bookmark \"{name}\" lags by {}.", count(lag.revisions as u64, "revision")),
+        format!("The consumer of the bookmark {name} lags by {}.", count(lag.revisions as u64, "revision")),
         format!(
             "It has stopped, or is too slow: its oldest event has waited for {}. The cluster holds {} of events \
              for it.{danger}",

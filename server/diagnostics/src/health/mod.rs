@@ -14,6 +14,7 @@ pub mod remedies;
 pub mod repairs;
 pub mod report;
 pub mod space;
+pub mod stopped;
 pub mod survey;
 pub mod tenants;
 
@@ -36,6 +37,8 @@ pub struct Evidence<'a> {
     pub bookmarks: &'a [Bookmark],
     /// All tenants, if the caller may list them.
     pub tenants: Option<&'a [ListedTenant]>,
+    /// The names and bookmarks of some tenants whose consumers may lag.
+    pub bookmarks_of_tenants: &'a [(String, Vec<Bookmark>)],
     /// A consumer lags if an event has waited for this long. The default is [`consumers::LAG_TIME`].
     pub lag_time: Duration,
     /// The present time, in seconds since 1970.
@@ -44,7 +47,7 @@ pub struct Evidence<'a> {
 
 /// Returns all findings, problems first. `of_files` are the findings about the caller's own certificates.
 pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
-    let Evidence { survey, earlier, bookmarks, tenants, lag_time, now_secs } = *evidence;
+    let Evidence { survey, earlier, bookmarks, tenants, bookmarks_of_tenants, lag_time, now_secs } = *evidence;
     // Causes come before their effects.
     let mut findings = certificates::findings(survey, now_secs);
     findings.extend(of_files);
@@ -53,6 +56,8 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(repairs::findings(survey, now_secs));
     findings.extend(peers::findings(survey, has_expired));
     findings.extend(consumers::findings(survey, earlier, bookmarks, lag_time));
+    let lost_in_tenants = tenants::Totals::known(survey, tenants, now_secs).map_or(0, |totals| totals.lost_bookmarks);
+    findings.extend(consumers::findings_of_tenants(bookmarks_of_tenants, lost_in_tenants, lag_time));
     findings.extend(tenants::findings(survey, tenants, now_secs));
     findings.sort_by_key(|finding| finding.severity);
     findings

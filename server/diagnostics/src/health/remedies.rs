@@ -4,11 +4,11 @@
 pub const MEMBER_DOWN: &str =
     "Check the address, and start the member. If it has stopped by itself, the last line of its log says why.";
 pub const MEMBER_DISCONNECTED: &str = "Start it, or repair the network to it.";
-pub const CORRUPT: &str = "Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data \
-                           directory and add it again.";
 pub const SLOW_WATCHERS: &str = "Look for a client of that member that hangs or is overloaded; `daymark top` names it. \
                                  Restart it, or let it watch fewer keys.";
 pub const RUN_BACKUP: &str = "Start `daymark backup run` for this cluster, or read in its log why it fails.";
+pub const TENANT_BOOKMARK_LOST: &str = "`daymark status` as root names them. Each consumer has to create its bookmark \
+                                        again and list its keys.";
 pub const TENANT_FILL_STUCK: &str = "Repeat the command that has stopped, or delete the unfinished tenant. `daymark \
                                      tenant list` shows it.";
 /// Follows [`bring_back`] where it is safe.
@@ -17,6 +17,14 @@ pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup,
 
 const SHRINK: &str = "Run `daymark compact`, then `daymark defrag --cluster`";
 const SHRINK_MORE: &str = "If that frees too little, delete keys first, or raise --quota-backend-bytes on all members.";
+
+/// For the alarm CORRUPT. `flag` selects the tenant, if it is that of one.
+pub fn corrupt(flag: &str) -> String {
+    format!(
+        "Stop that member and run `daymark alarm disarm{flag}`. Then remove the member, delete its data directory and \
+         add it again."
+    )
+}
 
 /// For a lost quorum. `voters` says which are needed.
 pub fn bring_back(voters: &str) -> String {

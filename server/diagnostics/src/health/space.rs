@@ -9,6 +9,7 @@ use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, size};
 use super::remedies;
 use super::report::Report;
+use super::stopped::Stop;
 use super::survey::Survey;
 
 /// A disk is nearly full if its free space is less than this many times its reserve, at which writes are refused.
@@ -24,16 +25,13 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
         survey.answers().filter_map(|(member, report)| Some(disk(&member.label(), report)?.about(member.listed.id)));
     let mut findings: Vec<_> = disks.collect();
     findings.extend(quota(survey));
-    if survey.answers().any(|(_, report)| report.has_alarm("CORRUPT")) {
-        findings.push(Problem.of(
-            "corrupt",
-            "The alarm CORRUPT is active. The cluster refuses reads and writes.".into(),
-            "The data of a member differs from that of the others. `daymark alarm list` names the member.",
-            remedies::CORRUPT,
-        ));
-    }
+    findings
+        .extend(survey.answers().filter_map(|(_, report)| Stop::of_report(report)).max().map(|it| it.finding(None)));
     let is_explained = |error: &&String| {
-        error.contains(" alarm:") || Error::of_text(error) == Some(Error::NoLeader) || is_disk_error(error)
+        error.contains(" alarm:")
+            || error.starts_with(&*Error::Moved.text())
+            || Error::of_text(error) == Some(Error::NoLeader)
+            || is_disk_error(error)
     };
     for (member, report) in survey.answers() {
         for error in report.status.iter().flat_map(|status| &status.errors).filter(|error| !is_explained(error)) {

@@ -1,12 +1,13 @@
-//! The part of the health rules that looks at tenants: those at or near their quota, fills that do not end, and quotas
-//! that add up to more than the disk. The metrics count and rank tenants by the same rules.
+//! The part of the health rules that looks at tenants: those that are stopped, at or near their quota, fills that do
+//! not end, and quotas that add up to more than the disk. The metrics count and rank tenants by the same rules.
 //!
-//! All findings are warnings, because the cluster and the other tenants serve meanwhile. Only root may list tenants.
+//! Only damage is a problem: the cluster and the other tenants serve meanwhile. Only root may list tenants.
 //! For other callers, the findings come from the totals in the metrics, and name no tenant.
 
 use std::cmp::Reverse;
 
-use daymark_api::daymark::v1::{ListedTenant, TenantUsage};
+use daymark_api::daymark::v1::fence::State;
+use daymark_api::daymark::v1::{Fence, ListedTenant, TenantUsage};
 use daymark_api::etcdserverpb::AlarmType;
 
 use super::finding::Severity::Warning;
@@ -14,6 +15,7 @@ use super::finding::{Finding, count, listing, size, span};
 use super::remedies;
 use super::report::Report;
 use super::space::QUOTA_PERCENT_MAX;
+use super::stopped::Stop;
 use super::survey::Survey;
 
 /// A tenant that has been filling for this long is reported. A fill of a gigabyte takes about a minute.
@@ -46,10 +48,13 @@ impl<'a> Row<'a> {
         self.quota_bytes().map_or(0, |quota| (self.used(|it| it.bytes).saturating_mul(100) / quota) as u64)
     }
 
-    /// `filling`, `suspended`, `quota reached`, `alarm` or `ok`.
+    /// `arriving`, `filling`, `moved`, `frozen`, `suspended`, `quota reached`, `alarm` or `ok`.
     pub fn state(self) -> &'static str {
         match () {
+            () if self.fence(State::Arriving).is_some() => "arriving",
             () if self.filling_since().is_some() => "filling",
+            () if self.moved_to().is_some() => "moved",
+            () if self.fence(State::Frozen).is_some() => "frozen",
             () if self.is_suspended() => "suspended",
             () if self.is_at_quota() => "quota reached",
             () if self.used(|it| !it.alarms.is_empty()) => "alarm",
@@ -57,8 +62,21 @@ impl<'a> Row<'a> {
         }
     }
 
+    /// Where it has moved, if it has.
+    pub fn moved_to(self) -> Option<&'a str> {
+        self.fence(State::Moved).map(|fence| &*fence.destination)
+    }
+
+    fn fence(self, state: State) -> Option<&'a Fence> {
+        self.0.tenant.as_ref()?.fence.as_ref().filter(|fence| fence.state() == state)
+    }
+
     fn filling_since(self) -> Option<i64> {
-        self.0.tenant.as_ref().filter(|tenant| tenant.filling).map(|tenant| tenant.created_unix_seconds)
+        self.0
+            .tenant
+            .as_ref()
+            .filter(|tenant| tenant.filling || self.fence(State::Arriving).is_some())
+            .map(|tenant| tenant.created_unix_seconds)
     }
 
     fn is_suspended(self) -> bool {
@@ -124,7 +142,11 @@ pub struct Totals {
     pub suspended: u64,
     /// Tenants that have the alarm NOSPACE.
     pub at_quota: u64,
-    /// Other tenants that use [`QUOTA_PERCENT_MAX`] of their quota.
+    /// Tenants that have the alarm CORRUPT, other than by the switch of a migration.
+    pub corrupt: u64,
+    /// The bookmarks of all tenants that are lost.
+    pub lost_bookmarks: u64,
+    /// Tenants that use [`QUOTA_PERCENT_MAX`] of their quota, and have no alarm NOSPACE.
     pub near_quota: u64,
     pub bytes: u64,
     /// A tenant without a quota counts with its bytes.
@@ -141,6 +163,8 @@ impl Totals {
             let bytes = row.used(|it| it.bytes);
             totals.suspended += u64::from(row.is_suspended());
             totals.at_quota += u64::from(row.is_at_quota());
+            totals.corrupt += u64::from(Stop::of_tenant(row) == Some(Stop::Corrupt));
+            totals.lost_bookmarks += row.used(|it| it.lost_bookmarks as u64);
             totals.near_quota += u64::from(row.is_near_quota());
             totals.bytes += bytes as u64;
             totals.quota_bytes = totals.quota_bytes.saturating_add(row.quota_bytes().unwrap_or(bytes) as u64);
@@ -163,6 +187,8 @@ impl Totals {
             count: report.metrics.value("daymark_tenants")? as u64,
             suspended: value("daymark_tenants_suspended"),
             at_quota: value("daymark_tenants_at_quota"),
+            corrupt: value("daymark_tenants_corrupt"),
+            lost_bookmarks: value("daymark_tenants_lost_bookmarks"),
             near_quota: value("daymark_tenants_near_quota"),
             bytes: value("daymark_tenants_bytes"),
             quota_bytes: value("daymark_tenants_quota_bytes"),
@@ -181,7 +207,13 @@ pub fn findings(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64
     };
     // A name that is valid for a tenant needs no quotes in a command.
     let argument = |rows: &[Row<'_>]| if let [row] = rows { row.name().to_owned() } else { "NAME".to_owned() };
-    let mut findings = Vec::new();
+    let stops = tenants.unwrap_or_default().iter().map(Row).filter_map(|row| Some((Stop::of_tenant(row)?, row.name())));
+    let mut stops: Vec<_> = stops.collect();
+    stops.sort();
+    if tenants.is_none() && totals.corrupt > 0 {
+        stops.push((Stop::Corrupt, "NAME"));
+    }
+    let mut findings: Vec<_> = stops.iter().take(NAMED_MAX).map(|(stop, name)| stop.finding(Some(name))).collect();
     if totals.at_quota > 0 {
         let rows = those(&|row| row.is_at_quota());
         findings.push(Warning.of(

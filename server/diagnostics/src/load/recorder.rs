@@ -33,9 +33,9 @@ pub struct Source {
 }
 
 impl Source {
-    /// Removes the keys of a tenant. Rights outside the tenants decide who sees a sample.
+    /// Keeps the keys of a tenant apart from those of other stores.
     fn shown(self) -> Self {
-        if self.client.is_tenant { Self { subject: Subject::default(), ..self } } else { self }
+        if self.client.is_tenant { Self { subject: self.subject.of_tenant(&self.client.user), ..self } } else { self }
     }
 }
 

@@ -4,6 +4,7 @@
 //! tests need no clock.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daymark_core::error::Error;
@@ -19,32 +20,42 @@ const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Samples of the revision in one period, as in etcd.
 const SAMPLES: u32 = 10;
 
-/// Samples the current revision regularly, and compacts according to `plan` while this member leads. `compact` proposes
-/// a compaction at the given revision and waits for its result. Never returns.
+/// Samples the current revision of a store regularly, and compacts according to `plan` while this member leads.
+/// `keyspace` returns `None` while the store is not open. `compact` proposes a compaction at the given revision and
+/// waits for its result. `tenant` is for the log. Never returns.
 pub async fn run(
     mut plan: Plan,
-    keyspace: &Keyspace,
+    tenant: Option<String>,
+    keyspace: impl Fn() -> Option<Arc<Keyspace>>,
     raft: Handle,
     compact: impl AsyncFn(i64) -> std::result::Result<(), Error>,
 ) {
+    let mode = if matches!(plan, Plan::Periodic { .. }) { "periodic" } else { "revision" };
+    // Thousands of tenants would fill the log.
+    let note = |revision: i64, took: Option<Duration>, step: &str| match (&tenant, took.map(tracing::field::debug)) {
+        (None, took) => tracing::info!(revision, took, "{step} auto {mode} compaction"),
+        (Some(tenant), took) => tracing::debug!(tenant, revision, took, "{step} auto {mode} compaction"),
+    };
+    // A tenant's setting has just been made, and its owner expects an effect. The flags wait as in etcd.
+    let mut is_due = tenant.is_some() && matches!(plan, Plan::Revision { .. });
     loop {
-        tokio::time::sleep(plan.interval()).await;
-        let now = Instant::now();
+        if !std::mem::take(&mut is_due) {
+            tokio::time::sleep(plan.interval()).await;
+        }
+        let (now, Some(keyspace)) = (Instant::now(), keyspace()) else { continue };
         // Every member takes samples, so that a new leader knows the period before its election.
         let Some(revision) = plan.on_sample(now, keyspace.current_revision()) else { continue };
-        if revision > keyspace.compact_revision() {
+        // A tenant that was never written is not worth an entry.
+        if revision > keyspace.compact_revision().max(i64::from(tenant.is_some())) {
             // The compaction stays due, because the leader may be lost before it has done it.
             if !raft.status().is_leader {
                 continue;
             }
-            let mode = if matches!(plan, Plan::Periodic { .. }) { "periodic" } else { "revision" };
-            tracing::info!(revision, "starting auto {mode} compaction");
-            match compact(revision).await {
-                Ok(()) | Err(Error::Compacted) => {
-                    tracing::info!(revision, took = ?now.elapsed(), "completed auto {mode} compaction");
-                }
+            note(revision, None, "starting");
+            match Box::pin(compact(revision)).await {
+                Ok(()) | Err(Error::Compacted) => note(revision, Some(now.elapsed()), "completed"),
                 Err(error) => {
-                    tracing::warn!(revision, %error, "failed auto {mode} compaction, to be tried again");
+                    tracing::warn!(tenant, revision, %error, "failed auto {mode} compaction, to be tried again");
                     continue;
                 }
             }

@@ -1,5 +1,5 @@
 //! Detects corruption by comparing hashes of the keyspace between members. The leader runs the periodic checks with
-//! [`run`], and raises etcd's CORRUPT alarm for a member that differs. The trait [`Cluster`] provides the hashes.
+//! [`step`], and raises etcd's CORRUPT alarm for a member that differs. The trait [`Cluster`] provides the hashes.
 //!
 //! A member has two hashes of its keyspace ([`HashSource`]). Every write updates the *kept hash*, so it is cheap to
 //! get. The *hash of all records* is computed by reading the whole keyspace, so it also reveals damage to stored data.
@@ -14,7 +14,6 @@
 //! same intervals, and stops if it differs ([`check_replica`]).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use daymark_core::error::Error;
 use futures_util::future::{join, join_all};
@@ -42,27 +41,15 @@ pub trait Cluster {
     async fn raise(&self, member_id: u64) -> Result<(), Error>;
 }
 
-/// Runs [`check`] every `interval` while this member leads, and [`check_replica`] while it is a replica. Returns only if
-/// this replica has to stop, with the cause and the remedy.
-pub async fn run(cluster: impl Cluster, interval: Duration, source: HashSource) -> &'static str {
-    let mut checked = 0;
-    loop {
-        tokio::time::sleep(interval).await;
-        let result = if cluster.leads() {
-            check(&cluster, source, checked).await.map(|revision| checked = revision)
-        } else if cluster.is_replica() {
-            match check_replica(&cluster, source).await {
-                Ok(false) => return REPLICA_DIFFERS,
-                result => result.map(drop),
-            }
-        } else {
-            continue;
-        };
-        if let Err(error) = result {
-            // Leadership may be lost, or the quorum busy: the next check is soon enough.
-            tracing::warn!(%error, "comparing what members hold failed, to be tried again");
-        }
+/// Runs [`check`] if this member leads, and [`check_replica`] if it is a replica. `checked` is what the last step for the
+/// same store has left there. Returns false if this replica has to stop.
+pub async fn step(cluster: &impl Cluster, source: HashSource, checked: &mut i64) -> Result<bool, Error> {
+    if cluster.leads() {
+        *checked = check(cluster, source, *checked).await?;
+    } else if cluster.is_replica() {
+        return check_replica(cluster, source).await;
     }
+    Ok(true)
 }
 
 /// Why a replica stops after [`check_replica`], and the remedy.

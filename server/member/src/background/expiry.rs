@@ -47,8 +47,10 @@ pub async fn run(
     let mut deferred = DeferredEnds::default();
     loop {
         let term = match look(lessor, raft).await {
-            // The end of a lease adds to history, so it waits for disk space.
-            Ok(Some(term)) if published.disk_space() != DiskSpace::Exhausted => term,
+            // The end of a lease adds to history, so it waits for disk space, and for the end of a switch.
+            Ok(Some(term)) if published.disk_space() != DiskSpace::Exhausted && published.fence.load().is_none() => {
+                term
+            }
             Ok(_) => continue,
             Err(error) => return error,
         };

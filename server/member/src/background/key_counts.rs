@@ -2,9 +2,7 @@
 //! keys in each. With the index, a `Range` request can count keys without reading its whole range. While the index is
 //! out of date, counting takes longer, but the results are still correct.
 //!
-//! A dedicated timer thread calls [`KeyCountKeeper::step`] regularly, because a step reads from the disk.
-
-use std::sync::Arc;
+//! A timer thread calls [`KeyCountKeeper::step`] for each store that has changed, because a step reads from the disk.
 
 use daymark_state::published::Published;
 use daymark_storage::Result;
@@ -13,34 +11,37 @@ use daymark_storage::Result;
 const READS_PER_STEP: usize = 8192;
 /// Written bytes after which the index is stored. A start after a crash reads up to twice as much to update it.
 const STORE_AFTER_BYTES: u64 = 32 << 20;
+/// A tenant has this part of both, because a member opens many of them.
+const TENANT_PARTS: u64 = 8;
 
-/// Updates the key count index in small steps, and writes it to storage from time to time.
+/// Updates the key count index of one store in small steps, and writes it to storage from time to time.
+#[derive(Default)]
 pub struct KeyCountKeeper {
-    published: Arc<Published>,
     /// The written bytes of the keyspace when the index was last stored.
     stored_at: u64,
+    /// The compact revision at the last step.
+    compact_revision: i64,
 }
 
 impl KeyCountKeeper {
-    /// Creates a keeper for the keyspace in `published`, the member's shared state.
-    pub fn new(published: Arc<Published>) -> Self {
-        let stored_at = published.keyspace.written_bytes();
-        Self { published, stored_at }
-    }
-
-    /// Updates a part of the index. Also stores the index, if many bytes were written to the keyspace since the index
-    /// was last stored.
-    pub fn step(&mut self) -> Result<()> {
-        let keyspace = &self.published.keyspace;
-        if keyspace.maintain_key_counts(READS_PER_STEP)? {
-            self.published.activity.note();
+    /// Updates a part of the index, and stores it if it would otherwise take long to make. Returns whether work is left.
+    pub fn step(&mut self, published: &Published) -> Result<bool> {
+        let (keyspace, parts) = (&published.keyspace, if published.tenant.is_some() { TENANT_PARTS } else { 1 });
+        let was_counted = keyspace.key_count().is_some();
+        let has_more = keyspace.maintain_key_counts(READS_PER_STEP / parts as usize)?;
+        if has_more {
+            published.activity.note();
         }
-        let written = keyspace.written_bytes();
-        if written - self.stored_at > STORE_AFTER_BYTES {
+        let (written, compact_revision) = (keyspace.written_bytes(), keyspace.compact_revision());
+        // Without the history since it was stored, the index would have to be made anew. Tenant zero's flushes store its
+        // index, and a tenant has none of its own.
+        let has_compacted = std::mem::replace(&mut self.compact_revision, compact_revision) < compact_revision;
+        let is_at_risk = published.tenant.is_some() && ((has_compacted && written > 0) || !was_counted);
+        if is_at_risk || written - self.stored_at > STORE_AFTER_BYTES / parts {
             keyspace.store_key_counts()?;
             self.stored_at = written;
         }
-        Ok(())
+        Ok(has_more)
     }
 }
 
@@ -56,7 +57,7 @@ mod tests {
     fn the_index_is_stored_after_many_written_bytes() {
         let backend = MemBackend::new();
         let (keyspace, mut writer) = Keyspace::open(backend.clone()).expect("an empty keyspace");
-        let mut keeper = KeyCountKeeper::new(Published::new(keyspace.clone(), 1, 1, Vec::new()));
+        let (mut keeper, published) = (KeyCountKeeper::default(), Published::new(keyspace.clone(), 1, 1, Vec::new()));
         let mut row = Vec::new();
         for index in 1.. {
             let mut txn = writer.begin();
@@ -64,7 +65,7 @@ mod tests {
             txn.finish();
             writer.commit(LogId { term: 1, index }).expect("committed");
             writer.publish();
-            keeper.step().expect("a step");
+            keeper.step(&published).expect("a step");
             let is_stored = backend.get(Family::Meta, layout::KEY_COUNTS_KEY, &mut row).expect("read");
             assert_eq!(is_stored, keyspace.written_bytes() > STORE_AFTER_BYTES);
             if is_stored {

@@ -132,6 +132,12 @@ impl LeaseTimes {
         self.overtaken.clear();
     }
 
+    /// As [`LeaseTimes::rest`], and the leases begin anew when this member next leads, as under a new leader.
+    pub fn forget_leadership(&mut self) {
+        self.rest();
+        self.term = self.term.saturating_sub(1);
+    }
+
     /// Short leases need no checkpoint: they expire or are renewed before it.
     fn schedule_checkpoint(&mut self, lease: GrantedLease, ttl_secs: i64, now: u64) {
         let Some(interval) = self.checkpoint_ms else { return };

@@ -7,7 +7,7 @@
 //! the full TTL. The lessor of every member follows the changes of the lease table.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use daymark_core::command::LeaseCheckpoint;
@@ -56,6 +56,8 @@ pub struct Lessor {
     grace: Duration,
     begin: Instant,
     times: Mutex<LeaseTimes>,
+    /// Whether the store had no clients when the lessor last led, because of a move.
+    was_without_clients: AtomicBool,
     counts: Counts,
 }
 
@@ -81,6 +83,7 @@ impl Lessor {
             grace: election,
             begin: Instant::now(),
             times: Mutex::new(LeaseTimes::new(checkpoint_ms)),
+            was_without_clients: AtomicBool::new(false),
             counts: Counts::default(),
         })
     }
@@ -205,6 +208,11 @@ impl Lessor {
     /// The times as leader of `term`, and the current time.
     fn lead(&self, term: u64) -> Result<(MutexGuard<'_, LeaseTimes>, u64)> {
         let mut times = self.times.lock();
+        let is_without_clients = self.published.fence.is_without_clients();
+        if self.was_without_clients.swap(is_without_clients, Ordering::Relaxed) && !is_without_clients {
+            // Their owners have renewed them elsewhere until now.
+            times.forget_leadership();
+        }
         // This comes before `follow`: the leases that `follow` adds need no grace, because no other leader has
         // renewed them.
         times.lead(term, self.now_ms(), self.grace);

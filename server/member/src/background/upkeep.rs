@@ -4,7 +4,7 @@
 //!
 //! - Flush RocksDB's memtables if a restart would have to replay too much of the Raft log.
 //! - Release the log: let Raft delete the entries whose effects are durable in RocksDB.
-//! - Delete the history below the compact revision, and let RocksDB compact files that have much garbage.
+//! - Let merges delete the history below the compact revision.
 //! - Close the files of an old state after a snapshot from the leader has replaced it.
 //! - Measure the size of the state.
 //!
@@ -19,8 +19,6 @@ use daymark_state::published::durability_lag::DurabilityLag;
 use daymark_state::published::members::MemberList;
 use daymark_state::published::{DiskSpace, Published};
 use daymark_storage::{LogId, Result, StorageError};
-
-use super::merges::Merger;
 
 /// The backend is flushed when more than this many bytes of the log are applied but not durable in the backend. This
 /// bounds the replay after a crash.
@@ -45,7 +43,6 @@ pub struct Upkeep {
     replay: DurabilityLag,
     release: LogRelease,
     members: MembersOnDisk,
-    merger: Merger,
     /// The compact revision that was logged last, or that of the start.
     logged_compaction: i64,
 }
@@ -54,10 +51,10 @@ impl Upkeep {
     /// Prepares to maintain the log of `raft` and the keyspace in `published`, which the member's threads share.
     /// `members` is the member list as it is stored on the disk at startup.
     pub fn new(published: Arc<Published>, raft: Handle, members: Arc<MemberList>) -> Self {
-        let (members, merger) = (MembersOnDisk::new(members), Merger::new(published.clone()));
+        let members = MembersOnDisk::new(members);
         let (replay, release) = (DurabilityLag::default(), LogRelease::default());
         let logged_compaction = published.keyspace.compact_revision();
-        Self { published, raft, replay, release, members, merger, logged_compaction }
+        Self { published, raft, replay, release, members, logged_compaction }
     }
 
     /// Runs each job that is due, once. Fails on a storage error, but a disk that is too full for a flush is no error.
@@ -87,7 +84,6 @@ impl Upkeep {
             self.release.keep_after(due, keyspace.durable_applied()?, bytes);
         }
         self.finish_compaction()?;
-        self.merger.step()?;
         keyspace.close_replaced();
         self.published.size.measure(&keyspace)
     }

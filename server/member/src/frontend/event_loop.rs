@@ -6,20 +6,21 @@
 //! callers, wakes reads that wait for the applied index, and sends events to watchers. [`Frontend::check_streams`] ends
 //! the streams that require a leader when this member has none.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use daymark_core::limits;
+use daymark_core::limits::{self, NET_TICK};
+use daymark_state::published::fence::FenceState;
 use daymark_state::published::mailbox::Mailbox;
-use daymark_state::watch::WatchTurn;
 use daymark_state::watch::gauges::WatchGauges;
+use daymark_state::watch::{WatchTurn, moving, tenant};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::Frontend;
 use super::leaderless::LeaderlessChecks;
-use daymark_core::limits::NET_TICK;
 
 impl Frontend {
     /// Proposes batches of writes and handles everything that arrives in the mailbox. Also starts three tasks: they
@@ -52,9 +53,10 @@ impl Frontend {
         tokio::join!(batcher.run(), mail);
     }
 
-    /// For the front end of a tenant, in place of [`Frontend::run`]: sends its events to its watchers. Never returns.
+    /// For the front end of a tenant, in place of [`Frontend::run`]: sends its events to its watchers. It has ticks only
+    /// until they have all of them, so that thousands of quiet tenants cost nothing. Never returns.
     pub async fn run_for_tenant(self: Rc<Self>) {
-        let mailbox = self.mailbox();
+        let (mailbox, mut tick, mut is_ticking) = (self.mailbox(), pin!(tokio::time::sleep(NET_TICK)), false);
         loop {
             if mailbox.wait().now_or_never().is_some() {
                 daymark_core::threads::yield_turn().await;
@@ -63,21 +65,36 @@ impl Frontend {
                     biased;
                     () = mailbox.wait() => {}
                     () = self.leaderless.notified() => self.engine.borrow_mut().cut_leaderless(),
+                    () = &mut tick, if is_ticking => {}
+                }
+            }
+            if is_ticking && tick.is_elapsed() {
+                self.tick_for_tenant();
+                is_ticking = false;
+                if tenant::is_settled(&self.engine.borrow()) {
+                    continue;
                 }
             }
             self.serve_watchers();
+            if !std::mem::replace(&mut is_ticking, true) {
+                tick.as_mut().reset(Instant::now() + NET_TICK);
+            }
         }
     }
 
-    /// For the front end of a tenant, which has no timer of its own. Call this at each [`NET_TICK`].
+    /// For the front end of a tenant. Besides its own task, call this about once a second: events that no watcher wants
+    /// do not wake that task.
     pub fn tick_for_tenant(&self) {
-        let Some(tenant) = &self.shared.published.tenant else { return };
+        let Some(tenancy) = &self.shared.published.tenant else { return };
         self.engine.borrow_mut().on_tick();
         self.serve_watchers();
         let mut engine = self.engine.borrow_mut();
-        daymark_state::watch::tenant::forget_recent(&mut engine);
+        tenant::forget_recent(&mut engine);
         let stats = engine.stats();
-        tenant.set_watchers(self.thread, stats.watchers, stats.behind);
+        tenancy.set_watchers(self.thread, stats.watchers, stats.behind);
+        if !tenant::is_settled(&engine) {
+            self.mailbox().wake();
+        }
     }
 
     /// Fails writes that have timed out, and serves watchers even if nothing has woken the thread. Never returns.
@@ -136,6 +153,23 @@ impl Frontend {
 
     fn serve_watchers(&self) {
         serve_watchers(self.mailbox(), &mut *self.engine.borrow_mut(), limits::TURN_TIME_MAX);
+        let version = self.shared.published.fence.version();
+        if self.fence_seen.replace(version) != version {
+            self.follow_fence();
+        }
+    }
+
+    /// Tells watchers the last revision of a store that moves, and ends its streams once it has gone.
+    #[cold]
+    fn follow_fence(&self) {
+        let (state, mut engine) = (self.shared.published.fence.state(), self.engine.borrow_mut());
+        if matches!(state, FenceState::Frozen | FenceState::Moved) {
+            moving::send_last_progress(&mut engine);
+        }
+        if state == FenceState::Moved {
+            moving::end_streams(&mut engine);
+            self.moved.notify_waiters();
+        }
     }
 }
 

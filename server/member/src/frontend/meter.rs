@@ -118,7 +118,8 @@ impl Drop for CountedStream<'_> {
 
 /// Returns the callback with which the watch engine counts events.
 pub(super) fn count_events(recorder: Rc<Recorder>) -> OnEvents {
-    Rc::new(move |sink, bytes, range| {
+    Rc::new(move |sink, bytes, is_live, range| {
+        sink.meter_events(bytes, is_live);
         let source = || Source { client: sink.client(), subject: subject_of(&range()), method: EVENTS };
         recorder.count(Amounts { bytes: bytes as f64, ..Amounts::default() }, source);
     })

@@ -15,7 +15,7 @@ mod peer_requests;
 mod quota;
 mod transport;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -26,24 +26,24 @@ use daymark_core::command::{Identity, Kind, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::request::{Context, Reply, Request, Sink, StreamRequest};
+use daymark_core::rpc::Scope;
 use daymark_diagnostics::load::recorder::Recorder;
 use daymark_raft::Handle;
 use daymark_state::auth::authorize::Streaming;
 use daymark_state::auth::password::Passwords;
 use daymark_state::check;
 use daymark_state::published::Published;
+use daymark_state::published::fence::FenceState;
 use daymark_state::published::members::Role;
 use daymark_state::watch::{Engine, Options as WatchOptions, catch_up, tenant};
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{Mutex, Notify};
 
 use crate::access::Access;
-use crate::background::bookmark_ticks;
-use crate::background::formats::Formats;
 use crate::background::lessor::Lessor;
 use crate::config::requests::Settings;
-use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
+use crate::pool::{Payer, Pool};
 use crate::propose::Proposer;
 use crate::propose::deletes::{Deletes, Reserved};
 use crate::read::Reader;
@@ -140,6 +140,10 @@ pub struct Frontend {
     pub engine: Rc<RefCell<Engine>>,
     /// Notified when streams that require a leader have to end.
     leaderless: Rc<Notify>,
+    /// The version of the store's fence that this thread has acted on.
+    fence_seen: Cell<u64>,
+    /// Notified when the store has moved, so that its streams end.
+    moved: Notify,
 }
 
 impl Frontend {
@@ -190,7 +194,8 @@ impl Frontend {
         let recorder = zero.map(|zero| zero.recorder.clone()).unwrap_or_default();
         engine.borrow_mut().on_events = meter::count_events(recorder.clone());
 
-        let (answers, pool) = (&shared.answers, zero.map(|zero| zero.pool.for_tenant()).unwrap_or_default());
+        let (answers, pool) =
+            (&shared.answers, zero.map(|zero| zero.pool.for_tenant(published.tenant_id())).unwrap_or_default());
         let (reader, proposer) = match zero {
             Some(zero) => (
                 zero.reader.for_tenant(published.clone(), answers.clone(), pool.clone()),
@@ -289,6 +294,8 @@ impl Frontend {
             },
             recorder,
             leaderless: zero.map(|zero| zero.leaderless.clone()).unwrap_or_default(),
+            fence_seen: Cell::new(published.fence.version()),
+            moved: Notify::new(),
             history_pool,
             pool,
             thread,
@@ -354,19 +361,30 @@ impl Frontend {
         // The rights of the caller are part of the state that must be current.
         if check::needs_read_barrier(&request) {
             self.reader.read_barrier().await?;
+            // After the barrier, because this member may have learned of the hand-over within it. Root has to log in
+            // to take a move back.
+            let is_login = matches!(*request, Request::Authenticate(_) | Request::AuthStatus(_));
+            if !is_login && request.rpc().scope() == Scope::Store {
+                self.check_not_moved(context)?;
+            }
         }
         let identity = self.access.admit(context, &request).await?;
         let mut reply = match &*request {
             write if check::is_write_to_keys(write) => self.kv.write(identity, request).await?,
             Request::Range(range) => {
-                let reply = Box::pin(self.kv.range(identity, range)).await?;
+                let read = Box::pin(self.kv.range(identity, range));
+                // One key is no long read, and naming a payer would cost it 1 %.
+                let reply = match range.range_end.is_empty() {
+                    true => read.await?,
+                    false => Box::pin(self.payer(context).pays_for(read)).await?,
+                };
                 // A client that reads and watches the same keys may wait for its watch to reach this revision.
                 if let Some(peer) = context.peer.filter(|_| !range.serializable) {
                     self.engine.borrow_mut().on_read(peer, &range.key);
                 }
                 reply
             }
-            _ => Box::pin(self.answer_infrequent(context, identity, *request)).await?,
+            _ => Box::pin(self.payer(context).pays_for(self.answer_infrequent(context, identity, *request))).await?,
         };
         if added_bytes > 0 && !self.quota.fits(0) {
             // The write is kept, but its caller learns that the data now exceeds the quota.
@@ -378,6 +396,21 @@ impl Frontend {
             *header = self.reader.full_header(header.revision);
         }
         Ok(reply)
+    }
+
+    /// Who pays for the long reads of a call. In a tenant, the router has said so.
+    fn payer(&self, context: &Context) -> Payer {
+        match self.shared.published.tenant {
+            Some(_) => Payer::current(),
+            None => Payer { connection: context.peer, ..Payer::default() },
+        }
+    }
+
+    /// Fails if the store has moved, unless the host looks at what a tenant has left.
+    #[inline]
+    fn check_not_moved(&self, context: &Context) -> Result<(), Error> {
+        let has_moved = self.shared.published.fence.state() == FenceState::Moved;
+        if has_moved && !context.is_host { Err(Error::Moved) } else { Ok(()) }
     }
 
     /// Answers less frequent requests. Their futures are large, and would make the future of every call as large.
@@ -460,6 +493,7 @@ impl Frontend {
             | Request::TenantDelete(_)
             | Request::TenantList(_)
             | Request::TenantBranch(_)
+            | Request::TenantFence(_)
             | Request::TenantFill(_) => Err(Error::NotInTenant),
             Request::Put(_) | Request::DeleteRange(_) | Request::Range(_) => unreachable!("`answer` serves these"),
         }
@@ -500,12 +534,13 @@ impl Frontend {
         Ok(())
     }
 
-    /// Like `check_context`, but also fails if this member is a learner. Use it for streams that a learner does not
-    /// serve.
+    /// Like `check_context`, but also fails if this member is a learner, or if the store has moved. Use it for streams
+    /// that are served in neither case.
     pub fn check_stream_context(&self, context: &Context) -> Result<(), Error> {
         if self.shared.published.role() == Role::Learner {
             Err(Error::NotForLearners)
         } else {
+            self.check_not_moved(context)?;
             self.check_context(context)
         }
     }
@@ -537,17 +572,28 @@ impl Frontend {
     /// Serves a server-streaming call. Writes the replies and the final status to `sink`.
     pub async fn serve_stream(&self, context: Context, request: StreamRequest, sink: Sink) {
         // As in etcd, a snapshot is sent to its end even if the leader is lost: it is the state of this member.
-        let needs_leader = context.requires_leader && !matches!(request, StreamRequest::Snapshot(_));
-        let served = self.answer_with_stream(context, request, &sink);
-        self.finish(served, needs_leader, &sink).await;
+        let (is_snapshot, requires_leader) = (matches!(request, StreamRequest::Snapshot(_)), context.requires_leader);
+        let served = self.payer(&context).pays_for(self.answer_with_stream(context, request, &sink));
+        let served = std::pin::pin!(served);
+        self.finish(if is_snapshot { served.await } else { self.while_served(served, requires_leader).await }, &sink);
     }
 
-    /// Ends a stream as `serving` does, or with an error if it needs a leader and there has been none for a while.
-    async fn finish(&self, serving: impl Future<Output = Result<(), Error>>, needs_leader: bool, sink: &Sink) {
-        let end = tokio::select! {
+    /// Ends as `serving` does, or with an error if the store moves, or if it `requires_leader` and there has been none
+    /// for a while.
+    async fn while_served(
+        &self,
+        serving: impl Future<Output = Result<(), Error>>,
+        requires_leader: bool,
+    ) -> Result<(), Error> {
+        tokio::select! {
             served = serving => served,
-            () = self.leaderless.notified(), if needs_leader => Err(Error::NoLeader),
-        };
+            () = self.leaderless.notified(), if requires_leader => Err(Error::NoLeader),
+            () = self.moved.notified() => Err(Error::Moved),
+        }
+    }
+
+    /// Ends a stream.
+    fn finish(&self, end: Result<(), Error>, sink: &Sink) {
         if let Err(error) = &end {
             self.stop_if_broken(error);
         }
@@ -562,11 +608,12 @@ impl Frontend {
         check::stream(&request)?;
         if check::stream_needs_read_barrier(&request) {
             self.reader.read_barrier().await?;
+            self.check_not_moved(&context)?;
         }
         let caller = self.access.admit_stream(&context, Streaming::Call(&request)).await?;
         match request {
             StreamRequest::RangeStream(request) => self.kv.range_stream(caller, request, sink).await,
-            StreamRequest::Snapshot(_) => self.maintenance.snapshot(sink).await,
+            StreamRequest::Snapshot(_) => self.maintenance.snapshot(sink, context.is_host).await,
             StreamRequest::Observe(request) => {
                 let observing = self.queues.observe(&context, request, sink);
                 self.access.with_token_in_use(&context, observing).await.map_err(Error::inside)
@@ -585,23 +632,6 @@ impl Frontend {
         (self.shared.on_fatal)(error.into());
     }
 
-    /// Periodically proposes the current time to Raft while this member leads. A bookmark is a named, replicated
-    /// position from which a client resumes a watch. Bookmarks use the proposed time to measure how far their clients
-    /// lag. Only one net thread runs this task.
-    pub async fn run_bookmark_ticks(&self) {
-        let Shared { published, raft, settings, .. } = &*self.shared;
-        let error = bookmark_ticks::run(published, raft, &self.pool, &self.proposer, settings.quota_bytes).await;
-        (self.shared.on_fatal)(error.into());
-    }
-
-    /// Raises the format of the data while this member leads, once all members know the new one. Only one net thread
-    /// runs this task.
-    pub async fn run_formats(&self) {
-        let (Shared { published, raft, settings, .. }, Self { reader, pool, proposer, .. }) = (&*self.shared, self);
-        let error = Formats { published, raft, reader, pool, proposer, election: settings.election }.run().await;
-        (self.shared.on_fatal)(error.into());
-    }
-
     /// Raises the alarm NOSPACE if writes that other members have received take the data beyond this member's quota.
     /// Only one net thread runs this task.
     pub async fn follow_quota(&self) {
@@ -614,6 +644,8 @@ impl Frontend {
         let request = pb::RangeRequest { key: "a".into(), limit: 1, serializable, ..Default::default() };
         if !serializable {
             self.reader.read_barrier().await?;
+            // A load balancer has to send clients elsewhere.
+            self.check_not_moved(&Context::default())?;
         }
         self.reader.range(&request).await.map(|_| ())
     }

@@ -43,8 +43,8 @@ impl Frontend {
                 let has = |()| PeerReply::HasMember(self.shared.published.members.load().get(id).is_some());
                 self.reader.read_barrier().await.map(has)
             }
-            // The router passes on what is inside.
-            PeerRequest::InTenant(..) => Err(Error::TenantChanged),
+            // The router answers these.
+            PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),
             PeerRequest::Report => Ok(PeerReply::Report(report())),
             PeerRequest::Load(request) => {
                 self.top.report(request).await.map(|report| PeerReply::Load(report.encode_to_vec().into()))

@@ -3,7 +3,10 @@
 //! and passes it to a service (KV, lease and so on). The implementation also reports the member's alarms and Raft
 //! status for health checks.
 
+use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
@@ -12,13 +15,23 @@ use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, Stream
 use daymark_core::rpc::Rpc;
 use daymark_core::subject::{Client, Subject};
 use daymark_net::handler::{Condition, Handler, RaftCondition, Served};
+use daymark_state::published::DiskSpace;
 use daymark_state::published::members::Role;
-use daymark_state::published::{DiskSpace, tenancy};
+use daymark_state::published::tenancy::{self, Tenancy};
 
 use super::Frontend;
 use super::meter::{self, CountedStream};
 use crate::access::Refusal;
 use crate::services::watch::{self, Permission};
+
+/// The watchers that the host has created on one stream of a tenant. They count until the stream ends.
+struct HostWatchers(Option<Arc<Tenancy>>, Cell<u64>);
+
+impl Drop for HostWatchers {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|tenant| _ = tenant.host_watchers.fetch_sub(self.1.get(), Ordering::Relaxed));
+    }
+}
 
 impl Handler for Frontend {
     fn call<'a>(
@@ -36,14 +49,19 @@ impl Handler for Frontend {
         self.note_client(&context, &sink);
         let requests = self.counted(Rpc::Watch, requests, &sink, meter::watched_keys);
         let (this, stream) = (self.clone(), sink.clone());
+        let of_host = Rc::new(HostWatchers(self.shared.published.tenant.clone(), Cell::new(0)));
         let permission: Rc<Permission> = Rc::new(move |context, create| {
-            let (this, stream) = (this.clone(), stream.clone());
+            let (this, stream, of_host) = (this.clone(), stream.clone(), of_host.clone());
             Box::pin(async move {
                 this.access.admit_watch(context, create).await?;
                 if let Some(tenant) = &this.shared.published.tenant {
                     let stats = this.engine.borrow().stats();
                     tenant.set_watchers(this.thread, stats.watchers, stats.behind);
-                    if tenant.watchers()[0] >= tenant.setting(|settings| tenancy::limit(settings.max_watchers)) {
+                    let of_clients = tenant.watchers()[0].saturating_sub(tenant.host_watchers.load(Ordering::Relaxed));
+                    if context.is_host {
+                        of_host.1.set(of_host.1.get() + 1);
+                        tenant.host_watchers.fetch_add(1, Ordering::Relaxed);
+                    } else if of_clients >= tenant.setting(|settings| tenancy::limit(settings.max_watchers)) {
                         let (error, name) = (Error::TooManyWatchers, &tenant.record().name);
                         let code = error.code();
                         let reason =
@@ -69,7 +87,7 @@ impl Handler for Frontend {
             let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
             self.access.with_token_in_use(&context, watching).await
         };
-        self.finish(served, context.requires_leader, &sink).await;
+        self.finish(self.while_served(served, context.requires_leader).await, &sink);
     }
 
     async fn lease_keep_alive(
@@ -84,7 +102,7 @@ impl Handler for Frontend {
             let requests = self.counted(Rpc::LeaseKeepAlive, requests, &sink, |_| Subject::default());
             self.leases.keep_alive_stream(&context, requests, &sink).await
         };
-        self.finish(served, context.requires_leader, &sink).await;
+        self.finish(self.while_served(served, context.requires_leader).await, &sink);
     }
 
     async fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) {

@@ -44,11 +44,9 @@ use daymark_state::published::Published;
 use daymark_state::published::mailbox::Mailbox;
 use daymark_storage::disk::DirLock;
 use daymark_storage::mvcc::Keyspace;
-use daymark_storage::mvcc::hash::KeyspaceHash;
 use daymark_storage::wal::{self, Wal};
 use parking_lot::Mutex;
 
-use crate::background::key_counts::KeyCountKeeper;
 use crate::background::peer_monitor::PeerMonitor;
 use crate::background::timer;
 use crate::background::upkeep::Upkeep;
@@ -60,13 +58,14 @@ use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::config::gates::Gate;
 use crate::config::tls::CertificateSource;
+use crate::jobs::upkeep::StoreUpkeep;
 use crate::peers;
 use crate::peers::accept::{HttpHandover, PeerAcceptor};
 use crate::peers::connect::Addresses;
 use crate::peers::dial::PeerDialer;
 use crate::peers::tls::PeerTls;
-use crate::services::corruption;
-use crate::tenants::upkeep::TenantUpkeep;
+use crate::services::corruption::{self, HashAtStart};
+use crate::tenants::store::Store;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
@@ -200,8 +199,8 @@ impl Member {
         applier.set_installed_snapshot(storage.installed);
         applier.follow_log(storage.wal.clone());
         refuse_if_removed(&published)?;
-        let held =
-            config.gates.is_enabled(Gate::InitialCorruptCheck).then(|| hash_at_start(&storage.keyspace)).transpose()?;
+        let checks_at_start = config.gates.is_enabled(Gate::InitialCorruptCheck);
+        let held = checks_at_start.then(|| hashes_at_start(&Store::all(&published, &registry))).transpose()?;
         let members_on_disk = published.members.load_full();
         let thread_failed = |error: std::io::Error| StartError::new(error, "raise the limit of threads of this user");
         let (queue, apply_thread) = apply::start(applier, fatal(&on_fatal, "apply")).map_err(thread_failed)?;
@@ -254,10 +253,8 @@ impl Member {
         published.size.measure(&storage.keyspace)?;
         let mut upkeep = Upkeep::new(published.clone(), raft.clone(), members_on_disk);
         let upkeep = repeat("upkeep", limits::UPKEEP_INTERVAL, Box::new(move || upkeep.step()))?;
-        let mut key_counts = KeyCountKeeper::new(published.clone());
-        let mut of_tenants = TenantUpkeep::new(published.clone(), registry.clone());
-        let key_counts = move || key_counts.step().and_then(|()| of_tenants.step());
-        let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(key_counts))?;
+        let mut of_stores = StoreUpkeep::new(published.clone(), registry.clone());
+        let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(move || of_stores.step()))?;
         let mut scrub = repair::Scrub::new(config, published.clone(), raft.clone());
         let scrub = (medium != Medium::Memory)
             .then(|| repeat("scrub", repair::SCRUB_STEP_INTERVAL, Box::new(move || scrub.step())))
@@ -382,20 +379,23 @@ fn release_log(keyspace: &Keyspace, raft: &Handle) -> daymark_storage::Result<()
 }
 
 /// The first half of the check behind the gate `InitialCorruptCheck`, before any entry is applied.
-fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, StartError> {
-    let revision = keyspace.current_revision();
+fn hashes_at_start(stores: &[Store]) -> Result<Vec<HashAtStart>, StartError> {
     tracing::info!(
-        revision,
+        revision = stores[0].open()?.keyspace.current_revision(),
+        tenants = stores.len() - 1,
         "starting initial corruption check; reading all records, which takes a while if there are many"
     );
-    corruption::hash_at_start(keyspace).map_err(|error| {
-        let failure = Failure::from(error);
-        StartError { kind: failure.cause, ..check_failed(failure.facts) }
-    })
+    let hash = |store: &Store| {
+        corruption::hash_at_start(&*store.open()?).map_err(|error| {
+            let failure = Failure::from(error);
+            StartError { kind: failure.cause, ..check_failed(failure.facts) }
+        })
+    };
+    stores.iter().map(hash).collect()
 }
 
 /// The second half of that check, before clients are served.
-fn compare_at_start(held: KeyspaceHash, raft: &Handle, election: Duration) -> Result<(), StartError> {
+fn compare_at_start(held: Vec<HashAtStart>, raft: &Handle, election: Duration) -> Result<(), StartError> {
     let runtime = current_thread_runtime().map_err(check_failed)?;
     let timeout = limits::HASH_WAIT + 2 * election;
     runtime.block_on(corruption::compare_at_start(held, raft, timeout)).map_err(check_failed)

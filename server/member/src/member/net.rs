@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
 use std::time::Duration;
 
-use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
-use daymark_core::command::{FounderName, Kind, MemberAttributes};
+use daymark_core::command::{FounderName, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::limits;
@@ -37,17 +36,18 @@ use super::console::Console;
 use super::report::Reporter;
 use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
 use super::{metrics, storage, texts};
+use crate::background::formats::Formats;
 use crate::background::peer_monitor::PeerMonitor;
-use crate::background::{compactor, corruption, full_leader, lessor};
+use crate::background::{full_leader, lessor};
 use crate::bootstrap::identity;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::config::gates::Gate;
 use crate::config::requests::Settings;
 use crate::frontend::{Frontend, Shared, SharedWork};
+use crate::jobs::supervisor::Supervisor;
 use crate::peers::HashSource;
 use crate::peers::serve::Question;
-use crate::services::corruption::CheckedCluster;
 use crate::tenants::router::Router;
 use crate::tenants::{self, Tenants};
 
@@ -124,12 +124,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         .is_enabled(Gate::CompactHashCheck)
         .then_some((config.compact_hash_check_interval, HashSource::Kept));
     let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
-    let of_tenants = tenants::Options {
-        auto_compaction,
-        checkpoints,
-        corruption_checks: corruption_checks.clone(),
-        kamaji: config.tenants.kamaji,
-    };
+    let of_tenants = tenants::Options { checkpoints, kamaji: config.tenants.kamaji };
     let tenants = Tenants::new(shared.clone(), parts.registry, of_tenants);
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
     let source = metrics::source(
@@ -188,8 +183,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         let router = Router::new(frontend.clone(), tenants.clone());
         tokio::task::spawn_local(router.clone().run());
         if number == 0 {
-            tokio::task::spawn_local(router.clone().supervise());
-            tokio::task::spawn_local(join_and_maintain(frontend.clone(), attributes.clone(), joined.clone()));
+            let supervisor = Supervisor { router: router.clone(), auto_compaction, is_supervised: |_| true };
+            tokio::task::spawn_local(join_and_maintain(supervisor.clone(), attributes.clone(), joined.clone()));
             if let Some(asked) = asked.lock().take() {
                 let reporter = reporter.clone();
                 let report = Rc::new(move || reporter.report().to_string());
@@ -204,15 +199,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
             tokio::task::spawn_local(full_leader::run(shared.published.clone(), shared.raft.clone()));
             tokio::task::spawn_local(certificates.clone().watch_expiry());
             tokio::task::spawn_local(end_when_removed(shared.published.clone(), on_removed.clone()));
-            if let Some(plan) = compactor::Plan::of(auto_compaction) {
-                tokio::task::spawn_local(compact_by(plan, frontend.clone()));
-            }
-            for (interval, depth) in corruption_checks.iter().copied() {
-                let cluster = CheckedCluster(frontend.maintenance.clone());
-                let on_fatal = frontend.shared.on_fatal.clone();
-                tokio::task::spawn_local(
-                    async move { on_fatal(corruption::run(cluster, interval, depth).await.into()) },
-                );
+            for (interval, source) in corruption_checks.iter().copied() {
+                tokio::task::spawn_local(supervisor.clone().compare_regularly(interval, source));
             }
         }
         router
@@ -241,13 +229,22 @@ pub(super) fn wait_published(
 
 /// Joins the cluster, and then does the periodic work that needs the services.
 async fn join_and_maintain(
-    frontend: Rc<Frontend>,
+    supervisor: Supervisor,
     attributes: MemberAttributes,
     joined: std_mpsc::SyncSender<Result<(), Error>>,
 ) {
+    let frontend = supervisor.router.zero.clone();
     // The receiver is gone only if the start was given up.
     let _ = joined.send(join_cluster(&frontend, &attributes).await);
-    tokio::join!(frontend.run_lessor(), frontend.run_bookmark_ticks(), frontend.follow_quota(), frontend.run_formats());
+    tokio::join!(supervisor.run(), frontend.follow_quota(), raise_formats(&frontend));
+}
+
+/// Raises the format of the data while this member leads, once all members know the new one.
+async fn raise_formats(frontend: &Frontend) {
+    let (Shared { published, raft, settings, .. }, Frontend { reader, pool, proposer, .. }) =
+        (&*frontend.shared, frontend);
+    let error = Formats { published, raft, reader, pool, proposer, election: settings.election }.run().await;
+    (frontend.shared.on_fatal)(error.into());
 }
 
 /// Stops a member that has applied its own removal, after its clients have had time to receive the answer.
@@ -272,13 +269,4 @@ async fn join_cluster(frontend: &Frontend, attributes: &MemberAttributes) -> Res
             joined => return joined,
         }
     }
-}
-
-/// Runs automatic compactions according to `plan`.
-async fn compact_by(plan: compactor::Plan, frontend: Rc<Frontend>) {
-    let compact = async |revision| {
-        let request = pb::CompactionRequest { revision, physical: false };
-        frontend.proposer.propose_own(Kind::Compact, &request).await.map(|_| ())
-    };
-    compactor::run(plan, frontend.reader.keyspace(), frontend.shared.raft.clone(), compact).await;
 }

@@ -71,6 +71,8 @@ fn totals(tenants: &[ListedTenant], out: &mut Exposition) {
     }
     out.gauge("daymark_tenants_suspended", "suspended tenants", totals.suspended);
     out.gauge("daymark_tenants_at_quota", "tenants that refuse writes because of their quota", totals.at_quota);
+    out.gauge("daymark_tenants_corrupt", "tenants that refuse writes because of the alarm CORRUPT", totals.corrupt);
+    out.gauge("daymark_tenants_lost_bookmarks", "bookmarks in tenants that are lost", totals.lost_bookmarks);
     out.gauge("daymark_tenants_near_quota", "other tenants that are near their quota", totals.near_quota);
     out.gauge("daymark_tenants_bytes", "size of all tenants", totals.bytes);
     out.gauge("daymark_tenants_quota_bytes", "sum of the quotas of all tenants", totals.quota_bytes);

@@ -57,6 +57,9 @@ pub enum PeerRequest {
     Report,
     /// Asks for the load that this request selects. Members older than Daymark 0.3.0 do not answer.
     Load(TopRequest),
+    /// Asks what the tenants use on that member. The answer is [`PeerReply::Load`] with a `ListTenantsResponse`. Members
+    /// older than Daymark 0.4.0 do not answer.
+    TenantLoad,
     /// Asks the member to answer once it has applied the entry `index`. Only members that know tenants are asked.
     Applied { index: u64 },
     /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark

@@ -1,62 +1,62 @@
 //! Runs long reads on Tokio's blocking threads, so that they do not stall a net thread (a thread that serves client
-//! connections). Each net thread has a [`Pool`], which runs a few reads at a time while further reads wait. A
+//! connections). Each net thread has a [`Pool`], which runs a few reads at a time while others wait for `turns`. A
 //! [`CancelCheck`] lets a read stop early when its client has gone. Maintenance jobs use [`long_work`] instead.
 
 pub mod long_work;
+mod turns;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use daymark_core::backlog::{Backlog, Caller};
+use daymark_core::backlog::Caller;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_storage::mvcc::IsWanted;
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use futures_util::future::BoxFuture;
+use tokio::task::futures::TaskLocalFuture;
+
+use turns::Turns;
+
+tokio::task_local! {
+    static PAYER: Payer;
+}
 
 /// Limits how many blocking threads the reads of one net thread use at a time. Clones share the limit.
 #[derive(Clone)]
 pub struct Pool {
     turns: Arc<Turns>,
-    /// Set for a tenant, whose reads get this before they queue for `turns`.
-    own_turn: Option<Arc<Turns>>,
+    /// The id of the store whose reads these are.
+    store: u64,
 }
 
-/// Permits that are handed out in order of arrival.
-struct Turns {
-    permits: Arc<Semaphore>,
-    /// How many wait for one, and their pace.
-    queue: Mutex<(usize, Backlog<6>)>,
+/// The client whose call causes long reads.
+#[derive(Clone, Default)]
+pub struct Payer {
+    /// The address of its connection.
+    pub connection: Option<SocketAddr>,
+    /// Set if a rate holds it back.
+    pub account: Option<Arc<dyn Account>>,
+    /// Whether it is the host in a tenant, for whom the bounds outside the tenants hold.
+    pub is_host: bool,
 }
 
-impl Turns {
-    fn new(permits: usize) -> Arc<Self> {
-        Arc::new(Self { permits: Arc::new(Semaphore::new(permits)), queue: Mutex::default() })
+/// What long reads cost a client with a rate.
+pub trait Account: Send + Sync {
+    /// Waits until the client has paid for its earlier long reads. Call the result with the time that this one took.
+    fn begin_long_read(self: Arc<Self>) -> BoxFuture<'static, Box<dyn FnOnce(Duration) + Send>>;
+}
+
+impl Payer {
+    /// Runs `call` with this payer.
+    pub fn pays_for<F: Future>(self, call: F) -> TaskLocalFuture<Self, F> {
+        PAYER.scope(self, call)
     }
 
-    async fn take(&self) -> Result<OwnedSemaphorePermit, Error> {
-        /// Leaves the queue, also if the caller gives up.
-        struct Queued<'a>(&'a Turns);
-        impl Drop for Queued<'_> {
-            fn drop(&mut self) {
-                let (queued, backlog) = &mut *self.0.queue.lock();
-                *queued -= 1;
-                if *queued == 0 {
-                    backlog.clear();
-                }
-            }
-        }
-        // This overtakes nobody: a permit that is returned goes to the first in the queue.
-        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
-            return Ok(permit);
-        }
-        self.queue.lock().0 += 1;
-        let _queued = Queued(self);
-        // This fails only if the semaphore is closed, which never happens.
-        let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
-        self.queue.lock().1.advance(Instant::now());
-        Ok(permit)
+    /// The payer of the call that is being polled. The member's own work has the default.
+    pub fn current() -> Self {
+        PAYER.try_with(Self::clone).unwrap_or_default()
     }
 }
 
@@ -111,24 +111,20 @@ impl Drop for CancelOnDrop {
 
 impl Default for Pool {
     fn default() -> Self {
-        Self { turns: Turns::new(limits::POOL_READS_MAX), own_turn: None }
+        Self { turns: Turns::new(limits::POOL_READS_MAX), store: 0 }
     }
 }
 
 impl Pool {
-    /// The same pool for one tenant, which has only one read in it at a time. So tenants take turns.
-    pub fn for_tenant(&self) -> Self {
-        Self { turns: self.turns.clone(), own_turn: Some(Turns::new(1)) }
+    /// The same pool for the tenant with this id.
+    pub fn for_tenant(&self, id: u64) -> Self {
+        Self { turns: self.turns.clone(), store: id }
     }
 
     /// Fails with `TooManyRequests` if a read of the current caller would wait until its deadline.
     pub fn admit(&self) -> Result<(), Error> {
         let Some(Caller { deadline: Some(deadline) }) = Caller::current() else { return Ok(()) };
-        let now = Instant::now();
-        self.own_turn.iter().chain([&self.turns]).try_for_each(|turns| {
-            let (queued, backlog) = &*turns.queue.lock();
-            backlog.admit(*queued, deadline.saturating_duration_since(now), now)
-        })
+        self.turns.admit((self.store, Payer::current().connection), deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll
@@ -138,18 +134,18 @@ impl Pool {
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let own_turn = match &self.own_turn {
-            Some(own_turn) => Some(own_turn.take().await?),
+        let Payer { connection, account, .. } = Payer::current();
+        let pay = match account {
+            Some(account) => Some(account.begin_long_read().await),
             None => None,
         };
-        let turn = self.turns.take().await?;
+        let turn = self.turns.take((self.store, connection)).await;
         let (_waits, caller) = CancelOnDrop::begin();
+        // The turn is kept and paid for until the work ends, even if the caller stops waiting: it still uses its thread.
         let job = daymark_core::threads::spawn_blocking(move || {
-            // The permit is kept until the work ends, even if the caller stops waiting: the work still uses its
-            // thread.
-            let _turns = (own_turn, turn);
-            caller.check()?;
-            work(&caller)
+            let result = caller.check().and_then(|()| work(&caller));
+            pay.into_iter().for_each(|pay| pay(turn.elapsed()));
+            result
         });
         match job.await {
             Ok(result) => result,

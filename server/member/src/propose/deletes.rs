@@ -35,6 +35,7 @@ use tokio::sync::Notify;
 use super::COMMAND_BATCH_COUNT_MAX;
 use super::Proposer;
 use crate::config::requests::Settings;
+use crate::pool::Payer;
 use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
 use crate::pool::{CancelCheck, CancelOnDrop};
@@ -364,7 +365,11 @@ impl Deletes {
     }
 
     fn capacity(&self) -> Capacity {
-        let memory_bytes = self.settings.delete_memory_bytes_max;
+        // The host has to repeat in a tenant whatever its original has taken.
+        let memory_bytes = match self.published.tenant.is_some() && Payer::current().is_host {
+            true => limits::large_work_memory(daymark_core::machine::memory_bytes()),
+            false => self.settings.delete_memory_bytes_max,
+        };
         Capacity { disk_bytes: self.published.spare_bytes(), memory_bytes }
     }
 }

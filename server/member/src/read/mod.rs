@@ -31,7 +31,7 @@ use daymark_storage::mvcc::{Keyspace, ReadTxn};
 use tokio::time::Instant;
 
 use crate::config::requests::Settings;
-use crate::pool::Pool;
+use crate::pool::{Payer, Pool};
 use scan::{Long, Short};
 
 /// A read barrier that takes longer is logged and counted, as in etcd.
@@ -265,7 +265,7 @@ impl Reader {
         read: impl FnOnce(&mut Long<'_>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         self.pool.admit()?;
-        let share = self.answers.share();
+        let share = if Payer::current().is_host { self.answers.whole() } else { &self.answers }.share();
         // The rest of the message is small.
         let bytes_max = self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES;
         self.pool.run(move |caller| read(&mut Long { caller, share, bytes: 0, bytes_max })).await

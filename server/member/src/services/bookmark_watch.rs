@@ -191,7 +191,7 @@ impl BookmarkWatches {
             return;
         }
         let (mut response, events) = (encode::message(&self.progress(page.last_revision)), backlog.count(page.events));
-        (self.engine.borrow().on_events)(sink, events.len(), &|| position.range.clone());
+        (self.engine.borrow().on_events)(sink, events.len(), false, &|| position.range.clone());
         let fragment_bytes = self.engine.borrow().options.fragment_bytes;
         if position.start.fragment && response[0].len() + events.len() >= fragment_bytes {
             return each_event(events).fragments(response.remove(0), fragment_bytes, |parts| sink.push(parts));

@@ -8,6 +8,8 @@
 //!
 //! [`crate::background::corruption`] schedules the periodic checks and decides which member is corrupt.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +21,11 @@ use daymark_core::command::Kind;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_raft::Handle;
+use daymark_state::published::Published;
 use daymark_state::published::members::Role;
-use daymark_storage::mvcc::Keyspace;
 use daymark_storage::mvcc::hash::{self, KeyspaceHash};
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use super::maintenance::Maintenance;
@@ -39,6 +42,8 @@ pub const HASH_AGAIN_PAUSE: Duration = Duration::from_secs(2);
 /// values from the disk to hash them. This is how long the leader waits for the hash of another member. A member that
 /// takes longer is not compared in that round.
 pub const HASH_RECORDS_WAIT: Duration = Duration::from_secs(3600);
+/// The check at the start compares so many stores at a time.
+const COMPARED_MAX: usize = 8;
 
 impl Maintenance {
     /// Returns the hash of this member's keyspace at `revision`; 0 means the current one. `source` selects the kept
@@ -71,24 +76,63 @@ impl Maintenance {
     }
 }
 
-/// Computes and returns the hash of all records of this member. Fails if that hash differs from the kept hash. The
-/// error is a text for the operator. No log entry may be applied during this call: a compaction could remove records
-/// that are still to be read.
-pub(crate) fn hash_at_start(keyspace: &Keyspace) -> Result<KeyspaceHash, String> {
-    hash::verify(keyspace, 0).map_err(|error| format!("this member's records cannot be read: {error}"))
+/// What one store holds at the start of a member.
+pub(crate) struct HashAtStart {
+    /// The id and the name of a tenant.
+    tenant: Option<(u64, String)>,
+    own: KeyspaceHash,
 }
 
-/// Compares `own`, the result of [`hash_at_start`], with the kept hashes of the other members at the same revision.
-/// This member may serve clients if no other member reports a different hash, or if a majority of the voters have the
-/// same hash as this member. Otherwise the error explains the mismatch to the operator. `timeout` limits each round of
-/// requests for the hashes.
+/// Computes and returns the hash of all records of one store. Fails if that hash differs from the kept hash. The
+/// error is a text for the operator. No log entry may be applied during this call: a compaction could remove records
+/// that are still to be read.
+pub(crate) fn hash_at_start(store: &Published) -> Result<HashAtStart, String> {
+    let tenant = store.tenant.as_ref().map(|tenant| (tenant.id, tenant.record().name.clone()));
+    match hash::verify(&store.keyspace, 0) {
+        Ok(own) => Ok(HashAtStart { tenant, own }),
+        Err(error) => Err(format!("this member's records{} cannot be read: {error}", place(&tenant))),
+    }
+}
+
+fn place(tenant: &Option<(u64, String)>) -> String {
+    tenant.as_ref().map(|(_, name)| format!(" in the tenant {name}")).unwrap_or_default()
+}
+
+/// Compares each of `held` with the other members. Fails if this member must not serve one of them.
+pub(crate) async fn compare_at_start(held: Vec<HashAtStart>, raft: &Handle, timeout: Duration) -> Result<(), String> {
+    let (tenants, hanging) = (held.len() - 1, RefCell::default());
+    let mut comparisons =
+        stream::iter(held).map(|held| compare_one(held, raft, timeout, &hanging)).buffered(COMPARED_MAX);
+    // Tenant zero comes first, and stands for all in the log.
+    let of_zero = comparisons.next().await.transpose()?.flatten();
+    let mut is_equal = true;
+    while let Some(compared) = comparisons.next().await {
+        is_equal &= compared?.is_some();
+    }
+    if let Some((compared, not_compared)) = of_zero.filter(|_| is_equal) {
+        tracing::info!(compared, ?not_compared, tenants, "initial corruption checking passed; no corruption");
+    }
+    Ok(())
+}
+
+/// Compares a result of [`hash_at_start`] with the kept hashes of the other members at the same revision. This member
+/// may serve clients if no other member reports a different hash, or if a majority of the voters have the same hash as
+/// this member. Otherwise the error explains the mismatch to the operator. In the first case, returns how many agree,
+/// and why the others are unknown. `timeout` limits each round of requests for the hashes. `hanging` has the members
+/// that have used it up, which are asked about further stores only if it matters.
 ///
 /// If another member reports a different hash, this member keeps asking the members that have not answered, for up to
 /// [`HASH_MAJORITY_WAIT`]. Those members may be starting, too, and cannot answer until their own
 /// `hash_at_start` has ended, so the wait must be longer than that function takes. This member answers their requests
 /// for its hash meanwhile. Members that agree thus find each other, even if some of them give up and are restarted.
-pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: Duration) -> Result<(), String> {
-    let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept };
+async fn compare_one(
+    HashAtStart { tenant, own }: HashAtStart,
+    raft: &Handle,
+    timeout: Duration,
+    hanging: &RefCell<BTreeSet<u64>>,
+) -> Result<Option<(usize, Vec<String>)>, String> {
+    let (id, place) = (tenant.as_ref().map_or(0, |(id, _)| *id), place(&tenant));
+    let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept }.about(id);
     let status = raft.status();
     let votes = |ids: &[u64]| ids.iter().filter(|id| status.voters.contains(id)).count();
     // A replica that is down would delay the start, and its answer would decide nothing.
@@ -99,7 +143,8 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
     let give_up = Instant::now() + HASH_MAJORITY_WAIT;
     loop {
         let deadline = Instant::now() + timeout;
-        let peers = std::mem::take(&mut silent).into_iter();
+        let is_asked = |peer: &mut u64| !differ.is_empty() || !hanging.borrow().contains(peer);
+        let peers = Vec::from_iter(silent.extract_if(.., is_asked)).into_iter();
         let asked = peers.map(async |peer| (peer, ask_member(raft, peer, &question, deadline).await));
         let mut not_compared = Vec::new();
         for (peer, answer) in join_all(asked).await {
@@ -113,7 +158,7 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
                         revision,
                         ours,
                         theirs,
-                        "found different hash values from remote peer"
+                        "found different hash values from remote peer{place}"
                     );
                     differ.push(id);
                 }
@@ -121,6 +166,9 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
                 // The peer is behind, has compacted the revision, or does not run.
                 Err(error) => {
                     not_compared.push(format!("{id}: {error}"));
+                    if error == Error::TimedOut || Instant::now() >= deadline {
+                        hanging.borrow_mut().insert(peer);
+                    }
                     // A compacted revision never comes back.
                     if error != Error::Compacted {
                         silent.push(peer);
@@ -129,9 +177,7 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
             }
         }
         if differ.is_empty() {
-            let compared = agree.len() - 1;
-            tracing::info!(compared, ?not_compared, "initial corruption checking passed; no corruption");
-            return Ok(());
+            return Ok(Some((agree.len() - 1, not_compared)));
         }
         if !not_compared.is_empty() {
             tracing::warn!(peers = ?not_compared, "cannot fetch hash from remote peers");
@@ -144,7 +190,7 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
                     "this member holds what a majority does, others do not: remove them from the cluster, delete their data \
                      directories and add them again"
                 );
-                return Ok(());
+                return Ok(None);
             }
             None if Instant::now() < give_up => {
                 tracing::warn!(members, "members differ: waiting for the others to tell what a majority holds");
@@ -152,7 +198,7 @@ pub(crate) async fn compare_at_start(own: KeyspaceHash, raft: &Handle, timeout: 
             }
             _ => {
                 return Err(format!(
-                    "found data inconsistency with peers {members}, and no majority is known to hold what this member does"
+                    "found data inconsistency with peers {members}{place}, and no majority is known to hold what this member does"
                 ));
             }
         }

@@ -23,8 +23,8 @@ use daymark_storage::StorageError;
 
 use crate::access::Access;
 use crate::pool::CancelOnDrop;
-use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
+use crate::pool::{Payer, Pool};
 use crate::propose::Proposer;
 use crate::propose::deletes::Deletes;
 use crate::read::{Reader, rehearsal};
@@ -105,7 +105,8 @@ impl Kv {
             return Ok(());
         }
         let (keyspace, answers) = (self.published.keyspace.clone(), self.answers.clone());
-        let steps_max = if self.published.tenant.is_some() { TENANT_TXN_READ_STEPS_MAX } else { TXN_READ_STEPS_MAX };
+        let is_guest = self.published.tenant.is_some() && !Payer::current().is_host;
+        let steps_max = if is_guest { TENANT_TXN_READ_STEPS_MAX } else { TXN_READ_STEPS_MAX };
         let txn = txn.clone();
         self.pool.run(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, &answers, caller)).await
     }

@@ -16,6 +16,7 @@ use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_raft::Handle;
 use daymark_state::apply::state::alarms;
 use daymark_state::published::Published;
+use daymark_state::published::fence::FenceState;
 use daymark_state::published::members::Role;
 
 use super::snapshot::Snapshots;
@@ -53,6 +54,9 @@ impl Maintenance {
         }
         errors.extend(published.alarms.load().iter().map(alarm_text));
         errors.extend(disk_space::trouble(published));
+        if let Some(fence) = published.fence.load().filter(|fence| fence.state() == FenceState::Moved) {
+            errors.push(format!("{}: {}", Error::Moved, fence.destination));
+        }
         // Tools compare the size with the quota, and defragment if it is far above the size in use. Garbage neither counts
         // against the quota nor needs a defragmentation, so both are the size of the data.
         let db_size = published.size.data_bytes() as i64;

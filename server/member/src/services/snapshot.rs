@@ -17,7 +17,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::Sink;
 use daymark_core::version::CLUSTER_VERSION;
-use daymark_state::published::{DiskSpace, Published};
+use daymark_state::published::{DiskSpace, Published, tenancy};
 use daymark_state::snapshot_writer::{Export, Exported};
 use daymark_storage::disk::Disk;
 use prost::Message;
@@ -30,6 +30,11 @@ use crate::pool::long_work::aside;
 
 /// `Snapshot` calls that are served at the same time, such as scheduled backups and a manual one. Others wait.
 pub const SNAPSHOTS_MAX: usize = 4;
+/// The clients of tenants have so many turns of their own, so that slow ones cannot delay the host's backups. Each sorts
+/// in a quarter of the memory.
+const SNAPSHOTS_OF_TENANTS_MAX: usize = 8;
+/// How often the files that the snapshot of a tenant holds are looked at.
+const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A call gives way to one that waits if its client has read nothing for this long.
 const STALLED_MAX: Duration = Duration::from_secs(5);
 /// Until the file begins, the client gets a message without data at this interval. So it can tell a long preparation
@@ -55,19 +60,27 @@ pub struct Snapshots {
     pub free_bytes_min: u64,
     /// A running snapshot is aborted if disk space stays low for this long.
     pub low_space_max: Duration,
-    turns: Semaphore,
-    /// The number of calls that wait for a turn.
+    of_host: Turns,
+    of_tenants: Turns,
+}
+
+struct Turns {
+    permits: Semaphore,
+    /// The number of calls that wait for one.
     waiting: AtomicUsize,
 }
 
 impl Snapshots {
     /// Creates the settings. Temporary files go into `dir`, and must leave `free_bytes_min` bytes free on that volume.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, free_bytes_min: u64) -> Self {
-        let turns = Semaphore::new(SNAPSHOTS_MAX);
-        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, turns, waiting: AtomicUsize::new(0) }
+        let turns = |count| Turns { permits: Semaphore::new(count), waiting: AtomicUsize::new(0) };
+        let (of_host, of_tenants) = (turns(SNAPSHOTS_MAX), turns(SNAPSHOTS_OF_TENANTS_MAX));
+        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, of_host, of_tenants }
     }
+}
 
-    async fn turn(&self) -> Result<SemaphorePermit<'_>, Error> {
+impl Turns {
+    async fn take(&self) -> Result<SemaphorePermit<'_>, Error> {
         struct Waiting<'a>(&'a AtomicUsize);
         impl Drop for Waiting<'_> {
             fn drop(&mut self) {
@@ -76,7 +89,7 @@ impl Snapshots {
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.waiting);
-        self.turns.acquire().await.map_err(|_| Error::Stopped)
+        self.permits.acquire().await.map_err(|_| Error::Stopped)
     }
 
     /// Completes once the caller has waited for [`STALLED_MAX`], and another call waits for its turn.
@@ -90,13 +103,18 @@ impl Snapshots {
 
 impl Maintenance {
     /// Pushes a snapshot into `sink`. First waits if too many snapshots are running. Fails with
-    /// [`Error::NoSpaceForSnapshot`] if the disk is too full.
-    pub async fn snapshot(&self, sink: &Sink) -> Result<(), Error> {
+    /// [`Error::NoSpaceForSnapshot`] if the disk is too full. `is_host` says that the caller is the host, if the store is
+    /// a tenant.
+    pub async fn snapshot(&self, sink: &Sink, is_host: bool) -> Result<(), Error> {
         let (begun, (pieces, made)) = (Instant::now(), mpsc::channel(1));
-        let maker = SnapshotMaker { published: self.published.clone(), place: self.snapshots.clone(), pieces };
+        let is_guest = self.published.tenant.is_some() && !is_host;
+        let turns = if is_guest { &self.snapshots.of_tenants } else { &self.snapshots.of_host };
+        let memory_bytes = if is_guest { limits::EXPORT_SORT_BYTES / 4 } else { limits::EXPORT_SORT_BYTES };
+        let maker =
+            SnapshotMaker { published: self.published.clone(), place: self.snapshots.clone(), memory_bytes, pieces };
         let preparing = async {
             // Held to the end of the stream, because a snapshot keeps history and may use disk space until then.
-            let turn = self.snapshots.turn().await?;
+            let turn = turns.take().await?;
             self.exports.run(move || maker.prepare().map(|exported| (maker, exported))).await.map(|made| (turn, made))
         };
         let (_turn, (maker, exported)) = tokio::select! {
@@ -115,7 +133,8 @@ impl Maintenance {
         // If this ends, the other thread ends, too, because nobody takes its pieces.
         let sending = async {
             tokio::select! {
-                is_sent = send(made, total_bytes, sink, &self.snapshots) => Ok(is_sent),
+                is_sent = send(made, total_bytes, sink, turns) => Ok(is_sent),
+                () = self.holds_beyond_quota(), if is_guest => Err(Error::SnapshotTooSlow),
                 () = self.disk_space_stays_low() => Err(Error::NoSpaceForSnapshot),
             }
         };
@@ -139,6 +158,20 @@ impl Maintenance {
         }
     }
 
+    /// Completes once a snapshot that begins now may keep more than the tenant's quota in the files: the tenant has
+    /// written that much, and has compacted it, so that it no longer counts.
+    async fn holds_beyond_quota(&self) {
+        let keyspace = &self.published.keyspace;
+        let (written_bytes, revision) = (keyspace.written_bytes(), keyspace.current_revision());
+        loop {
+            tokio::time::sleep(HOLD_CHECK_INTERVAL).await;
+            let quota_bytes = tenancy::limit(self.published.quota_bytes(-1));
+            if keyspace.compact_revision() > revision && keyspace.written_bytes() - written_bytes > quota_bytes {
+                return;
+            }
+        }
+    }
+
     /// Completes once disk space has been low for [`Snapshots::low_space_max`]. The caller must then abort its snapshot
     /// or other long read, because such a read keeps compactions from freeing space. A shorter period of low space is
     /// tolerated, because RocksDB briefly needs extra space whenever it merges files.
@@ -158,6 +191,8 @@ impl Maintenance {
 struct SnapshotMaker {
     published: Arc<Published>,
     place: Arc<Snapshots>,
+    /// For sorting.
+    memory_bytes: usize,
     pieces: mpsc::Sender<Bytes>,
 }
 
@@ -168,7 +203,7 @@ impl SnapshotMaker {
         let export = Export {
             disk: &*place.disk,
             dir: &place.dir,
-            memory_bytes: limits::EXPORT_SORT_BYTES,
+            memory_bytes: self.memory_bytes,
             disk_bytes_max: free_bytes.saturating_sub(place.free_bytes_min) / EXPORT_SPACE_PARTS,
             keyspace: &self.published.keyspace,
             members: &self.published.members.load_full(),
@@ -212,7 +247,7 @@ impl SnapshotMaker {
 }
 
 /// Sends the pieces. Returns false if the client has gone.
-async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink, all: &Snapshots) -> bool {
+async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink, all: &Turns) -> bool {
     let mut left = total_bytes;
     while let Some(bytes) = made.recv().await {
         for at in (0..bytes.len()).step_by(PIECE_BYTES) {

@@ -12,6 +12,7 @@ use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::messages::member_name;
 use daymark_core::subject::KEY_BYTES_MAX;
+use daymark_core::subject::TENANT_PREFIX;
 use daymark_diagnostics::load::report::{self, Report, ThreadLoad};
 use daymark_diagnostics::load::summary;
 use daymark_raft::Handle;
@@ -133,6 +134,10 @@ fn restrict(origin: &mut v1::Origin, table: &AuthTable, caller: Option<&Identity
     let Some((name, user)) = caller.and_then(|caller| Some((&caller.user, table.user(&caller.user)?))) else {
         return false;
     };
+    // No permission outside the tenants is one for their keys.
+    if origin.user.starts_with(TENANT_PREFIX) && origin.key.starts_with(TENANT_PREFIX.as_bytes()) {
+        return false;
+    }
     // A name that was cut may be that of another user.
     let is_own = origin.user.as_bytes() == &name[..] && name.len() < KEY_BYTES_MAX;
     if !is_own {

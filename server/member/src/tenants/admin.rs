@@ -2,30 +2,36 @@
 //! change does to the directory is decided in apply.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
+use daymark_api::daymark::v1::fence_request::Action;
 use daymark_core::command::{Identity, Kind, TenantChange, TenantCommand};
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_core::subject::address_text;
-use daymark_core::{machine, text};
-use daymark_storage::mvcc::layout::FORMAT_TENANTS;
+use daymark_core::{machine, tenant_settings, text};
+use daymark_storage::mvcc::layout::{FORMAT_FENCES, FORMAT_TENANTS};
 use futures_util::future::join_all;
+use prost::Message;
 use tokio::time::Instant;
 
-use super::router::Router;
+use super::Tenants;
+use super::store::Store;
 use crate::background::formats;
-use crate::peers::{PeerRequest, ask_member};
+use crate::frontend::Frontend;
+use crate::peers::{PeerReply, PeerRequest, ask_member};
 
-const NAME_BYTES_MAX: usize = 128;
-const CLIENT_NAMES_MAX: usize = 64;
-const CLIENT_NAME_BYTES_MAX: usize = 256;
-const WEIGHT_MAX: i64 = 16;
 /// Leaves room for more writes than a store will ever see.
 const REVISION_MAX: i64 = 1 << 61;
-const KEEP_SECONDS_MAX: i64 = 100 * 365 * 24 * 3600;
+/// A freeze stops all writes of a store, and the switch of 100,000 leases takes less than this.
+const HOLD_MILLIS_MAX: i64 = 300_000;
+/// For the texts that say where a move comes from or leads.
+const PLACE_BYTES_MAX: usize = 1024;
 
+/// How long a list waits for the figures of another member.
+const LOAD_WAIT: Duration = Duration::from_secs(1);
 /// How long the answer to a change waits for the other members. One that does not know a client name yet would take
 /// its certificate for one of tenant zero.
 const SPREAD_WAIT: Duration = Duration::from_millis(500);
@@ -41,50 +47,81 @@ pub(super) struct Actor {
     pub kamaji: bool,
 }
 
-/// Whether `request` is one of this service.
-#[inline]
-pub(super) fn is_for_tenants(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::TenantCreate(_)
-            | Request::TenantUpdate(_)
-            | Request::TenantDelete(_)
-            | Request::TenantList(_)
-            | Request::TenantBranch(_)
-            | Request::TenantFill(_)
-    )
+/// The service `Tenants` on one net thread.
+#[derive(Clone)]
+pub struct Admin {
+    pub(super) zero: Rc<Frontend>,
+    pub(super) tenants: Arc<Tenants>,
 }
 
-impl Router {
+impl Admin {
     /// Answers a request of this service.
-    pub(super) async fn administer(self: &Rc<Self>, context: &Context, request: Request) -> Result<Reply, Error> {
+    pub(super) async fn answer(&self, context: &Context, request: Request) -> Result<Reply, Error> {
         let actor = self.actor(context, self.zero.admit(context, &request).await?);
         let header = Some(self.zero.reader.full_header(0));
-        let respond = |tenant| Box::new(v1::TenantResponse { header, tenant: Some(tenant) });
+        let respond = |response| Box::new(v1::TenantResponse { header, ..response });
+        let change = async |change| self.propose(&actor, change).await.map(respond);
         Ok(match request {
-            Request::TenantCreate(it) => {
-                Reply::TenantCreate(respond(self.change(&actor, TenantChange::Create(*it)).await?))
+            Request::TenantCreate(it) => Reply::TenantCreate(change(TenantChange::Create(*it)).await?),
+            Request::TenantUpdate(it) => Reply::TenantUpdate(change(TenantChange::Update(*it)).await?),
+            Request::TenantDelete(it) => Reply::TenantDelete(change(TenantChange::Delete(*it)).await?),
+            Request::TenantFill(it) => Reply::TenantFill(change(TenantChange::Fill(*it)).await?),
+            Request::TenantFence(it) if it.action() == Action::Read => {
+                Reply::TenantFence(respond(self.read_fence(it.id).await?))
             }
-            Request::TenantUpdate(it) => {
-                Reply::TenantUpdate(respond(self.change(&actor, TenantChange::Update(*it)).await?))
+            Request::TenantFence(it) => Reply::TenantFence(change(TenantChange::Fence(*it)).await?),
+            Request::TenantBranch(it) => {
+                let tenant = Some(self.branch(actor.clone(), *it).await?);
+                Reply::TenantBranch(respond(v1::TenantResponse { tenant, ..Default::default() }))
             }
-            Request::TenantDelete(it) => {
-                Reply::TenantDelete(respond(self.change(&actor, TenantChange::Delete(*it)).await?))
-            }
-            Request::TenantFill(it) => Reply::TenantFill(respond(self.change(&actor, TenantChange::Fill(*it)).await?)),
-            Request::TenantBranch(it) => Reply::TenantBranch(respond(self.branch(actor, *it).await?)),
             Request::TenantList(it) => {
-                let tenants = self.tenants.clone();
-                let list = self.zero.pool.run(move |_| {
-                    // One tenant is worth opening. If that fails because it is gone, it is not listed.
-                    let slot = tenants.registry.index().by_name.get(&it.name).cloned();
-                    slot.map(|slot| slot.open());
-                    Ok(tenants.list(&it))
-                });
-                Reply::TenantList(Box::new(v1::ListTenantsResponse { header, ..list.await? }))
+                Reply::TenantList(Box::new(v1::ListTenantsResponse { header, ..self.list(*it).await? }))
             }
             _ => return Err(Error::NotInTenant),
         })
+    }
+
+    /// Ends the freeze of `store` that `fence` describes, because it has lasted too long.
+    pub async fn thaw(&self, store: &Store, fence: v1::Fence) -> Result<(), Error> {
+        let actor = Actor { identity: None, text: "the leader, because the move is silent".into(), kamaji: false };
+        let (id, action) = (store.id(), Action::Thaw.into());
+        let request = v1::FenceRequest { id, action, fence: Some(fence), ..Default::default() };
+        self.propose(&actor, TenantChange::Fence(request)).await.map(drop)
+    }
+
+    async fn read_fence(&self, id: u64) -> Result<v1::TenantResponse, Error> {
+        let zero = &self.zero.shared.published;
+        let (tenant, published) = if id == 0 {
+            (v1::Tenant { fence: zero.fence.load().map(Arc::unwrap_or_clone), ..Default::default() }, zero.clone())
+        } else {
+            let slot = self.tenants.registry.get(id).filter(|slot| !slot.tenancy.record().filling);
+            let hosted = self.tenants.host(slot.ok_or(Error::TenantNotFound)?).await?;
+            (Arc::unwrap_or_clone(hosted.slot.tenancy.record()), hosted.shared.published.clone())
+        };
+        Ok(v1::TenantResponse { header: None, tenant: Some(tenant), revision: published.keyspace.current_revision() })
+    }
+
+    async fn list(&self, request: v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, Error> {
+        let (mut loads, mut members_missing) = (Vec::new(), Vec::new());
+        if request.all_members {
+            for (id, answer) in self.ask_others(&PeerRequest::TenantLoad, LOAD_WAIT).await {
+                match answer {
+                    Ok(PeerReply::Load(load)) if let Ok(load) = Message::decode(load.clone()) => loads.push(load),
+                    _ => {
+                        let name = self.zero.shared.published.member_name(id).filter(|name| !name.is_empty());
+                        members_missing.push(name.unwrap_or_else(|| format!("{id:x}")));
+                    }
+                }
+            }
+        }
+        let tenants = self.tenants.clone();
+        let list = self.zero.pool.run(move |_| {
+            // One tenant is worth opening. If that fails because it is gone, it is not listed.
+            let slot = tenants.registry.index().by_name.get(&request.name).cloned();
+            slot.map(|slot| slot.open());
+            Ok(tenants.list_with(&request, loads))
+        });
+        Ok(v1::ListTenantsResponse { members_missing, ..list.await? })
     }
 
     /// Describes the caller of `context`, who was authorized as `identity`.
@@ -95,50 +132,87 @@ impl Router {
     }
 
     /// Validates and replicates a change, and returns the tenant.
-    pub(super) async fn change(&self, actor: &Actor, mut change: TenantChange) -> Result<v1::Tenant, Error> {
-        validate(&mut change)?;
-        if let TenantChange::Create(create) = &change {
-            self.prepare_format(create).await?;
+    pub(super) async fn change(&self, actor: &Actor, change: TenantChange) -> Result<v1::Tenant, Error> {
+        self.propose(actor, change).await?.tenant.ok_or(Error::TimedOut)
+    }
+
+    async fn propose(&self, actor: &Actor, mut change: TenantChange) -> Result<v1::TenantResponse, Error> {
+        let defaults = self.tenants.registry.index().defaults.clone();
+        validate(&mut change, &defaults.unwrap_or_default())?;
+        let has_fences = self.prepare_format(&change).await? >= FORMAT_FENCES;
+        if !has_fences && needs_fences(&change) {
+            return Err(Error::FencesNotEverywhere);
+        }
+        let (mut kamaji, mut epoch) = (actor.kamaji, 0);
+        if let TenantChange::Create(create) = &mut change {
+            kamaji |= std::mem::take(&mut create.kamaji);
+            epoch = if has_fences { rand::random_range(1..=u64::MAX) } else { 0 };
         }
         let is_visible = !matches!(&change, TenantChange::Fill(part) if !part.finish);
         let unix_secs = machine::unix_secs() as i64;
-        let command =
-            TenantCommand { actor: actor.text.clone(), unix_secs, kamaji: actor.kamaji, change: Some(change) };
+        let command = TenantCommand { actor: actor.text.clone(), unix_secs, kamaji, epoch, change: Some(change) };
         // The transport bounds the size. A part may be larger than a write, so that every pair fits into one.
         let submitted = self.zero.proposer.batcher.submit(Kind::Tenants, 0, actor.identity.as_ref(), &command, None)?;
         let Reply::TenantUpdate(response) = self.zero.proposer.answer(submitted).await? else {
             return Err(Error::TimedOut);
         };
         if is_visible {
-            self.wait_for_members().await;
+            // A member that is down catches up before it serves again.
+            let applied = PeerRequest::Applied { index: self.zero.shared.published.applied_index() };
+            self.ask_others(&applied, SPREAD_WAIT).await;
         }
-        response.tenant.ok_or(Error::TimedOut)
+        Ok(*response)
     }
 
-    /// Raises the format for the first tenant. That cannot be undone, so it is not done for a call that will fail.
-    async fn prepare_format(&self, create: &v1::CreateTenantRequest) -> Result<(), Error> {
+    /// Raises the format as far as `change` has a use for and all members know, and returns it. That cannot be undone,
+    /// so it is not done for a call that will fail.
+    async fn prepare_format(&self, change: &TenantChange) -> Result<u32, Error> {
         let (zero, shared) = (&self.zero, &self.zero.shared);
-        if shared.published.keyspace.format() >= FORMAT_TENANTS {
-            return Ok(());
+        let format = shared.published.keyspace.format();
+        let is_first = format < FORMAT_TENANTS;
+        match change {
+            TenantChange::Create(create) if is_first && !zero.access.auth_enabled() && !create.allow_unprotected => {
+                return Err(Error::TenantsUnprotected);
+            }
+            TenantChange::Create(_) | TenantChange::Fence(v1::FenceRequest { id: 0, .. }) => {}
+            TenantChange::Update(update) if update.defaults => {}
+            TenantChange::Fill(_) => return Ok(format),
+            _ if is_first => return Err(Error::TenantNotFound),
+            _ => {}
         }
-        if !zero.access.auth_enabled() && !create.allow_unprotected {
-            return Err(Error::TenantsUnprotected);
+        let raise =
+            |to| formats::raise_to(to, &shared.published, &shared.raft, &zero.proposer, shared.settings.election);
+        // A new, empty tenant takes no name from another one, so members of 0.3.0 may still join.
+        let is_plain = matches!(change, TenantChange::Create(create) if !create.fill) && !needs_fences(change);
+        if !is_plain {
+            let known = raise(FORMAT_FENCES).await?;
+            if known >= FORMAT_FENCES || !is_first || needs_fences(change) {
+                return Ok(known.max(format));
+            }
+        } else if !is_first {
+            return Ok(format);
         }
-        let election = shared.settings.election;
-        let known =
-            formats::raise_to(FORMAT_TENANTS, &shared.published, &shared.raft, &zero.proposer, election).await?;
-        if known < FORMAT_TENANTS { Err(Error::TenantsNotEverywhere) } else { Ok(()) }
+        let known = raise(FORMAT_TENANTS).await?;
+        if known < FORMAT_TENANTS { Err(Error::TenantsNotEverywhere) } else { Ok(FORMAT_TENANTS) }
     }
 
-    /// Waits briefly until the other members have applied what this one has. One that is down catches up before it
-    /// serves again.
-    async fn wait_for_members(&self) {
+    /// Asks all other members, and waits for at most `wait`.
+    async fn ask_others(&self, question: &PeerRequest, wait: Duration) -> Vec<(u64, Result<PeerReply, Error>)> {
         let (published, raft) = (&self.zero.shared.published, &self.zero.shared.raft);
-        let (question, deadline) =
-            (PeerRequest::Applied { index: published.applied_index() }, Instant::now() + SPREAD_WAIT);
-        let members = published.members.load_full();
-        let others = members.members.iter().filter(|member| member.id != published.member_id);
-        join_all(others.map(|member| ask_member(raft, member.id, &question, deadline))).await;
+        let (members, deadline) = (published.members.load_full(), Instant::now() + wait);
+        let others = members.members.iter().map(|member| member.id).filter(|id| *id != published.member_id);
+        join_all(others.map(async |id| (id, ask_member(raft, id, question, deadline).await))).await
+    }
+}
+
+/// Whether a member of 0.3.0 would stop at `change`, or apply it in another way.
+fn needs_fences(change: &TenantChange) -> bool {
+    let is_protected = |settings: &Option<v1::TenantSettings>| settings.as_ref().is_some_and(|it| it.protected);
+    match change {
+        TenantChange::Create(create) => create.origin.is_some() || is_protected(&create.settings),
+        TenantChange::Update(update) => update.defaults || is_protected(&update.settings),
+        TenantChange::Fence(_) => true,
+        TenantChange::Delete(_) | TenantChange::Fill(_) => false,
     }
 }
 
@@ -146,7 +220,7 @@ fn require(holds: bool, what: &str) -> Result<(), Error> {
     if holds { Ok(()) } else { Err(Error::TenantInvalid(what.into())) }
 }
 
-fn validate(change: &mut TenantChange) -> Result<(), Error> {
+fn validate(change: &mut TenantChange, defaults: &v1::TenantSettings) -> Result<(), Error> {
     match change {
         TenantChange::Create(create) => {
             check_name(&create.name)?;
@@ -155,13 +229,33 @@ fn validate(change: &mut TenantChange) -> Result<(), Error> {
                 "compact_revision and replace need fill",
             )?;
             require(create.compact_revision < REVISION_MAX, "the compact revision is too large")?;
-            complete(create.settings.get_or_insert_default())
+            if let Some(origin) = &create.origin {
+                require(create.fill && !create.replace, "an origin needs fill, and excludes replace")?;
+                require(origin.source.len() <= PLACE_BYTES_MAX, "the source is too long")?;
+            }
+            complete(create.settings.get_or_insert_default(), defaults)
+        }
+        TenantChange::Update(v1::UpdateTenantRequest { defaults: true, name, new_name, settings, .. }) => {
+            require(name.is_empty() && new_name.is_empty(), "the defaults have no name")?;
+            let settings = settings.get_or_insert_default();
+            let is_of_one =
+                !settings.client_names.is_empty() || settings.open || settings.suspended || settings.protected;
+            require(!is_of_one, "only limits and history have defaults")?;
+            check(settings)
+        }
+        TenantChange::Fence(request) => {
+            require(Action::try_from(request.action).is_ok(), "the action is unknown")?;
+            let fence = request.fence.get_or_insert_default();
+            require((0..=HOLD_MILLIS_MAX).contains(&fence.hold_millis), "a freeze lasts for at most five minutes")?;
+            require(fence.destination.len() <= PLACE_BYTES_MAX, "the destination is too long")
         }
         TenantChange::Update(update) => {
             if !update.new_name.is_empty() {
                 check_name(&update.new_name)?;
             }
-            update.settings.as_mut().map_or(Ok(()), complete)
+            // "As the leader's flags say" is stored as 0, and must survive a change of another setting.
+            let limits = v1::TenantSettings { keep_seconds: 0, keep_revisions: 0, ..defaults.clone() };
+            update.settings.as_mut().map_or(Ok(()), |settings| complete(settings, &limits))
         }
         TenantChange::Delete(_) => Ok(()),
         TenantChange::Fill(part) => {
@@ -174,43 +268,18 @@ fn validate(change: &mut TenantChange) -> Result<(), Error> {
     }
 }
 
-/// A name must be fit for a host name, a header, a label of a metric and a directory of backups.
-pub(super) fn check_name(name: &str) -> Result<(), Error> {
-    let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let is_valid = name.len() <= NAME_BYTES_MAX
-        && name.as_bytes().first().is_some_and(is_plain)
-        && name.bytes().all(|byte| is_plain(&byte) || b"-_.".contains(&byte));
-    require(
-        is_valid,
-        "a name has 1 to 128 lower-case letters, digits, '-', '_' and '.', and begins with a letter or a digit",
-    )
+fn check_name(name: &str) -> Result<(), Error> {
+    require(tenant_settings::is_name(name), tenant_settings::NAME_RULE)
 }
 
-/// Validates `settings` and fills in the defaults. They are stored, so that no later version changes a tenant's limits.
-fn complete(settings: &mut v1::TenantSettings) -> Result<(), Error> {
-    let names = &mut settings.client_names;
-    require(names.len() <= CLIENT_NAMES_MAX, "there are at most 64 client names")?;
-    let is_valid =
-        |name: &String| (1..=CLIENT_NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
-    require(names.iter().all(is_valid), "a client name has 1 to 256 bytes and no control characters")?;
-    let mut seen = std::collections::BTreeSet::new();
-    names.retain(|name| seen.insert(name.clone()));
-    require((0..=WEIGHT_MAX).contains(&settings.weight), "the weight is between 1 and 16")?;
-    require(
-        settings.keep_seconds <= 0 || settings.keep_revisions <= 0,
-        "history is kept by time or by revisions, not by both",
-    )?;
-    require(settings.keep_seconds <= KEEP_SECONDS_MAX, "history is kept for at most 100 years")?;
-    let defaults = [
-        (&mut settings.quota_bytes, 2 << 30),
-        (&mut settings.requests_per_second, -1),
-        (&mut settings.max_watchers, 100_000),
-        (&mut settings.max_leases, 100_000),
-        (&mut settings.max_connections, 2_048),
-        (&mut settings.weight, 1),
-    ];
-    for (limit, default) in defaults {
-        *limit = if *limit == 0 { default } else { (*limit).max(-1) };
-    }
+fn check(settings: &mut v1::TenantSettings) -> Result<(), Error> {
+    tenant_settings::check(settings).map_err(|rule| Error::TenantInvalid(rule.into()))
+}
+
+/// Validates `settings`, and fills in the defaults `of_cluster`, or else those of the program. They are stored, so that
+/// neither other defaults nor a later version change a tenant's limits.
+fn complete(settings: &mut v1::TenantSettings, of_cluster: &v1::TenantSettings) -> Result<(), Error> {
+    check(settings)?;
+    *settings = tenant_settings::with_defaults(settings, of_cluster);
     Ok(())
 }

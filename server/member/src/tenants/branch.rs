@@ -2,8 +2,8 @@
 //! as a restore would. Sharing rows instead would keep the original's history for as long as the copy lives, and each
 //! read of the copy would walk back through all later changes of its key.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,8 +17,7 @@ use daymark_state::published::tenancy::settings;
 use daymark_storage::mvcc::{KeyRange, Pin};
 use prost::Message;
 
-use super::admin::Actor;
-use super::router::Router;
+use super::admin::{Actor, Admin};
 
 /// A part has about so many bytes, where a pair counts [`PAIR_BYTES`] more. All other writes wait while one is applied,
 /// which takes a few milliseconds.
@@ -26,6 +25,8 @@ const PART_BYTES: usize = 512 << 10;
 const PAIR_BYTES: usize = 256;
 /// The leases, users or roles in one part.
 const PART_ROWS: usize = 1_000;
+/// The TTL in the copy of a lease that has ended since the revision. Without one, a lock would be held for ever.
+const ENDED_LEASE_TTL_SECS: i64 = 60;
 
 /// The original, at the revision of the copy.
 struct Original {
@@ -33,13 +34,9 @@ struct Original {
     revision: i64,
 }
 
-impl Router {
+impl Admin {
     /// Answers `Branch`. The copy goes on if the caller leaves, so that no unfinished tenant stays behind.
-    pub(super) async fn branch(
-        self: &Rc<Self>,
-        actor: Actor,
-        request: v1::BranchTenantRequest,
-    ) -> Result<v1::Tenant, Error> {
+    pub(super) async fn branch(&self, actor: Actor, request: v1::BranchTenantRequest) -> Result<v1::Tenant, Error> {
         let slot = self.tenants.registry.index().by_name.get(&request.name).cloned().ok_or(Error::TenantNotFound)?;
         let keyspace = self.tenants.host(slot.clone()).await?.shared.published.keyspace.clone();
         let pin = keyspace.pin();
@@ -47,6 +44,7 @@ impl Router {
         let inherited = || v1::TenantSettings {
             client_names: Vec::new(),
             suspended: false,
+            protected: false,
             ..settings(&slot.tenancy.record()).clone()
         };
         let create = v1::CreateTenantRequest {
@@ -82,8 +80,9 @@ impl Router {
         };
         let (mut pairs, mut next) = read(Bytes::new()).await?;
         // Those of the revision itself are history of the copy, which comes last and in its own order.
-        let mut newest = Vec::new();
+        let (mut newest, mut attached) = (Vec::new(), BTreeSet::new());
         loop {
+            attached.extend(pairs.iter().filter_map(|change| change.kv.as_ref()).map(|kv| kv.lease));
             newest
                 .extend(pairs.extract_if(.., |change| {
                     change.kv.as_ref().is_some_and(|kv| kv.mod_revision == original.revision)
@@ -96,9 +95,18 @@ impl Router {
             (copy, (pairs, next)) = tokio::try_join!(filling, read(from))?;
         }
         newest.sort_unstable_by_key(|change| change.sub);
-        // One transaction has written them, so they fit into one entry.
-        let mut parts = vec![v1::FillTenantRequest { changes: newest, ..Default::default() }];
-        parts.extend(self.zero.pool.run(move |_| original.tables()).await?);
+        // A small transaction may have changed much data, if it gave existing values to a lease.
+        let (mut parts, mut bytes) = (Vec::<v1::FillTenantRequest>::new(), 0);
+        for change in newest {
+            if parts.is_empty() || bytes >= PART_BYTES {
+                parts.push(Default::default());
+                bytes = 0;
+            }
+            bytes += PAIR_BYTES + change.encoded_len();
+            parts.last_mut().expect("there is one").changes.push(change);
+        }
+        attached.remove(&0);
+        parts.extend(self.zero.pool.run(move |_| original.tables(attached)).await?);
         for part in parts {
             copy = self.fill(actor, &copy, part).await?;
         }
@@ -136,7 +144,8 @@ impl Original {
     }
 
     /// The parts with the leases, users and roles, and the one that finishes. These have no history, so they are today's.
-    fn tables(&self) -> Result<Vec<v1::FillTenantRequest>, Error> {
+    /// `attached` are the leases that the keys name.
+    fn tables(&self, mut attached: BTreeSet<i64>) -> Result<Vec<v1::FillTenantRequest>, Error> {
         fn decoded<M: Message + Default>(rows: std::collections::BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Vec<M>, Error> {
             rows.values().map(|row| M::decode(&row[..]).map_err(|error| Error::internal(error.to_string()))).collect()
         }
@@ -144,8 +153,10 @@ impl Original {
         lease::visit_records(&tables, &mut |lease| {
             let remaining_ttl = if lease.is_expired() { 1 } else { lease.remaining_secs };
             leases.push(v1::FillLease { id: lease.id, ttl: lease.ttl_secs, remaining_ttl });
+            attached.remove(&lease.id);
             ControlFlow::Continue(())
         })?;
+        leases.extend(attached.into_iter().map(|id| v1::FillLease { id, ttl: ENDED_LEASE_TTL_SECS, remaining_ttl: 0 }));
         let auth = auth::pinned(&tables)?;
         let (users, roles) = (decoded(auth.users)?, decoded(auth.roles)?);
         let empty = v1::FillTenantRequest::default;

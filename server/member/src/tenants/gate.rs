@@ -1,71 +1,73 @@
 //! [`Gate`], which holds one tenant to its rate and to its number of connections on this member, and counts what it
 //! does. Order is fixed once a command is in the log, so a tenant that is over its rate has to wait here, before it.
+//!
+//! Each connection has a [`Seat`], and pays for itself. Each [`Lane`] has the whole rate, so that neither a large list
+//! nor a flood of calls keeps a tenant from its health checks and its leases.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_core::error::Error;
 use daymark_core::request::Route;
 use daymark_state::published::tenancy::{self, Tenancy};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::shares::{CLOSED, Position, Shares};
+use crate::pool::Account;
+
 /// So many bytes of requests, responses or events cost the member about as much as one small request.
 const REQUEST_BYTES: f64 = (16 << 10) as f64;
-/// A tenant that was quiet may use the rate of this many seconds at once.
-const BURST_SECS: f64 = 1.0;
-/// A request that would wait longer is refused, because its client would give up anyway.
+/// And so does a long read that takes this long.
+const REQUEST_TIME: Duration = Duration::from_micros(250);
+/// A call that would wait longer is refused, because its client would give up anyway.
 const WAIT_SECS_MAX: f64 = 5.0;
-/// One huge response keeps a tenant out for at most this long.
-const DEBT_SECS_MAX: f64 = 60.0;
+/// A wait is calculated anew after this time, because the rate and the rivals change.
+const LOOK_SECS_MAX: f64 = 0.5;
+/// Writers pay for live events, each at most the rate of this many seconds. So a rare write never waits for them.
+const EVENTS_OF_WRITE_SECS_MAX: f64 = 0.1;
+/// Live events beyond the rate of this many seconds are forgiven, so that one huge delete slows nobody down for long.
+const EVENTS_SECS_MAX: f64 = 2.0;
 /// A tenant's refusals are logged at most once in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A queue in which requests wait for the rate.
+/// A kind of work that has the tenant's rate.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub enum Lane {
-    /// Calls. They are refused if the queue is full.
+    /// Calls, and the messages of watch streams.
     Calls,
-    /// The messages of watch streams, in the queue of the calls. Each stream has only one waiting, so none is refused.
-    Messages,
-    /// Renewals of leases. They have a queue of their own, so that a tenant at its limit keeps its leases.
+    /// Renewals of leases.
     Renewals,
+    /// Lists, compares of ranges and snapshots. They are paid for afterwards.
+    LongReads,
+    /// The events of watchers that catch up. They are paid for afterwards.
+    History,
 }
 
-/// A leaky bucket: the requests that were let in or promised, and that the rate has not paid for yet.
-struct Bucket {
-    debt: f64,
-    at: Instant,
-    /// The sum of all charges for bytes. They come after a request was let in, and push back those that still wait.
-    charged: f64,
-}
+const LANES: usize = 4;
 
-impl Bucket {
-    /// Adds `cost` requests, and returns the seconds that they wait. With a longer wait than `wait_max`, returns `None`
-    /// and adds nothing.
-    fn take(&mut self, now: Instant, rate: f64, cost: f64, wait_max: f64) -> Option<f64> {
-        self.debt =
-            (self.debt - rate * now.saturating_duration_since(self.at).as_secs_f64()).clamp(0.0, rate * DEBT_SECS_MAX);
-        self.at = self.at.max(now);
-        let wait = ((self.debt + 1.0) / rate - BURST_SECS).max(0.0);
-        (wait <= wait_max).then(|| {
-            self.debt += cost;
-            wait
-        })
-    }
+/// What a tenant with a rate owes.
+struct Debts {
+    lanes: [Shares; LANES],
+    /// The cost of live events that no writer has paid for yet.
+    events: f64,
 }
 
 /// The limits and the counts of one tenant on this member.
 pub struct Gate {
     pub tenancy: Arc<Tenancy>,
-    /// That of the calls, and that of the renewals.
-    buckets: Mutex<[Bucket; 2]>,
-    /// Passwords are slow to check, and snapshots are few. A tenant has one of each in those queues at a time.
-    pub(super) logins: Semaphore,
+    /// Made at the first request under a rate.
+    debts: Mutex<Option<Box<Debts>>>,
+    /// Passwords are slow to check, changes of roles slow to apply, and snapshots are few. A tenant has one login or
+    /// change of users, and one snapshot, at a time.
+    pub(super) users: Semaphore,
     pub(super) snapshots: Semaphore,
+    /// The connections that it has ever had.
+    seats: AtomicU64,
     connections: AtomicU64,
     requests: AtomicU64,
     refused: AtomicU64,
@@ -78,109 +80,204 @@ pub struct Gate {
 /// One connection of a tenant. It is kept in the connection's [`Route`].
 pub(super) struct Seat {
     pub gate: Arc<Gate>,
-    /// Whether the last caller was the cluster's root, for whom no rate counts.
-    pub is_operator: bool,
+    /// Whether the caller is the host, who has no rate and takes none of the tenant's connections.
+    is_host: bool,
+    number: u64,
+    /// For each lane, the debts of the connections that were closed before it began. It waits for these, too.
+    begins: [Position; LANES],
+    /// Held by the long read that is under way. The next one has to know what it has cost.
+    long_read: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The account of one call.
+pub(super) struct Bill {
+    seat: Arc<Seat>,
+    has_long_read: AtomicBool,
+}
+
+/// The seat of `route`, if it has one.
+pub(super) fn seat_of(route: &Route) -> Option<Arc<Seat>> {
+    route.seat.lock().ok()?.as_ref()?.downcast_ref().cloned()
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.gate.connections.fetch_sub(1, Ordering::Relaxed);
+        self.gate.connections.fetch_sub(u64::from(!self.is_host), Ordering::Relaxed);
+        for lane in [Lane::Calls, Lane::Renewals, Lane::LongReads, Lane::History] {
+            self.with_shares(lane, |shares, rate| shares.close(self.number, rate));
+        }
     }
 }
 
-/// Calls `look` with the seat of `route`, if it has one.
-pub(super) fn with_seat<T>(route: &Route, look: impl FnOnce(&Seat) -> T) -> Option<T> {
-    route.seat.lock().ok()?.as_ref()?.downcast_ref().map(look)
+impl Seat {
+    /// Whether a rate holds this connection back.
+    pub fn has_rate(&self) -> bool {
+        !self.is_host && self.gate.rate().is_some()
+    }
+
+    /// Counts a call, and waits until the rate lets it in. Fails if that would take too long.
+    pub async fn pass_call(&self, is_write: bool) -> Result<(), Error> {
+        let events = |debts: &mut Debts, rate: f64| {
+            let taken = if is_write { debts.events.min(rate * EVENTS_OF_WRITE_SECS_MAX) } else { 0.0 };
+            debts.events -= taken;
+            taken
+        };
+        self.pass(Lane::Calls, 1.0 + self.with_debts(events).unwrap_or(0.0), WAIT_SECS_MAX).await
+    }
+
+    /// As [`Seat::pass_call`], for a message of a stream. Each stream has only one waiting, so none is refused.
+    pub async fn pass_message(&self, lane: Lane) {
+        // It cannot fail.
+        let _ = self.pass(lane, 1.0, f64::MAX).await;
+    }
+
+    async fn pass(&self, lane: Lane, cost: f64, wait_secs_max: f64) -> Result<(), Error> {
+        /// Takes the request back if it is refused, or if its caller gives up. A client that repeats its calls would
+        /// otherwise wait behind its own abandoned ones for ever.
+        struct Waiting<'a>(&'a Seat, Lane, f64);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.charge(self.1, -self.2);
+            }
+        }
+        self.gate.count();
+        let Some(position) = self.charge(lane, cost) else { return Ok(()) };
+        let waiting = Waiting(self, lane, cost);
+        Box::pin(self.wait(lane, Some(position), wait_secs_max)).await?;
+        std::mem::forget(waiting);
+        Ok(())
+    }
+
+    /// Waits until the connection has paid for what it has used in `lane`.
+    pub async fn pay_up(&self, lane: Lane) {
+        // It cannot fail.
+        let _ = self.wait(lane, None, f64::MAX).await;
+    }
+
+    /// Waits until the rate has paid up to `position`, or else up to wherever the connection is.
+    async fn wait(&self, lane: Lane, position: Option<Position>, mut secs_left: f64) -> Result<(), Error> {
+        loop {
+            let wait = self.with_shares(lane, |shares, rate| {
+                let own = shares.position(self.number).min(position.unwrap_or(Position::MAX));
+                shares.wait_secs(own.max(self.begins[lane as usize]), rate)
+            });
+            let Some(secs) = wait.filter(|secs| *secs > 0.0) else { return Ok(()) };
+            if secs > secs_left {
+                return Err(self.gate.refuse(Error::TooManyRequests, "requests_per_second"));
+            }
+            let secs = secs.clamp(0.001, LOOK_SECS_MAX);
+            tokio::time::sleep(Duration::from_secs_f64(secs)).await;
+            self.gate.waited_micros.fetch_add((secs * 1e6) as u64, Ordering::Relaxed);
+            secs_left -= secs;
+        }
+    }
+
+    /// Counts bytes that were read or sent. The later requests of this connection in `lane` wait for them.
+    pub fn charge_bytes(&self, lane: Lane, bytes: usize) {
+        self.charge(lane, bytes as f64 / REQUEST_BYTES);
+    }
+
+    /// Counts events for a watcher. Writers have caused live ones, and this connection all others.
+    pub fn charge_events(&self, bytes: usize, is_live: bool) {
+        if !is_live {
+            return self.charge_bytes(Lane::History, bytes);
+        }
+        let cost = bytes as f64 / REQUEST_BYTES;
+        self.with_debts(|debts, rate| debts.events = (debts.events + cost).min(rate * EVENTS_SECS_MAX));
+    }
+
+    fn charge(&self, lane: Lane, cost: f64) -> Option<Position> {
+        self.with_shares(lane, |shares, rate| shares.charge(self.number, cost, rate))
+    }
+
+    fn with_shares<T>(&self, lane: Lane, work: impl FnOnce(&mut Shares, f64) -> T) -> Option<T> {
+        self.with_debts(|debts, rate| {
+            let shares = &mut debts.lanes[lane as usize];
+            shares.advance(Instant::now(), rate);
+            work(shares, rate)
+        })
+    }
+
+    /// Calls `work` with the debts and the rate. Returns `None` if no rate holds.
+    fn with_debts<T>(&self, work: impl FnOnce(&mut Debts, f64) -> T) -> Option<T> {
+        let rate = self.gate.rate().filter(|_| !self.is_host)?;
+        let new = || Box::new(Debts { lanes: [(); LANES].map(|()| Shares::new(Instant::now())), events: 0.0 });
+        Some(work(self.gate.debts.lock().get_or_insert_with(new), rate))
+    }
+}
+
+impl Bill {
+    pub fn new(seat: Arc<Seat>) -> Arc<Self> {
+        Arc::new(Self { seat, has_long_read: AtomicBool::new(false) })
+    }
+
+    /// Counts the bytes of request and response. Those of a long read delay no small call.
+    pub fn charge_bytes(&self, bytes: usize) {
+        let lane = if self.has_long_read.load(Ordering::Relaxed) { Lane::LongReads } else { Lane::Calls };
+        self.seat.charge_bytes(lane, bytes);
+    }
+}
+
+impl Account for Bill {
+    fn begin_long_read(self: Arc<Self>) -> BoxFuture<'static, Box<dyn FnOnce(Duration) + Send>> {
+        Box::pin(async move {
+            self.has_long_read.store(true, Ordering::Relaxed);
+            let turn = self.seat.long_read.clone().lock_owned().await;
+            self.seat.pay_up(Lane::LongReads).await;
+            Box::new(move |took: Duration| {
+                self.seat.charge(Lane::LongReads, took.div_duration_f64(REQUEST_TIME));
+                drop(turn);
+            }) as Box<dyn FnOnce(Duration) + Send>
+        })
+    }
 }
 
 impl Gate {
     pub(super) fn new(tenancy: Arc<Tenancy>) -> Self {
-        let now = Instant::now();
-        let (connections, requests, refused, waited_micros, warned) = Default::default();
         Self {
             tenancy,
-            buckets: Mutex::new([(); 2].map(|()| Bucket { debt: 0.0, at: now, charged: 0.0 })),
-            logins: Semaphore::new(1),
+            debts: Mutex::default(),
+            users: Semaphore::new(1),
             snapshots: Semaphore::new(1),
-            connections,
-            requests,
-            refused,
-            waited_micros,
-            samples: Mutex::new([(now, 0); 2]),
-            warned,
+            seats: AtomicU64::new(0),
+            connections: AtomicU64::new(0),
+            requests: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            waited_micros: AtomicU64::new(0),
+            samples: Mutex::new([(Instant::now(), 0); 2]),
+            warned: Mutex::default(),
         }
     }
 
-    /// Counts the connection of `route` as one of this tenant, unless it does count, or the tenant has too many.
-    pub(super) fn seat(self: &Arc<Self>, route: &Route, is_operator: bool) -> Result<(), Error> {
-        let Ok(mut place) = route.seat.lock() else { return Err(Error::Stopped) };
-        let seat = place.as_mut().and_then(|seat| seat.downcast_mut::<Seat>());
-        if let Some(seat) = seat.filter(|seat| Arc::ptr_eq(&seat.gate, self)) {
-            seat.is_operator = is_operator;
-            return Ok(());
+    /// The seat of the connection of `route`. If the tenant has too many, the connection is closed after the refusal:
+    /// it would otherwise stay one of those that the member can have.
+    pub(super) fn seat(self: &Arc<Self>, route: &Route, is_host: bool) -> Result<Arc<Seat>, Error> {
+        if let Some(seat) = seat_of(route).filter(|seat| Arc::ptr_eq(&seat.gate, self) && seat.is_host == is_host) {
+            return Ok(seat);
         }
-        let (others, seat) =
-            (self.connections.fetch_add(1, Ordering::Relaxed), Seat { gate: self.clone(), is_operator });
-        if !is_operator && others >= self.tenancy.setting(|settings| tenancy::limit(settings.max_connections)) {
+        let (others, seat) = self.new_seat(is_host);
+        if !is_host && others >= self.tenancy.setting(|settings| tenancy::limit(settings.max_connections)) {
+            route.hang_up.order(Duration::ZERO);
             return Err(self.refuse(Error::TooManyConnections, "max_connections"));
         }
-        *place = Some(Box::new(seat));
-        Ok(())
+        *route.seat.lock().map_err(|_| Error::Stopped)? = Some(Box::new(seat.clone()));
+        Ok(seat)
     }
 
-    /// Counts a request without holding it to the rate.
-    pub(super) fn count(&self) {
+    /// Returns the number of the other connections, and a seat.
+    pub(super) fn new_seat(self: &Arc<Self>, is_host: bool) -> (u64, Arc<Seat>) {
+        let others = self.connections.fetch_add(u64::from(!is_host), Ordering::Relaxed);
+        let begins = self
+            .debts
+            .lock()
+            .as_ref()
+            .map_or([0; LANES], |debts| debts.lanes.each_ref().map(|lane| lane.position(CLOSED)));
+        let number = self.seats.fetch_add(1, Ordering::Relaxed);
+        (others, Arc::new(Seat { gate: self.clone(), is_host, number, begins, long_read: Arc::default() }))
+    }
+
+    fn count(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Counts a request, and waits until the rate lets it in.
-    pub(super) async fn pass(&self, lane: Lane) -> Result<(), Error> {
-        /// Takes the request out of the bucket if its caller gives up. A client that repeats its calls would otherwise
-        /// wait behind its own abandoned ones for ever.
-        struct Waiting<'a>(Option<&'a Gate>, usize);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.iter().for_each(|gate| gate.buckets.lock()[self.1].debt -= 1.0);
-            }
-        }
-        self.count();
-        let Some(rate) = self.rate() else { return Ok(()) };
-        let bucket = usize::from(lane == Lane::Renewals);
-        let wait_max = if lane == Lane::Calls { WAIT_SECS_MAX } else { f64::MAX };
-        let too_many = || self.refuse(Error::TooManyRequests, "requests_per_second");
-        let (wait, mut charged) = {
-            let bucket = &mut self.buckets.lock()[bucket];
-            (bucket.take(Instant::now(), rate, 1.0, wait_max), bucket.charged)
-        };
-        let (mut wait, mut waited) = (wait.ok_or_else(too_many)?, 0.0);
-        let mut waiting = Waiting(Some(self), bucket);
-        // Without the second look, all lists that wait would be let in at the pace of small requests, and then all
-        // wait together again. The tenant would keep its rate, but the others would feel each such convoy.
-        while wait > 0.0 {
-            if waited + wait > wait_max {
-                return Err(too_many());
-            }
-            tokio::time::sleep(Duration::from_secs_f64(wait)).await;
-            self.waited_micros.fetch_add((wait * 1e6) as u64, Ordering::Relaxed);
-            waited += wait;
-            let before = std::mem::replace(&mut charged, self.buckets.lock()[bucket].charged);
-            // A sleep takes a millisecond at least, so a smaller charge is left to the requests that come later.
-            wait = Some((charged - before) / rate)
-                .filter(|more| *more >= 0.001)
-                .unwrap_or(0.0)
-                .min(DEBT_SECS_MAX - waited);
-        }
-        waiting.0 = None;
-        Ok(())
-    }
-
-    /// Counts bytes that were read or sent against the rate. Later requests wait for them.
-    pub(super) fn charge(&self, bytes: usize) {
-        if let Some(rate) = self.rate() {
-            let (cost, bucket) = (bytes as f64 / REQUEST_BYTES, &mut self.buckets.lock()[0]);
-            bucket.take(Instant::now(), rate, cost, f64::MAX);
-            bucket.charged += cost;
-        }
     }
 
     /// Counts that the tenant's `setting` refuses a request with `error`, and returns the error that says so.
@@ -222,37 +319,35 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
-    #[test]
-    fn a_burst_passes_then_requests_wait_then_fail() {
-        let now = Instant::now();
-        let mut bucket = Bucket { debt: 0.0, at: now, charged: 0.0 };
-        let waits: Vec<_> = (0..62).map(|_| bucket.take(now, 10.0, 1.0, WAIT_SECS_MAX)).collect();
-        assert_eq!((waits[9], waits[14], waits[59], waits[60]), (Some(0.0), Some(0.5), Some(5.0), None));
-        assert_eq!(bucket.take(now + Duration::from_secs(2), 10.0, 1.0, 5.0).map(f64::round), Some(3.0));
-        // A raised rate helps at once.
-        assert_eq!(bucket.take(now + Duration::from_secs(2), 1000.0, 1.0, 5.0), Some(0.0));
+    fn gate(requests_per_second: i64) -> Arc<Gate> {
+        let settings = Some(v1::TenantSettings { requests_per_second, ..Default::default() });
+        Arc::new(Gate::new(Arc::new(Tenancy::new(Arc::new(v1::Tenant { settings, ..Default::default() }), 1))))
     }
 
-    /// Each list costs twenty requests, which is known only once it is answered.
-    #[test]
-    fn large_answers_are_spread_over_time() {
-        let settings = Some(v1::TenantSettings { requests_per_second: 200, ..Default::default() });
-        let gate = Gate::new(Arc::new(Tenancy::new(Arc::new(v1::Tenant { settings, ..Default::default() }), 1)));
-        let list = async || {
-            gate.pass(Lane::Calls).await.expect("its turn comes");
-            gate.charge(20 * REQUEST_BYTES as usize);
+    #[tokio::test]
+    async fn a_burst_passes_then_calls_wait_then_fail() {
+        let seat = gate(2).new_seat(false).1;
+        let mut calls: Vec<_> = (0..20).map(|_| Box::pin(seat.pass_call(false))).collect();
+        let answers: Vec<_> = calls.iter_mut().map(|call| call.now_or_never().map(|it| it.is_ok())).collect();
+        assert_eq!([answers[1], answers[8], answers[19]], [Some(true), None, Some(false)]);
+    }
+
+    #[tokio::test]
+    async fn only_the_long_reads_of_its_connection_wait_for_a_list() {
+        let gate = gate(100);
+        let [lister, other] = [(); 2].map(|()| gate.new_seat(false).1);
+        let list = async |seat: &Arc<Seat>, bytes| {
+            let bill = Bill::new(seat.clone());
+            bill.clone().begin_long_read().await(Duration::ZERO);
+            bill.charge_bytes(bytes);
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        let begun = Instant::now();
-        // Uses up the burst.
-        gate.charge(210 * REQUEST_BYTES as usize);
-        runtime.block_on(futures_util::future::join_all((0..5).map(|_| list())));
-        assert!(
-            begun.elapsed() >= Duration::from_millis(400),
-            "the last one has waited for four: {:?}",
-            begun.elapsed()
-        );
+        list(&lister, 1100 << 14).await;
+        assert_eq!(lister.pass_call(true).now_or_never(), Some(Ok(())));
+        assert_eq!(list(&other, 0).now_or_never(), Some(()));
+        assert_eq!(list(&lister, 0).now_or_never(), None);
     }
 }

@@ -8,9 +8,12 @@ use std::sync::Arc;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request};
+use daymark_core::rpc::{Scope, Writes};
+use daymark_state::auth::table::ITEM_BYTES;
 use daymark_state::check;
+use daymark_state::published::tenancy;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
 
 use super::Hosted;
@@ -19,6 +22,10 @@ use crate::frontend::Frontend;
 /// A tenant has at most so many writes between its queue and their answers, times its weight. So whenever the log is
 /// the bottleneck, each batch has the same share of every busy tenant, and a quiet one waits for few commands.
 const WINDOW_WRITES: u32 = 64;
+/// The weight of a tenant while no other one writes on its thread. Small batches would cost it half as much CPU again.
+const WEIGHT_ALONE: u32 = 16;
+/// The users and roles of a tenant take at most this much, within its quota. Every member keeps them in memory.
+const USERS_BYTES_MAX: u64 = 8 << 20;
 /// A write counts once more for each so many bytes.
 const WINDOW_WRITE_BYTES: usize = 2 << 10;
 /// The bytes of a tenant's writes that may wait for its window. Each counts at least [`WINDOW_WRITE_BYTES`].
@@ -26,12 +33,37 @@ const WAITING_BYTES_MAX: usize = 32 << 20;
 /// A quarter of the streams of a thread.
 const STREAMS_MAX: usize = daymark_net::STREAMS_OF_THREAD_MAX / 4;
 
+/// Whether several tenants write on one net thread.
+#[derive(Default)]
+pub(super) struct Writers {
+    /// The id of the tenant that wrote last.
+    last: Cell<u64>,
+    /// For so many more sweeps they count as several.
+    rivalry: Cell<u32>,
+}
+
+impl Writers {
+    /// Call this about once a second.
+    pub fn sweep(&self) {
+        self.rivalry.set(self.rivalry.get().saturating_sub(1));
+    }
+
+    /// Notes a write of the tenant `id`, and returns whether others have lately written, too.
+    fn has_rivals(&self, id: u64) -> bool {
+        if ![0, id].contains(&self.last.replace(id)) {
+            self.rivalry.set(2);
+        }
+        self.rivalry.get() > 0
+    }
+}
+
 /// A tenant on this net thread.
 pub(super) struct Guest {
     pub hosted: Arc<Hosted>,
     pub frontend: Rc<Frontend>,
-    /// Ticks since the last use.
-    pub idle_ticks: Cell<u32>,
+    /// Sweeps since the last use.
+    pub idle_sweeps: Cell<u32>,
+    writers: Rc<Writers>,
     /// The size of the window, and its free places.
     window: RefCell<(u32, Arc<Semaphore>)>,
     waiting_bytes: Cell<usize>,
@@ -65,41 +97,27 @@ impl Drop for Counted<'_> {
 
 impl Guest {
     /// Makes the tenant `hosted` a guest of the thread whose tenant zero has the front end `zero`.
-    pub fn new(zero: &Frontend, hosted: Arc<Hosted>) -> Self {
+    pub fn new(zero: &Frontend, hosted: Arc<Hosted>, writers: Rc<Writers>) -> Self {
         let frontend = zero.for_tenant(hosted.shared.clone());
-        let (record, gate) = (frontend.engine.borrow().on_events.clone(), hosted.gate.clone());
-        frontend.engine.borrow_mut().on_events = Rc::new(move |sink, bytes, range| {
-            record(sink, bytes, range);
-            gate.charge(bytes);
-        });
         let events = tokio::task::spawn_local(frontend.clone().run_for_tenant()).abort_handle();
-        let (idle_ticks, waiting_bytes, streams) = Default::default();
+        let (idle_sweeps, waiting_bytes, streams) = Default::default();
         let window = RefCell::new((0, Arc::new(Semaphore::new(0))));
-        Self { hosted, frontend, idle_ticks, window, waiting_bytes, streams, events }
+        Self { hosted, frontend, idle_sweeps, writers, window, waiting_bytes, streams, events }
     }
 
     /// Answers a call that has passed the gate.
     pub async fn call(&self, context: &Context, request: Request) -> Result<Reply, Error> {
         let gate = &self.hosted.gate;
-        let (_window, _login) = match &request {
-            Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberUpdate(_) => {
-                return Err(Error::NotInTenant);
-            }
-            Request::MemberPromote(_) | Request::MoveLeader(_) | Request::Downgrade(_) => {
-                return Err(Error::NotInTenant);
-            }
-            Request::ReplicaAdd(_) | Request::ReplicaDemote(_) | Request::ReplicaList(_) => {
-                return Err(Error::NotInTenant);
-            }
-            Request::Top(_) => return Err(Error::NotInTenant),
-            request if super::admin::is_for_tenants(request) => return Err(Error::NotInTenant),
-            Request::Authenticate(_) | Request::UserAdd(_) | Request::UserChangePassword(_) => {
-                (None, gate.logins.acquire().await.ok())
-            }
-            request => match written_bytes(request) {
-                Some(bytes) => (Some(self.turn_to_write(bytes).await?), None),
-                None => (None, None),
-            },
+        if request.rpc().scope() != Scope::Store {
+            return Err(Error::NotInTenant);
+        }
+        let _window = match written_bytes(&request) {
+            Some(bytes) => Some(self.turn_to_write(bytes).await?),
+            None => None,
+        };
+        let _users = match request.rpc().writes() == Writes::Users && !context.is_host {
+            true => Some(Box::pin(self.turn_to_change_users(&request)).await?),
+            false => None,
         };
         match self.frontend.call(context, request).await {
             Ok(Reply::MemberList(mut list)) => {
@@ -117,6 +135,27 @@ impl Guest {
         }
     }
 
+    /// Waits for the tenant's earlier logins and changes of users, and fails if it has no space for what `request` adds.
+    async fn turn_to_change_users(&self, request: &Request) -> Result<SemaphorePermit<'_>, Error> {
+        let (gate, published) = (&self.hosted.gate, &self.hosted.shared.published);
+        let turn = gate.users.acquire().await.map_err(|_| Error::Stopped)?;
+        let added_bytes = match request {
+            Request::UserAdd(add) => add.encoded_len(),
+            Request::UserChangePassword(change) if change.hashed_password.len() > ITEM_BYTES => change.encoded_len(),
+            Request::UserGrantRole(grant) => grant.encoded_len(),
+            Request::RoleAdd(add) => add.encoded_len(),
+            Request::RoleGrantPermission(grant) => grant.encoded_len(),
+            _ => return Ok(turn),
+        };
+        let bytes = (published.auth.load().bytes() + ITEM_BYTES + added_bytes) as u64;
+        let quota_bytes = gate.tenancy.setting(|settings| tenancy::limit(settings.quota_bytes));
+        match () {
+            () if bytes > USERS_BYTES_MAX => Err(gate.refuse(Error::TooManyUsers, "users")),
+            () if published.size.data_bytes() + bytes > quota_bytes => Err(gate.refuse(Error::NoSpace, "quota_bytes")),
+            () => Ok(turn),
+        }
+    }
+
     /// Counts a stream for as long as the result is held.
     pub fn open_stream(&self) -> Result<Counted<'_>, Error> {
         Counted::within(&self.streams, 1, STREAMS_MAX)
@@ -125,14 +164,18 @@ impl Guest {
 
     async fn turn_to_write(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Error> {
         let gate = &self.hosted.gate;
-        let size = WINDOW_WRITES * gate.tenancy.setting(|settings| settings.weight.max(1) as u32);
+        let weight = || gate.tenancy.setting(|settings| settings.weight.max(1) as u32);
+        let size = WINDOW_WRITES * if self.writers.has_rivals(gate.tenancy.id) { weight() } else { WEIGHT_ALONE };
         if self.window.borrow().0 != size {
             self.window.replace((size, Arc::new(Semaphore::new(size as usize))));
         }
         let waiting = Counted::within(&self.waiting_bytes, bytes.max(WINDOW_WRITE_BYTES), WAITING_BYTES_MAX);
         let _waiting = waiting.ok_or_else(|| gate.refuse(Error::TooManyRequests, "weight"))?;
         let (places, window) = (size.min(1 + (bytes / WINDOW_WRITE_BYTES) as u32), self.window.borrow().1.clone());
-        window.acquire_many_owned(places).await.map_err(|_| Error::Stopped)
+        match window.clone().try_acquire_many_owned(places) {
+            Ok(turn) => Ok(turn),
+            Err(_) => Box::pin(window.acquire_many_owned(places)).await.map_err(|_| Error::Stopped),
+        }
     }
 
     /// Whether the tenant's own alarm refuses its writes, and not a full disk.
@@ -141,14 +184,19 @@ impl Guest {
     }
 }
 
-/// About what a frequent write adds to the log; `None` for any other request. Revocations need no turn.
-fn written_bytes(request: &Request) -> Option<usize> {
+/// About what a request adds to the log; `None` if it needs no turn in the window.
+pub(super) fn written_bytes(request: &Request) -> Option<usize> {
     match request {
         Request::Put(put) => Some(put.key.len() + put.value.len()),
         Request::DeleteRange(delete) => Some(delete.key.len() + delete.range_end.len()),
-        Request::Txn(txn) if !check::is_read_only(txn) => Some(txn.encoded_len()),
-        Request::LeaseGrant(_) | Request::Compact(_) | Request::BookmarkAdvance(_) => Some(0),
-        _ => None,
+        Request::Txn(txn) => (!check::is_read_only(txn)).then(|| txn.encoded_len()),
+        // There are no more of these than grants, and they may come before other writes.
+        Request::LeaseRevoke(_) => None,
+        request => match request.rpc().writes() {
+            Writes::Data | Writes::History | Writes::Tables | Writes::ByRequest => Some(0),
+            // Changes of users take turns of their own, and a lock may wait for days.
+            Writes::Nothing | Writes::Users | Writes::Indirectly => None,
+        },
     }
 }
 

@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use daymark_api::authpb::Permission;
 use daymark_api::authpb::permission::Type;
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
@@ -19,13 +20,16 @@ use daymark_core::command::TenantChange;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_state::apply::registry::Slot;
-use daymark_state::published::tenancy::settings;
+use daymark_state::published::fence::FenceState;
+use daymark_state::published::tenancy::{fence_state, settings};
 
-use super::admin::{self, Actor};
+use super::admin::Actor;
 use super::router::Router;
 
 /// Kamaji turns the compaction of its API servers off. This is what they would keep.
 const KEEP_SECONDS: i64 = 300;
+/// The keys of a tenant up to this size are deleted as in etcd, with an event for each.
+const DELETED_BYTES_MAX: u64 = 4 << 20;
 
 /// The Kamaji mode of a router.
 #[derive(Clone, Copy)]
@@ -41,7 +45,7 @@ impl Kamaji<'_> {
         let is_revoked = || {
             let is_user = self.0.zero.shared.published.auth.load().user(user.as_bytes()).is_some();
             let first = self.tenants_of(user).into_iter().next();
-            first.map(|tenant| tenant.kamaji && is_user && self.granted(user).as_ref() != Some(&tenant.name))
+            first.map(|tenant| tenant.kamaji && is_user && !self.has_grant(user, &tenant.name))
         };
         if is_revoked() == Some(false) {
             return Ok(());
@@ -52,6 +56,7 @@ impl Kamaji<'_> {
         match is_revoked() {
             Some(true) => Err(Error::PermissionDenied),
             Some(false) => Ok(()),
+            None if self.has_lost_tenant(user).await? => Err(Error::NoSuchTenant),
             None => self.bind(context, user).await,
         }
     }
@@ -65,6 +70,7 @@ impl Kamaji<'_> {
             Request::Put(put) => name_of(&put.key, b""),
             Request::UserGrantRole(grant) => {
                 let user = grant.user.clone();
+                self.check_second_grant(grant).await?;
                 let reply = zero.call(context, request).await?;
                 // Kamaji could not repeat the call. The user's first call makes up for a failure.
                 if let Err(error) = self.bind(context, &user).await {
@@ -87,14 +93,45 @@ impl Kamaji<'_> {
             }
         }
         let Some(slot) = self.slot(&name) else { return zero.call(context, request).await };
-        if let Request::DeleteRange(delete) = &request
-            && is_whole(&name, &delete.key, &delete.range_end)
-            && !delete.prev_kv
-            && let Some(reply) = self.discard(context, &slot).await?
-        {
-            return Ok(reply);
+        let deletes_all =
+            matches!(&request, Request::DeleteRange(it) if is_whole(&name, &it.key, &it.range_end) && !it.prev_kv);
+        if deletes_all && (self.is_abandoned(&slot.tenancy.record()) || self.is_large(context, &slot).await?) {
+            return self.discard(context, &slot).await;
         }
         self.0.enter_as_operator(slot, context).await?.call(request).await
+    }
+
+    /// Whether `user` has had a tenant that somebody has deleted, as after its move. A new one would be an empty store
+    /// under a running control plane, and so would be its prefix outside the tenants. Only Kamaji's next grant or
+    /// migration makes one.
+    async fn has_lost_tenant(self, user: &str) -> Result<bool, Error> {
+        let was_client = self.0.tenants.registry.index().clients.contains_key(user);
+        let Some(name) = self.granted(user).filter(|name| was_client && self.slot(name).is_none()) else {
+            return Ok(false);
+        };
+        Ok(self.0.zero.reader.range(&count_of(&name)).await?.count == 0)
+    }
+
+    /// Refuses to grant a second prefix to a user that has a tenant. Its certificate reaches only one.
+    async fn check_second_grant(self, grant: &pb::AuthUserGrantRoleRequest) -> Result<(), Error> {
+        self.0.zero.reader.read_barrier().await?;
+        let table = self.0.zero.shared.published.auth.load();
+        let rights = table.role(grant.role.as_bytes()).into_iter().flat_map(|role| &role.key_permission);
+        let mut names = rights.filter_map(whole_prefix);
+        let tenant =
+            self.tenants_of(&grant.user).into_iter().find(|it| it.kamaji && self.has_grant(&grant.user, &it.name));
+        if tenant.is_some_and(|tenant| names.any(|name| name != tenant.name)) {
+            Err(Error::KamajiUserTaken)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether `user` may read and write the prefix `/name/`, whatever else it may.
+    fn has_grant(self, user: &str, name: &str) -> bool {
+        let (table, all) = (self.0.zero.shared.published.auth.load(), count_of(name));
+        let user = table.user(user.as_bytes());
+        user.is_some_and(|user| user.may_read(&all.key, &all.range_end) && user.may_write(&all.key, &all.range_end))
     }
 
     /// X, if the only right of `user` is to read and write the prefix `/X/`.
@@ -104,8 +141,7 @@ impl Kamaji<'_> {
         let roles = user.roles().iter().filter_map(|role| table.role(role.as_bytes()));
         let mut rights = roles.flat_map(|role| &role.key_permission);
         let (Some(right), None) = (rights.next(), rights.next()) else { return None };
-        let name = name_of(&right.key, &right.range_end)?;
-        (right.perm_type() == Type::Readwrite && is_whole(name, &right.key, &right.range_end)).then(|| name.to_owned())
+        whole_prefix(right).map(str::to_owned)
     }
 
     /// The tenant with this name, if this mode has made it.
@@ -120,8 +156,9 @@ impl Kamaji<'_> {
     }
 
     async fn change(self, context: &Context, change: TenantChange) -> Result<v1::Tenant, Error> {
-        let caller = self.0.actor(context, None);
+        let caller = self.0.admin.actor(context, None);
         self.0
+            .admin
             .change(&Actor { kamaji: true, text: format!("the Kamaji mode for {}", caller.text), ..caller }, change)
             .await
     }
@@ -132,7 +169,9 @@ impl Kamaji<'_> {
         if is_taken || self.0.zero.reader.range(&count_of(name)).await?.count > 0 {
             return Ok(());
         }
-        let settings = Some(v1::TenantSettings { client_names, keep_seconds: KEEP_SECONDS, ..Default::default() });
+        let defaults = self.0.tenants.registry.index().defaults.clone().unwrap_or_default();
+        let keep_seconds = if (defaults.keep_seconds, defaults.keep_revisions) == (0, 0) { KEEP_SECONDS } else { 0 };
+        let settings = Some(v1::TenantSettings { client_names, keep_seconds, ..Default::default() });
         let create = v1::CreateTenantRequest { name: name.into(), settings, ..Default::default() };
         match self.change(context, TenantChange::Create(create)).await {
             Ok(_) | Err(Error::TenantExists) => Ok(()),
@@ -161,7 +200,8 @@ impl Kamaji<'_> {
         self.0.zero.reader.read_barrier().await?;
         for tenant in self.tenants_of(user) {
             let Some(slot) = self.slot(&tenant.name) else { continue };
-            if settings(&tenant).client_names.len() == 1 && self.count(context, &slot).await? == 0 {
+            let is_last = settings(&tenant).client_names.len() == 1 && !settings(&tenant).protected;
+            if is_last && (fence_state(&tenant) == FenceState::Moved || self.count(context, &slot).await? == 0) {
                 self.delete(context, &tenant).await?;
             } else {
                 self.set_clients(context, &tenant, |names| names.retain(|name| name != user)).await?;
@@ -170,17 +210,28 @@ impl Kamaji<'_> {
         Ok(())
     }
 
-    /// Answers the delete of a whole prefix that no client may use any more. The tenant is replaced by an empty one,
-    /// or deleted if it has no client, because a delete of its keys could exceed the limit of one request.
-    async fn discard(self, context: &Context, slot: &Arc<Slot>) -> Result<Option<Reply>, Error> {
+    /// Whether no client may use `tenant` any more.
+    fn is_abandoned(self, tenant: &v1::Tenant) -> bool {
+        let table = self.0.zero.shared.published.auth.load_full();
+        let is_revoked = |user: &String| table.user(user.as_bytes()).is_some() && !self.has_grant(user, &tenant.name);
+        let has_moved = fence_state(tenant) == FenceState::Moved;
+        has_moved || (!settings(tenant).open && settings(tenant).client_names.iter().all(is_revoked))
+    }
+
+    /// Whether a delete of all keys of a tenant would keep its neighbours waiting.
+    async fn is_large(self, context: &Context, slot: &Arc<Slot>) -> Result<bool, Error> {
+        let entered = self.0.enter_as_operator(slot.clone(), context).await?;
+        Ok(entered.guest.hosted.shared.published.size.data_bytes() > DELETED_BYTES_MAX)
+    }
+
+    /// Answers the delete of a whole prefix without deleting keys, which could exceed the limit of one request. The
+    /// tenant is replaced by an empty one, whose revision is higher, so its watchers read again. One that has moved, or
+    /// is closed and has no client, is deleted.
+    async fn discard(self, context: &Context, slot: &Arc<Slot>) -> Result<Reply, Error> {
         let tenant = slot.tenancy.record();
-        let (clients, table) = (&settings(&tenant).client_names, self.0.zero.shared.published.auth.load_full());
-        let is_revoked = |user: &String| table.user(user.as_bytes()).is_some() && self.granted(user).is_none();
-        if settings(&tenant).open || !clients.iter().all(is_revoked) {
-            return Ok(None);
-        }
-        let deleted = self.count(context, slot).await?;
-        if clients.is_empty() {
+        let has_moved = fence_state(&tenant) == FenceState::Moved;
+        let deleted = if has_moved { 0 } else { self.count(context, slot).await? };
+        if has_moved || (settings(&tenant).client_names.is_empty() && !settings(&tenant).open) {
             self.delete(context, &tenant).await?;
         } else {
             let name = tenant.name.clone();
@@ -189,8 +240,9 @@ impl Kamaji<'_> {
             let finish = v1::FillTenantRequest { id, version, finish: true, ..Default::default() };
             self.change(context, TenantChange::Fill(finish)).await?;
         }
-        let header = Some(self.0.zero.reader.full_header(1));
-        Ok(Some(Reply::DeleteRange(pb::DeleteRangeResponse { header, deleted, ..Default::default() })))
+        let revision = slot.opened().map_or(1, |published| published.keyspace.current_revision() + 1);
+        let header = Some(self.0.zero.reader.full_header(revision));
+        Ok(Reply::DeleteRange(pb::DeleteRangeResponse { header, deleted, ..Default::default() }))
     }
 
     /// The number of keys that a tenant has in its prefix.
@@ -227,7 +279,13 @@ fn name_of<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a str> {
     let name = std::str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b'/')?]).ok()?;
     let is_within =
         range_end.is_empty() || matches!(range_end.strip_prefix(&key[..=name.len()]), Some(b"0" | [b'/', ..]));
-    (is_within && admin::check_name(name).is_ok()).then_some(name)
+    (is_within && daymark_core::tenant_settings::is_name(name)).then_some(name)
+}
+
+/// X, if `right` is to read and write exactly the prefix `/X/`.
+fn whole_prefix(right: &Permission) -> Option<&str> {
+    let name = name_of(&right.key, &right.range_end)?;
+    (right.perm_type() == Type::Readwrite && is_whole(name, &right.key, &right.range_end)).then_some(name)
 }
 
 /// Whether a range within `/name/` is all of it.

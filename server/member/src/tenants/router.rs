@@ -2,66 +2,93 @@
 //! nothing of a tenant goes straight to that of tenant zero.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Error;
-use daymark_core::limits::NET_TICK;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
-use daymark_core::rpc::Rpc;
+use daymark_core::rpc::{Rpc, Scope};
 use daymark_core::subject::Client;
 use daymark_net::handler::{Condition, Handler, Served};
 use daymark_state::apply::registry::Slot;
 use futures_util::StreamExt;
 use futures_util::future::Either;
+use hashbrown::HashMap;
+use prost::Message;
 use tokio::sync::{Notify, mpsc};
 
-use super::gate::{self, Gate, Lane};
-use super::guest::Guest;
+use super::Tenants;
+use super::admin::Admin;
+use super::gate::{self, Bill, Lane, Seat};
+use super::guest::{self, Guest, Writers};
 use super::kamaji::Kamaji;
 use super::select::Selected;
-use super::{Tenants, admin};
+use super::store::Store;
 use crate::access;
 use crate::frontend::Frontend;
 use crate::peers::serve::{self, Question};
 use crate::peers::{PeerReply, PeerRequest};
+use crate::pool::Payer;
 
-/// A guest is dropped after so many ticks without a call: ten seconds on a busy member.
-const IDLE_TICKS_MAX: u32 = 100;
+/// The interval at which all guests of a thread are looked at. Those with work have timers of their own.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A guest is dropped after so many sweeps without a call. A control plane writes every few seconds.
+const IDLE_SWEEPS_MAX: u32 = 15;
 
 /// Serves all calls of one net thread.
 pub struct Router {
     /// The front end of tenant zero.
     pub zero: Rc<Frontend>,
     pub tenants: Arc<Tenants>,
-    guests: RefCell<BTreeMap<u64, Rc<Guest>>>,
+    /// The service `Tenants`.
+    pub admin: Admin,
+    guests: RefCell<HashMap<u64, Rc<Guest>>>,
     has_guests: Notify,
+    writers: Rc<Writers>,
+}
+
+/// The front end of a store on this thread. A tenant stays a guest while this is held.
+pub struct Entered {
+    pub frontend: Rc<Frontend>,
+    _guest: Option<Rc<Guest>>,
 }
 
 impl Router {
-    /// The caller must spawn [`Router::run`] on the same thread, and [`Router::supervise`] on one thread of the member.
+    /// The caller must spawn [`Router::run`] on the same thread.
     pub fn new(zero: Rc<Frontend>, tenants: Arc<Tenants>) -> Rc<Self> {
-        Rc::new(Self { zero, tenants, guests: RefCell::default(), has_guests: Notify::new() })
+        let admin = Admin { zero: zero.clone(), tenants: tenants.clone() };
+        let (guests, has_guests, writers) = Default::default();
+        Rc::new(Self { zero, tenants, admin, guests, has_guests, writers })
     }
 
-    /// Gives the tenants on this thread their ticks, and drops those that are idle or gone. Never returns.
+    /// Looks after the tenants on this thread, and drops those that are idle or gone. Never returns.
     pub async fn run(self: Rc<Self>) {
         loop {
             if self.guests.borrow().is_empty() {
                 self.has_guests.notified().await;
             }
-            self.zero.shared.published.activity.pause(NET_TICK).await;
+            self.zero.shared.published.activity.pause(SWEEP_INTERVAL).await;
+            self.writers.sweep();
             self.guests.borrow_mut().retain(|_, guest| {
                 guest.frontend.tick_for_tenant();
                 let is_used = Rc::strong_count(guest) > 1;
-                guest.idle_ticks.set(if is_used { 0 } else { guest.idle_ticks.get() + 1 });
-                guest.idle_ticks.get() < IDLE_TICKS_MAX && !guest.hosted.slot.tenancy.is_closed()
+                guest.idle_sweeps.set(if is_used { 0 } else { guest.idle_sweeps.get() + 1 });
+                guest.idle_sweeps.get() < IDLE_SWEEPS_MAX && !guest.hosted.slot.tenancy.is_closed()
             });
         }
+    }
+
+    /// The front end of `store`, for the member's own work.
+    pub async fn enter(&self, store: &Store) -> Result<Entered, Error> {
+        let guest = match store {
+            Store::Zero(_) => None,
+            Store::Tenant(slot) => Some(self.guest(slot.clone()).await?),
+        };
+        Ok(Entered { frontend: guest.as_ref().map_or(&self.zero, |guest| &guest.frontend).clone(), _guest: guest })
     }
 
     /// Answers the requests of other members until Raft has stopped. Only one net thread runs this task. `report`
@@ -75,7 +102,11 @@ impl Router {
     }
 
     async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
-        let PeerRequest::InTenant(id, request) = request else { return self.zero.answer_member(request, report).await };
+        let (id, request) = match request {
+            PeerRequest::InTenant(id, request) => (id, request),
+            PeerRequest::TenantLoad => return Ok(PeerReply::Load(self.tenants.load().encode_to_vec().into())),
+            request => return self.zero.answer_member(request, report).await,
+        };
         let find = || self.tenants.registry.get(id).filter(|slot| !slot.tenancy.record().filling);
         if find().is_none() {
             self.zero.reader.read_barrier().await?;
@@ -89,7 +120,7 @@ impl Router {
         let known = |slot: &Arc<Slot>| {
             let guests = self.guests.borrow();
             let guest = guests.get(&slot.tenancy.id).filter(|guest| Arc::ptr_eq(&guest.hosted.slot, slot))?;
-            guest.idle_ticks.set(0);
+            guest.idle_sweeps.set(0);
             Some(guest.clone())
         };
         if let Some(guest) = known(&slot) {
@@ -99,7 +130,7 @@ impl Router {
             Box::pin(self.tenants.host(slot.clone())).await.inspect_err(|error| self.zero.stop_if_broken(error))?;
         // There must be only one for each tenant, because it consumes the tenant's events.
         Ok(known(&slot).unwrap_or_else(|| {
-            let guest = Rc::new(Guest::new(&self.zero, hosted));
+            let guest = Rc::new(Guest::new(&self.zero, hosted, self.writers.clone()));
             self.guests.borrow_mut().insert(slot.tenancy.id, guest.clone());
             self.has_guests.notify_one();
             guest
@@ -119,7 +150,7 @@ impl Router {
         }
         match self.select(context).await? {
             Some(selected) => selected.call(request).await,
-            None if admin::is_for_tenants(&request) => Box::pin(self.administer(context, request)).await,
+            None if request.rpc().scope() == Scope::Tenants => Box::pin(self.admin.answer(context, request)).await,
             None if self.tenants.options.kamaji && self.is_operator(context) => {
                 Box::pin(Kamaji(self).call(context, request)).await
             }
@@ -128,31 +159,33 @@ impl Router {
     }
 
     /// Serves a stream that is not [plain](Self::is_plain). `serve` gets the front end, the caller as that sees it, and
-    /// the gate that holds the messages to the rate, if there is one.
+    /// the seat of a tenant's client. The beginning of the stream counts in `lane`.
     async fn route_stream(
         &self,
         context: Context,
         sink: &Sink,
         lane: Lane,
-        serve: impl AsyncFnOnce(&Rc<Frontend>, Context, Option<Arc<Gate>>),
+        serve: impl AsyncFnOnce(&Rc<Frontend>, Context, Option<Arc<Seat>>),
     ) {
         let served = async {
-            let Some(Selected { guest, context, is_operator, mut access }) = self.select(&context).await? else {
+            let Some(Selected { guest, context, seat, mut access }) = self.select(&context).await? else {
                 serve(&self.zero, context, None).await;
                 return Ok(());
             };
-            let (_counted, gate) = (guest.open_stream()?, Some(guest.hosted.gate.clone()).filter(|_| !is_operator));
+            let (seat, mut payer) = ((!context.is_host).then_some(seat), payer_of(&context));
+            let _counted = seat.as_ref().map(|_| guest.open_stream()).transpose()?;
             let serving = async {
-                if let Some(gate) = &gate {
-                    gate.pass(lane).await?;
+                if let Some(seat) = seat.clone() {
+                    seat.pass_message(lane).await;
+                    payer.account = seat.has_rate().then(|| Bill::new(seat.clone()) as _);
+                    sink.set_meter(Rc::new(move |bytes, is_live| seat.charge_events(bytes, is_live)));
                 }
-                serve(&guest.frontend, context, gate).await;
-                Ok(())
+                payer.pays_for(serve(&guest.frontend, context, seat)).await;
             };
             tokio::select! {
                 biased;
                 _ = access.changed() => Err(Error::TenantChanged),
-                served = serving => served,
+                () = serving => Ok(()),
             }
         };
         if let Err(error) = served.await {
@@ -163,7 +196,7 @@ impl Router {
     /// The tenant that a call has ended in, or has asked for in vain.
     fn tenant_of(context: &Context) -> Option<String> {
         let route = context.route.as_ref()?;
-        let seated = gate::with_seat(route, |seat| seat.gate.tenancy.record().name.clone());
+        let seated = gate::seat_of(route).map(|seat| seat.gate.tenancy.record().name.clone());
         seated.or_else(|| route.name.as_ref().map(|_| String::new()))
     }
 }
@@ -171,32 +204,59 @@ impl Router {
 impl Selected {
     /// Answers a call in the tenant.
     pub async fn call(mut self, request: Request) -> Result<Reply, Error> {
-        let gate = &self.guest.hosted.gate;
-        match self.is_operator {
-            true => gate.count(),
-            false => gate.pass(Lane::Calls).await?,
-        }
+        let bill = self.seat.has_rate().then(|| Bill::new(self.seat.clone()));
+        let written_bytes = bill.as_ref().and_then(|_| guest::written_bytes(&request));
+        self.seat.pass_call(written_bytes.is_some()).await?;
         // The caller may have waited for seconds.
         if self.access.has_changed().unwrap_or(true) {
             return Err(Error::TenantChanged);
         }
-        if !request.waits_for_others() {
-            return self.guest.call(&self.context, request).await;
+        let payer = Payer { account: bill.clone().map(|bill| bill as _), ..payer_of(&self.context) };
+        let reads_keys =
+            matches!(request, Request::Range(_) | Request::Txn(_)) && guest::written_bytes(&request).is_none();
+        let answer = match request.waits_for_others() {
+            false => payer.pays_for(self.guest.call(&self.context, request)).await,
+            true => tokio::select! {
+                answer = Box::pin(payer.pays_for(self.guest.call(&self.context, request))) => answer,
+                _ = self.access.changed() => Err(Error::TenantChanged),
+            },
+        };
+        if let Some(bill) = bill {
+            bill.charge_bytes(written_bytes.unwrap_or(0) + answer.as_ref().map_or(0, Reply::encoded_len));
         }
-        tokio::select! {
-            answer = Box::pin(self.guest.call(&self.context, request)) => answer,
-            _ = self.access.changed() => Err(Error::TenantChanged),
-        }
+        // The answer may have revisions that the tenant has reached under other names.
+        if reads_keys && self.access.has_changed().unwrap_or(true) { Err(Error::TenantChanged) } else { answer }
     }
 }
 
-/// Makes each message of a stream wait for the tenant's rate.
-fn paced<M: 'static>(requests: RequestStream<M>, gate: Option<Arc<Gate>>, lane: Lane) -> RequestStream<M> {
-    let Some(gate) = gate else { return requests };
+/// The caller of `context`, without a rate.
+fn payer_of(context: &Context) -> Payer {
+    Payer { connection: context.peer, account: None, is_host: context.is_host }
+}
+
+/// Makes each message of a stream wait for the rate in `lane`. One that `reads_history` also waits until its connection
+/// has paid for the history that it has read before.
+fn paced<M: 'static>(
+    requests: RequestStream<M>,
+    seat: Option<Arc<Seat>>,
+    lane: Lane,
+    reads_history: fn(&M) -> bool,
+) -> RequestStream<M> {
+    let Some(seat) = seat else { return requests };
     Box::pin(requests.then(move |request| {
-        let gate = gate.clone();
-        async move { gate.pass(lane).await.and(request) }
+        let seat = seat.clone();
+        async move {
+            seat.pass_message(lane).await;
+            if request.as_ref().is_ok_and(reads_history) {
+                seat.pay_up(Lane::History).await;
+            }
+            request
+        }
     }))
+}
+
+fn begins_in_history(request: &pb::WatchRequest) -> bool {
+    matches!(&request.request_union, Some(RequestUnion::CreateRequest(create)) if create.start_revision > 0)
 }
 
 impl Handler for Router {
@@ -206,7 +266,7 @@ impl Handler for Router {
         context: &'a Context,
         request: Request,
     ) -> impl Future<Output = Result<Reply, Error>> + use<'a> {
-        match self.is_plain(context) && !admin::is_for_tenants(&request) {
+        match self.is_plain(context) && request.rpc().scope() != Scope::Tenants {
             true => Either::Left(Frontend::call(&self.zero, context, request)),
             false => Either::Right(Box::pin(self.route(context, request))),
         }
@@ -225,20 +285,20 @@ impl Handler for Router {
         if self.is_plain(&context) {
             return self.zero.watch(context, requests, sink).await;
         }
-        let serve = async |frontend: &Rc<Frontend>, context, gate| {
-            frontend.watch(context, paced(requests, gate, Lane::Messages), sink.clone()).await;
+        let serve = async |frontend: &Rc<Frontend>, context, seat| {
+            frontend.watch(context, paced(requests, seat, Lane::Calls, begins_in_history), sink.clone()).await;
         };
-        Box::pin(self.route_stream(context, &sink, Lane::Messages, serve)).await;
+        Box::pin(self.route_stream(context, &sink, Lane::Calls, serve)).await;
     }
 
     async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
         if self.is_plain(&context) {
             return self.zero.watch_bookmark(context, requests, sink).await;
         }
-        let serve = async |frontend: &Rc<Frontend>, context, gate| {
-            frontend.watch_bookmark(context, paced(requests, gate, Lane::Messages), sink.clone()).await;
+        let serve = async |frontend: &Rc<Frontend>, context, seat| {
+            frontend.watch_bookmark(context, paced(requests, seat, Lane::Calls, |_| false), sink.clone()).await;
         };
-        Box::pin(self.route_stream(context, &sink, Lane::Messages, serve)).await;
+        Box::pin(self.route_stream(context, &sink, Lane::Calls, serve)).await;
     }
 
     async fn lease_keep_alive(
@@ -250,8 +310,8 @@ impl Handler for Router {
         if self.is_plain(&context) {
             return self.zero.lease_keep_alive(context, requests, sink).await;
         }
-        let serve = async |frontend: &Rc<Frontend>, context, gate| {
-            frontend.lease_keep_alive(context, paced(requests, gate, Lane::Renewals), sink.clone()).await;
+        let serve = async |frontend: &Rc<Frontend>, context, seat| {
+            frontend.lease_keep_alive(context, paced(requests, seat, Lane::Renewals, |_| false), sink.clone()).await;
         };
         Box::pin(self.route_stream(context, &sink, Lane::Renewals, serve)).await;
     }
@@ -260,17 +320,20 @@ impl Handler for Router {
         if self.is_plain(&context) {
             return self.zero.stream(context, request, sink).await;
         }
-        let serve = async |frontend: &Rc<Frontend>, context, gate: Option<Arc<Gate>>| {
+        let serve = async |frontend: &Rc<Frontend>, context, seat: Option<Arc<Seat>>| {
             /// Charges what was sent, also if the client cancels the call.
-            struct Charged<'a>(Option<&'a Gate>, &'a Sink);
+            struct Charged<'a>(Option<&'a Seat>, &'a Sink);
             impl Drop for Charged<'_> {
                 fn drop(&mut self) {
-                    self.0.iter().for_each(|gate| gate.charge(self.1.pushed_bytes()));
+                    self.0.iter().for_each(|seat| seat.charge_bytes(Lane::LongReads, self.1.pushed_bytes()));
                 }
             }
-            let _charged = Charged(gate.as_deref(), &sink);
-            let _turn = match (&gate, &request) {
-                (Some(gate), StreamRequest::Snapshot(_)) => gate.snapshots.acquire().await.ok(),
+            let _charged = Charged(seat.as_deref(), &sink);
+            let _turn = match (&seat, &request) {
+                (Some(seat), StreamRequest::Snapshot(_)) => {
+                    seat.pay_up(Lane::LongReads).await;
+                    seat.gate.snapshots.acquire().await.ok()
+                }
                 _ => None,
             };
             frontend.stream(context, request, sink.clone()).await;
@@ -299,13 +362,6 @@ impl Handler for Router {
 
     #[inline]
     fn count(&self, call: &Served<'_>) {
-        if let Some(route) = &call.context.route {
-            gate::with_seat(route, |seat| {
-                if !seat.is_operator {
-                    seat.gate.charge(call.request_bytes + call.response_bytes);
-                }
-            });
-        }
         self.zero.count_call(call, || self.client(call.context));
     }
 }

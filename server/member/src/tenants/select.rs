@@ -9,15 +9,18 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request, Route};
 use daymark_state::apply::registry::Slot;
 use daymark_state::auth::authorize;
+use daymark_state::published::fence::FenceState;
 use daymark_state::published::tenancy::settings;
 use tokio::sync::watch;
 
+use super::gate::Seat;
 use super::guest::Guest;
 use super::kamaji::Kamaji;
 use super::router::Router;
@@ -25,13 +28,16 @@ use super::router::Router;
 /// The user as whom root of tenant zero acts in a tenant. Authentication cannot be enabled without it.
 const ROOT: &str = "root";
 
+/// A connection to a tenant that has moved is closed, so that its client asks the load balancer or the name server
+/// again. The delay keeps a client that comes back here from doing so in a tight loop.
+const MOVED_HANG_UP_DELAY: Duration = Duration::from_secs(1);
+
 /// A call that may enter a tenant.
 pub(super) struct Selected {
     pub guest: Rc<Guest>,
     /// The caller, as the tenant sees it.
     pub context: Context,
-    /// Whether the caller is root of tenant zero. The tenant's limits do not hold it back.
-    pub is_operator: bool,
+    pub seat: Arc<Seat>,
     /// Changes when the caller may have lost the right to be here.
     pub access: watch::Receiver<()>,
 }
@@ -51,25 +57,38 @@ impl Router {
         if let Some(user) = route.client_name.as_deref().filter(|_| self.tenants.options.kamaji) {
             Box::pin(Kamaji(self).admit(context, user)).await?;
         }
-        let selected = match self.select_now(context, route).await {
-            // The tenant, the token or the setting may be in an entry that this member has not applied.
-            Err(Error::NoSuchTenant | Error::InvalidAuthToken | Error::TenantSuspended | Error::TenantChanged) => {
-                self.zero.check_context(context)?;
-                self.zero.reader.read_barrier().await?;
-                self.select_now(context, route).await
-            }
+        match self.select_now(context, route).await {
+            // The tenant, the token, the setting or the fence may be in an entry that this member has not applied.
+            Err(
+                Error::NoSuchTenant
+                | Error::InvalidAuthToken
+                | Error::TenantSuspended
+                | Error::TenantChanged
+                | Error::Arriving
+                | Error::Moved,
+            ) => Box::pin(self.select_after_barrier(context, route)).await,
             selected => selected,
-        };
-        let Some(selected) = selected? else { return Ok(None) };
-        selected.guest.hosted.gate.seat(route, selected.is_operator)?;
-        Ok(Some(selected))
+        }
     }
 
-    /// Lets a caller who is known to be root of tenant zero into the tenant in `slot`.
+    async fn select_after_barrier(&self, context: &Context, route: &Route) -> Result<Option<Selected>, Error> {
+        self.zero.check_context(context)?;
+        self.zero.reader.read_barrier().await?;
+        let selected = self.select_now(context, route).await;
+        // A connection that names its tenant in a header may have others, too.
+        if matches!(selected, Err(Error::Moved)) && (route.name.is_none() || route.host.is_some()) {
+            route.hang_up.order(MOVED_HANG_UP_DELAY);
+        }
+        selected
+    }
+
+    /// Lets a caller who is known to be root of tenant zero into the tenant in `slot`. It acts for a client of the
+    /// tenant, so it is refused like one during a move.
     pub(super) async fn enter_as_operator(&self, slot: Arc<Slot>, context: &Context) -> Result<Selected, Error> {
+        check_fence(&slot, false, false)?;
         let (access, guest) = (slot.tenancy.follow_access(), self.guest(slot).await?);
-        let context = Context { token: None, certificate_name: Some(ROOT.into()), ..context.clone() };
-        Ok(Selected { guest, context, is_operator: true, access })
+        let seat = guest.hosted.gate.new_seat(true).1;
+        Ok(Selected { guest, context: as_root(context), seat, access })
     }
 
     /// Whether the caller shows a token or a certificate of a user with the role root in tenant zero.
@@ -135,22 +154,30 @@ impl Router {
         {
             return Err(Error::TenantChanged);
         }
-        if !is_bound && self.is_operator(context) {
-            return Ok(Some(Selected { access, ..self.enter_as_operator(slot, context).await? }));
-        }
         let guest = self.guest(slot).await?;
-        // Anybody with a certificate of the same authority could have the name of one of the tenant's users.
-        let inside =
-            Context { certificate_name: context.certificate_name.clone().filter(|_| is_bound), ..context.clone() };
-        let is_let_in = is_bound
+        let is_open_to_all = !self.zero.access.auth_enabled();
+        let inside = if !is_bound && self.is_operator(context) {
+            as_root(context)
+        } else {
+            // Anybody with a certificate of the same authority could have the name of one of the tenant's users.
+            let certificate_name = context.certificate_name.clone().filter(|_| is_bound);
+            // Without authentication anybody may administer the tenants, so the claim is enough.
+            Context { certificate_name, is_host: route.claims_host && is_open_to_all && !is_bound, ..context.clone() }
+        };
+        let is_let_in = inside.is_host
+            || is_bound
             || settings.open
-            || !self.zero.access.auth_enabled()
+            || is_open_to_all
             || guest.frontend.access.known_caller(&inside).is_some();
-        match (is_let_in, settings.suspended) {
-            (false, _) => Err(self.refusal(context)),
-            (true, true) => Err(Error::TenantSuspended),
-            (true, false) => Ok(Some(Selected { guest, context: inside, is_operator: false, access })),
+        if !is_let_in {
+            return Err(self.refusal(context));
         }
+        if settings.suspended && !inside.is_host {
+            return Err(Error::TenantSuspended);
+        }
+        check_fence(&guest.hosted.slot, inside.is_host, route.claims_host)?;
+        let seat = guest.hosted.gate.seat(route, inside.is_host)?;
+        Ok(Some(Selected { guest, context: inside, seat, access }))
     }
 
     fn find(&self, route: &Route) -> Found {
@@ -181,5 +208,19 @@ impl Router {
         let access = &self.zero.access;
         let has_bad_token = context.token.is_some() && access.auth_enabled() && access.known_caller(context).is_none();
         if has_bad_token { Error::InvalidAuthToken } else { Error::NoSuchTenant }
+    }
+}
+
+/// The caller of `context`, who is root of tenant zero, as a tenant sees it.
+fn as_root(context: &Context) -> Context {
+    Context { token: None, certificate_name: Some(ROOT.into()), is_host: true, ..context.clone() }
+}
+
+/// The host may read a tenant that has moved. Only its tools enter one that is arriving.
+fn check_fence(slot: &Slot, is_host: bool, is_tool: bool) -> Result<(), Error> {
+    match slot.tenancy.fence.state() {
+        FenceState::Moved if !is_host => Err(Error::Moved),
+        FenceState::Arriving if !(is_host && is_tool) => Err(Error::Arriving),
+        _ => Ok(()),
     }
 }

@@ -16,6 +16,7 @@ use super::compression;
 use super::status::{REPEATED_TEXT_BYTES_MAX, Status, truncate_for_error};
 use crate::http2::Head;
 use crate::listen::caller::Caller;
+use crate::listen::routes::HOST_HEADER;
 
 /// What the request headers say about a call.
 #[derive(Clone)]
@@ -93,6 +94,7 @@ impl CallHead {
         let mut context = Context { peer: caller.peer, certificate_name, ..Context::default() };
         let (mut timeout, mut is_gzip, mut content_type) = (None, false, &b""[..]);
         let (mut token, mut authorization, mut encoding, mut tenant) = (None, None, None, None);
+        let mut claims_host = false;
         for (name, value) in fields {
             match name {
                 b"content-type" => content_type = value,
@@ -107,6 +109,7 @@ impl CallHead {
                 // A gateway calls for others, so its own certificate identifies nobody.
                 b"grpcgateway-accept" => context.certificate_name = None,
                 b"daymark-tenant" => tenant = tenant.or(Some(value)),
+                name if name == HOST_HEADER.as_bytes() => claims_host = true,
                 b"hasleader" => context.requires_leader |= value == b"true",
                 b"client-api-version" => {
                     let version = std::str::from_utf8(value).map(str::to_owned);
@@ -135,7 +138,7 @@ impl CallHead {
         }
         let token = token.or(authorization);
         context.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
-        context.route = caller.routes.of(tenant, authority, caller.certificate_name.as_ref());
+        context.route = caller.routes.of(tenant, authority, caller.certificate_name.as_ref(), claims_host);
         Ok(Self { rpc, context: Rc::new(context), timeout, is_gzip })
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct Http1Exchange {
 /// Serves one connection until it closes or the member stops. `caller` describes the client. `received` holds the bytes
 /// that were already read from `socket` to detect the protocol.
 pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, received: Bytes, caller: Rc<Caller>) {
-    let socket = Http1Socket::new(socket, received);
+    let (socket, hang_up) = (Http1Socket::new(socket, received), caller.routes.hang_up.clone());
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());
     let service = {
         let (thread, socket, exchange, has_request) =
@@ -106,11 +106,15 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
             std::future::pending::<()>().await;
         }
     };
-    let mut stopping = thread.stopping.clone();
+    let (mut stopping, mut is_hung_up) = (thread.stopping.clone(), false);
     let ended = tokio::select! {
         ended = poll_fn(|cx| drive(&mut connection, cx)) => Some(ended),
         () = sends_nothing => return,
         _ = stopping.wait_for(|stop| *stop) => None,
+        () = hang_up.wait() => {
+            is_hung_up = true;
+            None
+        }
     };
     let ended = match ended {
         Some(ended) => ended,
@@ -134,7 +138,8 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
         return websocket::run(&thread, upgrade, socket, connection.into_parts().read_buf).await;
     }
     let sent = timeout(LAST_RESPONSE_TIMEOUT, &mut connection).await;
-    if matches!(sent, Ok(Ok(()))) {
+    // A hang-up has to free the connection's place at once, and the client may never close its side.
+    if matches!(sent, Ok(Ok(()))) && !is_hung_up {
         // The rest of a refused request may still arrive. Draining fails if the client closes the connection first.
         let _ = drain(&mut socket.clone()).await;
     }

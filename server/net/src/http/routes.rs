@@ -130,7 +130,7 @@ async fn route<D: Handler>(
         let value = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
         let tenant = value(crate::listen::routes::TENANT_HEADER).or_else(|| value("grpc-metadata-daymark-tenant"));
         let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes()).or_else(|| value("host"));
-        let route = caller.routes.of(tenant, authority.unwrap_or_default(), client_name);
+        let route = caller.routes.of(tenant, authority.unwrap_or_default(), client_name, false);
         let context = Context { peer: caller.peer, route, ..Context::default() };
         if let Some(http1) = http1 {
             if websocket::is_wanted(&head.headers) {

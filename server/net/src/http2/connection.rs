@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use daymark_core::budget::Budget;
 use daymark_core::limits;
+use daymark_core::request::HangUp;
 use futures_util::future::{Abortable, LocalBoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -36,6 +37,8 @@ use crate::UNREAD_BYTES_MAX;
 use crate::listen::socket::{CLOSE_TIMEOUT, Socket, close};
 use crate::options::TransportOptions;
 
+/// After a hang-up, the calls under way have this long to end.
+const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 /// The size of the read buffer, and the least free space for a read.
 const READ_BYTES: usize = 32 * 1024;
 const READ_BYTES_MIN: usize = 8 * 1024;
@@ -110,10 +113,11 @@ pub(crate) async fn serve<S: Service>(
     received: Bytes,
     pings: Option<PingPolicy>,
 ) {
+    let hang_up = service.hang_up();
     let mut connection = Connection::new(service, thread, socket, received.into(), pings);
     let (handle, thread) = (connection.handle.clone(), connection.thread.clone());
     // The set polls its future only when that was woken, and not at each turn.
-    let mut supervising = FuturesUnordered::from_iter([supervise::<S>(&handle, &thread)]);
+    let mut supervising = FuturesUnordered::from_iter([supervise::<S>(&handle, &thread, hang_up)]);
     let end = tokio::select! {
         biased;
         Some(end) = supervising.next() => end,
@@ -549,16 +553,26 @@ impl<S: Service> Connection<S> {
     }
 }
 
-/// Runs concurrently with the I/O loop of a connection. Begins the graceful shutdown when the member stops, aborts
-/// responses that the client does not read, sends keepalive PINGs, and answers PINGs that were held back. Returns only
-/// if the client does not answer a keepalive PING.
-pub(super) async fn supervise<S: Service>(handle: &ConnectionHandle, thread: &ThreadContext) -> End {
+/// Runs concurrently with the I/O loop of a connection. Begins the graceful shutdown when the member stops or the
+/// service hangs up, aborts responses that the client does not read, sends keepalive PINGs, and answers PINGs that were
+/// held back. Returns only if the client does not answer a keepalive PING, or stays after a hang-up.
+pub(super) async fn supervise<S: Service>(
+    handle: &ConnectionHandle,
+    thread: &ThreadContext,
+    hang_up: Arc<HangUp>,
+) -> End {
     let mut stopping = thread.stopping.clone();
     let drain = async {
         // This fails only when the sender is dropped, which also means a stop.
         let _ = stopping.wait_for(|stop| *stop).await;
         handle.streams.borrow_mut().drain();
         pending().await
+    };
+    let hung_up = async {
+        hang_up.wait().await;
+        handle.streams.borrow_mut().drain();
+        Box::pin(tokio::time::sleep(HANG_UP_GRACE)).await;
+        End::Lost
     };
     let end_unread = async {
         loop {
@@ -583,6 +597,7 @@ pub(super) async fn supervise<S: Service>(handle: &ConnectionHandle, thread: &Th
         end = release_pongs => end,
         () = keep_alive(handle, thread.transport) => End::Lost,
         end = drain => end,
+        end = hung_up => end,
         end = end_unread => end,
     }
 }

@@ -4,10 +4,12 @@
 
 use std::future::Future;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_core::error::Error;
+use daymark_core::request::HangUp;
 
 use super::head::Head;
 use super::stream::{ConnectionHandle, Pipe, RecvStream, SendStream, ServedBy};
@@ -26,6 +28,11 @@ pub(crate) trait Service {
         body: Body<'_>,
         received_at: Instant,
     ) -> Option<impl Future<Output = Answer> + 'static>;
+
+    /// With this, the service has the connection closed.
+    fn hang_up(&self) -> Arc<HangUp> {
+        Arc::default()
+    }
 
     /// Returns the encoded headers of a response that reports `error` and has no body. An [`Answer`] that cannot be
     /// sent at once must wait in memory. If the server's memory budget for responses has no room for the `Answer`, the

@@ -5,10 +5,12 @@ use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use daymark_core::request::Route;
+use daymark_core::request::{HangUp, Route};
 
 /// The header, or the metadata, that names a tenant.
 pub(crate) const TENANT_HEADER: &str = "daymark-tenant";
+/// The metadata with which a tool of the host says so.
+pub(crate) const HOST_HEADER: &str = "daymark-host";
 /// One more than the longest name of a tenant, so that a name that was cut is that of none.
 const NAME_BYTES_MAX: usize = 129;
 
@@ -18,24 +20,39 @@ pub(crate) struct Routes {
     /// In lower case and without dots at the ends. The empty one is the root.
     domains: Arc<[String]>,
     last: RefCell<Option<Arc<Route>>>,
+    /// With this, the handler has the connection closed.
+    pub hang_up: Arc<HangUp>,
 }
 
 impl Routes {
     /// A host name `NAME.DOMAIN` selects the tenant `NAME` if `DOMAIN` is in `domains`.
     pub fn new(domains: Arc<[String]>) -> Self {
-        Self { domains, last: RefCell::default() }
+        Self { domains, ..Self::default() }
     }
 
-    /// The route of a request with this value of [`TENANT_HEADER`] and this `HOST:PORT`.
+    /// The route of a request with this value of [`TENANT_HEADER`] and this `HOST:PORT`. `claims_host` says that it has
+    /// [`HOST_HEADER`].
     #[inline]
-    pub fn of(&self, header: Option<&[u8]>, authority: &[u8], client_name: Option<&Arc<str>>) -> Option<Arc<Route>> {
+    pub fn of(
+        &self,
+        header: Option<&[u8]>,
+        authority: &[u8],
+        client_name: Option<&Arc<str>>,
+        claims_host: bool,
+    ) -> Option<Arc<Route>> {
         if header.is_none() && client_name.is_none() && self.domains.is_empty() {
             return None;
         }
-        self.find(header, authority, client_name)
+        self.find(header, authority, client_name, claims_host)
     }
 
-    fn find(&self, header: Option<&[u8]>, authority: &[u8], client_name: Option<&Arc<str>>) -> Option<Arc<Route>> {
+    fn find(
+        &self,
+        header: Option<&[u8]>,
+        authority: &[u8],
+        client_name: Option<&Arc<str>>,
+        claims_host: bool,
+    ) -> Option<Arc<Route>> {
         let (name, host) = match header.filter(|name| !name.is_empty()) {
             Some(name) => (Some(name), None),
             None => self.name_in(authority).unzip(),
@@ -50,9 +67,19 @@ impl Routes {
         };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_ascii_lowercase().into();
         let mut last = self.last.borrow_mut();
-        last.take_if(|last| !is_same(&last.name, name) || !is_same(&last.host, host));
-        let client_name = client_name.cloned();
-        let new = || Arc::new(Route { name: name.map(text), host: host.map(text), client_name, ..Route::default() });
+        last.take_if(|last| {
+            !is_same(&last.name, name) || !is_same(&last.host, host) || last.claims_host != claims_host
+        });
+        let new = || {
+            Arc::new(Route {
+                name: name.map(text),
+                host: host.map(text),
+                client_name: client_name.cloned(),
+                claims_host,
+                hang_up: self.hang_up.clone(),
+                seat: Default::default(),
+            })
+        };
         Some(last.get_or_insert_with(new).clone())
     }
 
@@ -78,7 +105,7 @@ mod tests {
 
     fn name(domains: &[&str], header: Option<&str>, authority: &str) -> Option<String> {
         let routes = Routes::new(domains.iter().map(|domain| domain.to_string()).collect());
-        routes.of(header.map(str::as_bytes), authority.as_bytes(), None)?.name.as_deref().map(str::to_owned)
+        routes.of(header.map(str::as_bytes), authority.as_bytes(), None, false)?.name.as_deref().map(str::to_owned)
     }
 
     #[test]

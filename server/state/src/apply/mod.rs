@@ -6,6 +6,7 @@
 //! Every member must reach the same state, so this code reads the clock only for logs and metrics. The applier never
 //! proposes a command and never waits for a client.
 
+mod busiest;
 mod counts;
 mod log_lines;
 mod quick;
@@ -310,11 +311,10 @@ impl Applier {
             let result = match command {
                 Command::InTenant(tenant, command) => self.tenants.apply_in(tenant, id, who, *command)?,
                 Command::Tenants(_) => self.tenants.administer(&mut self.zero, who, command)?,
-                Command::Auth(ref change) => match self.tenants.directory.permits(change) {
+                _ => match self.tenants.directory.permits(&command) {
                     Ok(()) => self.zero.state.apply(&mut self.zero.writer, who, command)?,
                     Err(error) => Err(error),
                 },
-                _ => self.zero.state.apply(&mut self.zero.writer, who, command)?,
             };
             if let Some(line) = line.filter(|_| result.is_ok()) {
                 line.log();

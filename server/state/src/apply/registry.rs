@@ -14,12 +14,14 @@ use daymark_storage::backend::Backend;
 use daymark_storage::backend::scope::Scope;
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::{Result, StorageError};
+use hashbrown::HashMap;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::space::Space;
 use super::state::Limits;
 use super::state::directory::{Changed, Directory};
 use crate::published::Published;
+use crate::published::fence::FenceState;
 use crate::published::tenancy::{self, Tenancy};
 
 /// The tenants of a member.
@@ -38,9 +40,11 @@ pub struct Registry {
 pub struct Index {
     pub by_id: BTreeMap<u64, Arc<Slot>>,
     /// Without those that are being filled.
-    pub by_name: BTreeMap<String, Arc<Slot>>,
+    pub by_name: HashMap<String, Arc<Slot>>,
     /// The tenants of each client name, its first one first. The list is empty once they are all gone.
-    pub clients: BTreeMap<String, Vec<u64>>,
+    pub clients: HashMap<String, Vec<u64>>,
+    /// The defaults of the cluster for the settings of tenants.
+    pub defaults: Option<v1::TenantSettings>,
 }
 
 /// What has happened since the last [`Registry::take_news`], for the thread that maintains the data.
@@ -92,7 +96,7 @@ impl Slot {
             if self.tenancy.is_closed() {
                 return Err(StorageError::Stopped);
             }
-            // The block cache serves all tenants, in place of a cache of records for each.
+            // The block cache serves all tenants. Only the busiest gets a cache of records.
             let (keyspace, writer) = Keyspace::open_with(scope, 0)?;
             let mut opened = Space::open(writer, self.zero.for_tenant(self.tenancy.clone(), keyspace))?;
             opened.state.set_limits(&mut opened.writer, limits(&self.tenancy.record()));
@@ -105,6 +109,10 @@ impl Slot {
 
 /// The limits of the tenant `record` that apply enforces.
 pub(super) fn limits(record: &v1::Tenant) -> Limits {
+    // A copy has to take all that its original has.
+    if tenancy::fence_state(record) == FenceState::Arriving {
+        return Limits { quota_bytes: u64::MAX, leases: u64::MAX };
+    }
     let settings = tenancy::settings(record);
     Limits { quota_bytes: tenancy::limit(settings.quota_bytes), leases: tenancy::limit(settings.max_leases) }
 }
@@ -163,7 +171,7 @@ impl Registry {
             next = id + 1;
         }
         directory.records.values().for_each(|record| self.put(&mut index, &mut news, record));
-        index.clients = directory.clients.clone();
+        index.clients = directory.clients.clone().into_iter().collect();
         let old = std::mem::replace(&mut *self.index.write(), index);
         old.by_id.values().for_each(|slot| slot.tenancy.close());
         *self.news.lock() = news;
@@ -208,14 +216,23 @@ impl Registry {
                 is_news,
             })
         });
+        let fence = slot.tenancy.fence.version();
         slot.tenancy.set_record(record.clone());
+        if let Some(published) = slot.opened().filter(|_| slot.tenancy.fence.version() != fence) {
+            published.mailboxes.iter().for_each(|mailbox| mailbox.wake());
+        }
         if !record.filling {
             news.unopened.extend(slot.opened().is_none().then(|| slot.clone()));
             index.by_name.insert(record.name.clone(), slot.clone());
         }
     }
 
+    /// Publishes what the directory has about the whole cluster.
     fn note_version(&self, directory: &Directory) {
+        self.index.write().defaults.clone_from(&directory.defaults);
+        if self.zero.fence.set(directory.fence.as_ref()) {
+            self.zero.mailboxes.iter().for_each(|mailbox| mailbox.wake());
+        }
         self.is_used.store(directory.last_id > 0, Ordering::Release);
         self.version.fetch_add(1, Ordering::Release);
     }

@@ -78,6 +78,9 @@ impl Space {
         if effects.has_bookmark_ended {
             published.bookmark_ended.send_replace(());
         }
+        if effects.has_bookmark_ended || effects.has_new_bookmark {
+            self.publish_lost_bookmarks();
+        }
         for change in effects.leases {
             match change {
                 LeaseChange::Granted(lease) => counters.granted(lease.ttl_secs),
@@ -97,6 +100,13 @@ impl Space {
         self.publish_size();
         self.published.leases.request_reload();
         self.published.bookmark_ended.send_replace(());
+        self.publish_lost_bookmarks();
+    }
+
+    fn publish_lost_bookmarks(&self) {
+        if let Some(tenant) = &self.published.tenant {
+            tenant.lost_bookmarks.store(self.state.lost_bookmarks() as u64, Ordering::Relaxed);
+        }
     }
 
     fn publish_size(&self) {

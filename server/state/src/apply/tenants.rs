@@ -9,21 +9,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use daymark_api::daymark::v1;
+use daymark_api::daymark::v1::fence_request::Action;
 use daymark_core::command::{AuthCommand, Command, Identity, TenantChange, TenantCommand};
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_storage::backend::scope::DIRECTORY;
-use daymark_storage::mvcc::{Event, Writer};
+use daymark_storage::mvcc::{self, Event, Writer};
 use daymark_storage::{LogId, Result};
 
+use super::busiest::Busiest;
 use super::quick;
 use super::registry::{self, Registry, Slot};
 use super::space::Space;
-use super::state::Failure;
-use super::state::directory::Directory;
+use super::state::directory::{Directory, Done, Surroundings};
+use super::state::{Failure, Outcome, fence};
 use crate::auth::authorize;
+use crate::published::fence::FenceState;
 use crate::published::mailbox::CommandResult;
-use crate::published::tenancy::settings;
+use crate::published::tenancy::{fence_state, settings};
 
 /// The tenants, as the applier holds them.
 pub(super) struct Tenants {
@@ -34,13 +37,20 @@ pub(super) struct Tenants {
     /// What they have added to it, and how many changes their counts have looked through.
     pub batch_bytes: usize,
     pub counted_changes: usize,
+    busiest: Busiest,
+    /// The tenant whose writer has a cache, and its size: that of tenant zero's, which a host hardly uses.
+    cached: Option<u64>,
+    cache_bytes: usize,
 }
 
 impl Tenants {
     /// Reads the directory beside the data of `zero`.
     pub fn open(zero: &Space) -> Result<Self> {
         let (registry, directory) = (Arc::new(Registry::new(zero.published.clone())), Directory::default());
-        let mut tenants = Self { registry, directory, touched: BTreeMap::new(), batch_bytes: 0, counted_changes: 0 };
+        let cache_bytes = mvcc::tenants::cache_bytes(&zero.published.keyspace);
+        let (touched, batch_bytes, counted_changes, busiest, cached) = Default::default();
+        let mut tenants =
+            Self { registry, directory, touched, batch_bytes, counted_changes, busiest, cached, cache_bytes };
         tenants.reopen(zero)?;
         Ok(tenants)
     }
@@ -49,12 +59,13 @@ impl Tenants {
     pub fn reopen(&mut self, zero: &Space) -> Result<()> {
         self.directory = Directory::open(&*zero.writer.keyspace().backend())?;
         self.registry.reset(&self.directory);
+        (self.busiest, self.cached) = Default::default();
         Ok(())
     }
 
     /// Whether the open write batch changes the directory, and so has to be committed after this entry.
     pub fn has_changed_directory(&self) -> bool {
-        !self.directory.changed.ids.is_empty()
+        !self.directory.changed.ids.is_empty() || self.directory.changed.cluster
     }
 
     /// Whether the open write batch has anything of tenants.
@@ -96,14 +107,25 @@ impl Tenants {
             _ if settings(record).suspended => return Ok(Err(Error::TenantSuspended)),
             _ => {}
         }
+        if let Some(Err(error)) = record.fence.as_ref().map(|fence| fence::permits(fence, &command)) {
+            return Ok(Err(error));
+        }
+        self.busiest.count(id);
+        self.change(id, |Space { writer, state, .. }| {
+            state.begin_entry(entry);
+            state.apply(writer, who, command)
+        })?
+    }
+
+    /// Runs `change` in the tenant `id`, whose rows must be committed, as a part of the open write batch.
+    fn change<T>(&mut self, id: u64, change: impl FnOnce(&mut Space) -> T) -> Result<T> {
         let slot = self.touch(id)?;
-        let Space { writer, state, .. } = &mut *slot.space()?;
-        let (bytes, counted) = (writer.batch_bytes(), writer.counted_changes());
-        state.begin_entry(entry);
-        let result = state.apply(writer, who, command);
-        self.batch_bytes += writer.batch_bytes() - bytes;
-        self.counted_changes += writer.counted_changes() - counted;
-        result
+        let space = &mut *slot.space()?;
+        let (bytes, counted) = (space.writer.batch_bytes(), space.writer.counted_changes());
+        let result = change(space);
+        self.batch_bytes += space.writer.batch_bytes() - bytes;
+        self.counted_changes += space.writer.counted_changes() - counted;
+        Ok(result)
     }
 
     /// Applies a command of the directory.
@@ -113,25 +135,64 @@ impl Tenants {
         }
         let Command::Tenants(command) = command else { return Ok(Err(Error::NotInTenant)) };
         let (line, actor) = (log_line(&command), command.actor.clone());
-        let is_update = matches!(command.change, Some(TenantChange::Update(_)));
-        let record = match self.directory.apply(&mut zero.writer, zero.state.auth(), *command) {
-            Ok(record) => record,
+        let (record, revision) = match self.change_directory(zero, *command) {
+            Ok(changed) => changed,
             Err(Failure::Client(error)) => return Ok(Err(error)),
             Err(Failure::Member(error)) => return Err(error),
         };
-        if is_update && !self.directory.changed.filled.contains(&record.id) {
-            let slot = self.touch(record.id)?;
-            let Space { writer, state, .. } = &mut *slot.space()?;
-            state.set_limits(writer, registry::limits(&record));
-        }
         if let Some((message, was)) = line {
-            let (tenant, id, settings) = (&record.name, record.id, settings(&record));
-            tracing::info!(tenant, id, by = actor, "previous-name" = was, ?settings, "{message}");
+            let (tenant, id, settings) = (&record.name, record.id, record.settings.as_ref().map(tracing::field::debug));
+            let fence = record.fence.as_ref().map(tracing::field::debug);
+            tracing::info!(tenant, id, by = actor, "previous-name" = was, settings, fence, "{message}");
         }
-        let response =
-            v1::TenantResponse { header: Some(Default::default()), tenant: Some(v1::Tenant::clone(&record)) };
+        let (header, tenant) = (Some(Default::default()), Some(v1::Tenant::clone(&record)));
         // The proposer knows which call this answers.
-        Ok(Ok(Reply::TenantUpdate(Box::new(response))))
+        Ok(Ok(Reply::TenantUpdate(Box::new(v1::TenantResponse { header, tenant, revision }))))
+    }
+
+    /// Returns the tenant after `command`, and its revision if that can be read already.
+    fn change_directory(&mut self, zero: &mut Space, command: TenantCommand) -> Outcome<(Arc<v1::Tenant>, i64)> {
+        let command = match command.change {
+            Some(TenantChange::Fill(part)) if !part.finish && self.is_arriving(part.id) => return self.append(part),
+            change => TenantCommand { change, ..command },
+        };
+        let is_of_store = matches!(command.change, Some(TenantChange::Update(_) | TenantChange::Fence(_)));
+        let registry = &self.registry;
+        let revision_of = |id| Ok(slot_of(registry, id).space()?.writer.latest_revision());
+        let (writer, auth, cluster_id) = (&mut zero.writer, zero.state.auth(), zero.published.cluster_id);
+        let mut around = Surroundings { writer, auth, cluster_id, revision_of: &revision_of };
+        let Done { record, first_revision } = self.directory.apply(&mut around, command)?;
+        let follow = |Space { writer, state, .. }: &mut Space| {
+            if record.id != 0 {
+                state.set_limits(writer, registry::limits(&record));
+            }
+            first_revision.map_or(Ok(()), |first| writer.skip_to(first)).map(|()| writer.latest_revision())
+        };
+        let revision = match record.id {
+            _ if !is_of_store || self.directory.changed.filled.contains(&record.id) => 0,
+            0 => follow(zero)?,
+            id => self.change(id, follow)??,
+        };
+        Ok((record, revision))
+    }
+
+    fn is_arriving(&self, id: u64) -> bool {
+        self.directory.records.get(&id).is_some_and(|record| fence_state(record) == FenceState::Arriving)
+    }
+
+    /// Adds the next revisions of its original to the copy of a move.
+    fn append(&mut self, part: v1::FillTenantRequest) -> Outcome<(Arc<v1::Tenant>, i64)> {
+        if self.directory.changed.filled.contains(&part.id) {
+            return Err(Error::TenantVersion.into());
+        }
+        if [part.compacted.len(), part.leases.len(), part.users.len(), part.roles.len()] != [0; 4] {
+            return Err(Error::TenantNotFilling.into());
+        }
+        let append = |Space { writer, state, .. }: &mut Space| {
+            state.append(writer, part.changes).map(|()| writer.latest_revision())
+        };
+        let revision = self.change(part.id, append)??;
+        Ok((self.directory.records[&part.id].clone(), revision))
     }
 
     /// Moves the changes of the tenants and of the directory into the batch of `outer`. This may be repeated.
@@ -159,6 +220,14 @@ impl Tenants {
             let changed = std::mem::take(&mut self.directory.changed);
             self.registry.follow(&self.directory, &changed);
         }
+        if self.cached != self.busiest.id() {
+            let earlier = std::mem::replace(&mut self.cached, self.busiest.id());
+            for (id, bytes) in [(earlier, 0), (self.cached, self.cache_bytes)] {
+                if let Some(slot) = id.and_then(|id| self.registry.get(id)) {
+                    slot.space()?.writer.set_cache(bytes);
+                }
+            }
+        }
         Ok(())
     }
 
@@ -167,11 +236,16 @@ impl Tenants {
         if let Some(slot) = self.touched.get(&id) {
             return Ok(slot.clone());
         }
-        let slot = self.registry.get(id).expect("the registry follows each commit");
+        let slot = slot_of(&self.registry, id);
         slot.space()?.begin_batch();
         self.touched.insert(id, slot.clone());
         Ok(slot)
     }
+}
+
+/// The tenant `id`, whose record must be committed.
+fn slot_of(registry: &Registry, id: u64) -> Arc<Slot> {
+    registry.get(id).expect("the registry follows each commit")
 }
 
 /// The message that every member logs if `command` succeeds, and the name that it takes from the tenant.
@@ -179,10 +253,19 @@ fn log_line(command: &TenantCommand) -> Option<(&'static str, Option<String>)> {
     Some(match command.change.as_ref()? {
         TenantChange::Create(create) if create.fill => ("began to fill a tenant", None),
         TenantChange::Create(_) => ("created a tenant", None),
+        TenantChange::Update(update) if update.defaults => ("changed the defaults of tenants", None),
         TenantChange::Update(update) if update.new_name.is_empty() => ("changed a tenant", None),
         TenantChange::Update(update) => ("renamed a tenant", Some(update.name.clone())),
         TenantChange::Delete(_) => ("deleted a tenant", None),
         TenantChange::Fill(part) if part.finish => ("filled a tenant", None),
         TenantChange::Fill(_) => return None,
+        TenantChange::Fence(request) => match request.action() {
+            Action::Read => return None,
+            Action::Freeze => ("froze a store for its move", None),
+            Action::Thaw => ("ended an attempt to move a store", None),
+            Action::HandOver => ("handed a store over to its copy", None),
+            Action::TakeBack => ("took a moved store back", None),
+            Action::Open => ("opened a tenant that has moved here", None),
+        },
     })
 }

@@ -69,18 +69,28 @@ impl Intervals {
         Self { merged }
     }
 
-    /// Whether the set contains all keys of a range. If `range_end` is an ordinary key that is not greater than `key`,
-    /// the range is empty. As in etcd, the result is then true only if the set contains `key`. Does not allocate.
-    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+    /// The interval that contains `key`.
+    fn around(&self, key: &[u8]) -> Option<&Interval> {
         let behind = self.merged.partition_point(|interval| interval.start[..] <= *key);
-        let Some(interval) = behind.checked_sub(1).map(|place| &self.merged[place]) else { return false };
-        let Some(end) = &interval.end else { return true };
-        key < &end[..] && range_end != [0] && range_end <= &end[..]
+        self.merged[..behind].last().filter(|interval| interval.end.as_ref().is_none_or(|end| key < &end[..]))
     }
+}
 
-    /// Whether the set contains every key except the empty one.
-    pub fn is_everything(&self) -> bool {
-        self.covers(&[0], &[0])
+/// Whether the `sets` together contain all keys of a range. If `range_end` is an ordinary key that is not greater than
+/// `key`, the range is empty. As in etcd, the result is then true only if a set contains `key`. Does not allocate.
+pub fn cover<'a>(sets: impl Iterator<Item = &'a Intervals> + Clone, key: &'a [u8], range_end: &[u8]) -> bool {
+    let mut from = key;
+    loop {
+        let mut reached = None;
+        for interval in sets.clone().filter_map(|set| set.around(from)) {
+            match &interval.end {
+                Some(end) if range_end == [0] || range_end > &end[..] => reached = reached.max(Some(&end[..])),
+                _ => return true,
+            }
+        }
+        // An interval of another set may go on where these end.
+        let Some(end) = reached else { return false };
+        from = end;
     }
 }
 
@@ -89,6 +99,29 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    impl Intervals {
+        fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+            cover([self].into_iter(), key, range_end)
+        }
+
+        fn is_everything(&self) -> bool {
+            self.covers(&[0], &[0])
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn several_sets_cover_what_their_union_covers(
+            ranges in prop::collection::vec(("[a-d]{1,2}", "[a-d]{0,2}|\0"), 0..9),
+            (key, range_end) in ("[a-d]{1,2}", "[a-d]{0,2}|\0"),
+        ) {
+            let ranges: Vec<_> = ranges.iter().map(|(key, end)| (key.as_str(), end.as_str())).collect();
+            let sets: Vec<_> = ranges.chunks(2).map(set).collect();
+            let (key, range_end) = (key.as_bytes(), range_end.as_bytes());
+            prop_assert_eq!(cover(sets.iter(), key, range_end), set(&ranges).covers(key, range_end));
+        }
+    }
 
     fn set(ranges: &[(&str, &str)]) -> Intervals {
         let ranges: Vec<(Bytes, Bytes)> =

@@ -14,13 +14,14 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use daymark_core::error::Error;
 use hashbrown::HashMap;
+use prost::Message;
 use rustc_hash::FxBuildHasher;
 
 use daymark_api::authpb::permission::Type;
 use daymark_api::authpb::{self, Permission};
 use daymark_api::etcdserverpb as pb;
 
-use super::intervals::Intervals;
+use super::intervals::{Intervals, cover};
 
 /// Authentication can be enabled only if this user exists.
 pub const ROOT_USER: &str = "root";
@@ -32,20 +33,43 @@ pub const ROOT_ROLE: &str = "root";
 pub struct User {
     record: authpb::User,
     is_root: bool,
+    /// Its roles other than root. They are shared and not merged, so that a change of a role with many permissions
+    /// and many holders takes as long as the sum of the two, not their product.
+    granted: Vec<Arc<Role>>,
+}
+
+/// A role, with the keys that it may read and write.
+#[derive(Debug)]
+struct Role {
+    record: authpb::Role,
     read: Intervals,
     write: Intervals,
+}
+
+/// What a user, a role, a grant of a role or a permission takes in memory, beside its names and keys.
+pub const ITEM_BYTES: usize = 128;
+
+impl Role {
+    fn new(record: authpb::Role) -> Arc<Self> {
+        let rights = |kinds: [Type; 2]| {
+            let is_wanted = |known: &&Permission| kinds.iter().any(|kind| *kind as i32 == known.perm_type);
+            Intervals::union(record.key_permission.iter().filter(is_wanted).map(|it| (&it.key, &it.range_end)))
+        };
+        let (read, write) = (rights([Type::Read, Type::Readwrite]), rights([Type::Write, Type::Readwrite]));
+        Arc::new(Self { record, read, write })
+    }
 }
 
 /// All users and roles at one auth revision. Cloning is cheap, because the clone shares the records.
 ///
 /// Invariants: `revision >= 1`, and every change except `enable` increases it; the roles of a user are sorted and
-/// unique; a user's `read` and `write` key ranges are the union of the permissions of that user's existing roles.
+/// unique; a user's `granted` are the present versions of that user's existing roles.
 #[derive(Clone, Debug)]
 pub struct AuthTable {
     enabled: bool,
     revision: u64,
     users: HashMap<Bytes, Arc<User>, FxBuildHasher>,
-    roles: BTreeMap<Bytes, Arc<authpb::Role>>,
+    roles: BTreeMap<Bytes, Arc<Role>>,
 }
 
 /// The records that a change of the [`AuthTable`] has modified. The caller must write them to storage or delete them.
@@ -74,17 +98,17 @@ impl User {
     /// Whether the user may read all keys of a range. `key` and `range_end` have the same meaning as in a `Range`
     /// request.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.is_root || self.read.covers(key, range_end)
+        self.is_root || cover(self.granted.iter().map(|role| &role.read), key, range_end)
     }
 
     /// Whether the user may write all keys of a range.
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.is_root || self.write.covers(key, range_end)
+        self.is_root || cover(self.granted.iter().map(|role| &role.write), key, range_end)
     }
 
     /// Whether the user may read every key.
     pub fn may_read_everything(&self) -> bool {
-        self.is_root || self.read.is_everything()
+        self.may_read(&[0], &[0])
     }
 
     /// The sorted names of the user's roles.
@@ -111,12 +135,20 @@ impl User {
 impl AuthTable {
     /// Rebuilds the table from the records in storage.
     pub fn restore(enabled: bool, revision: u64, users: Vec<authpb::User>, roles: Vec<authpb::Role>) -> Self {
-        let roles = roles.into_iter().map(|role| (role.name.clone(), Arc::new(role))).collect();
+        let roles = roles.into_iter().map(|role| (role.name.clone(), Role::new(role))).collect();
         let mut table = Self { enabled, revision, users: HashMap::default(), roles };
         for record in users {
             table.put_user(record);
         }
         table
+    }
+
+    /// About the memory that all users and roles take. It looks at each of them.
+    pub fn bytes(&self) -> usize {
+        let users = self.users.values().map(|user| &user.record);
+        let users = users.map(|user| user.encoded_len() + ITEM_BYTES * (1 + user.roles.len()));
+        let roles = self.roles.values().map(|role| &role.record);
+        users.chain(roles.map(|role| role.encoded_len() + ITEM_BYTES * (1 + role.key_permission.len()))).sum()
     }
 
     /// Whether authentication is enabled.
@@ -141,7 +173,7 @@ impl AuthTable {
 
     /// The role of that name.
     pub fn role(&self, name: &[u8]) -> Option<&authpb::Role> {
-        self.roles.get(name).map(Arc::as_ref)
+        self.roles.get(name).map(|role| &role.record)
     }
 
     /// The sorted names of all users.
@@ -259,7 +291,7 @@ impl AuthTable {
         }
         let name = Bytes::copy_from_slice(name.as_bytes());
         let role = authpb::Role { name: name.clone(), key_permission: Vec::new() };
-        self.roles.insert(name.clone(), Arc::new(role));
+        self.roles.insert(name.clone(), Role::new(role));
         // No user changes: only the root role can be granted before it is created, and it needs no permissions.
         Ok(self.changed(&[], &[name]))
     }
@@ -328,7 +360,7 @@ impl AuthTable {
 
     fn replace_role(&mut self, role: authpb::Role) -> Touched {
         let name = role.name.clone();
-        self.roles.insert(name.clone(), Arc::new(role));
+        self.roles.insert(name.clone(), Role::new(role));
         for holder in self.holders(&text(&name)) {
             let record = self.users[&holder].record.clone();
             self.put_user(record);
@@ -345,17 +377,11 @@ impl AuthTable {
     }
 
     fn put_user(&mut self, record: authpb::User) {
-        let permissions = || {
-            let roles = record.roles.iter().filter_map(|role| self.roles.get(role.as_bytes()));
-            roles.flat_map(|role| &role.key_permission)
-        };
-        let rights = |kinds: [Type; 2]| {
-            let wanted = permissions().filter(|known| kinds.iter().any(|kind| *kind as i32 == known.perm_type));
-            Intervals::union(wanted.map(|known| (&known.key, &known.range_end)))
-        };
-        let (read, write) = (rights([Type::Read, Type::Readwrite]), rights([Type::Write, Type::Readwrite]));
+        // The root role needs no permissions, and may be created after it was granted.
+        let others = record.roles.iter().filter(|role| *role != ROOT_ROLE);
+        let granted = others.filter_map(|role| self.roles.get(role.as_bytes())).cloned().collect();
         let is_root = record.roles.iter().any(|role| role == ROOT_ROLE);
-        self.users.insert(record.name.clone(), Arc::new(User { record, is_root, read, write }));
+        self.users.insert(record.name.clone(), Arc::new(User { record, is_root, granted }));
     }
 }
 
@@ -586,7 +612,7 @@ mod tests {
         let mut table = table();
         table.grant_permission(&grant("r", Type::Write, "a", "c")).expect("granted");
         let users = table.users.values().map(|user| user.record().clone()).collect();
-        let roles = table.roles.values().map(|role| authpb::Role::clone(role)).collect();
+        let roles = table.roles.values().map(|role| role.record.clone()).collect();
         let restored = AuthTable::restore(true, table.revision(), users, roles);
         assert!(restored.user(b"bob").is_some_and(|bob| bob.may_write(b"b", b"c") && !bob.may_read(b"b", b"")));
         assert!(restored.user(b"root").is_some_and(User::is_root));

@@ -13,6 +13,7 @@ pub mod activity;
 pub mod data_size;
 pub mod diagnosis;
 pub mod durability_lag;
+pub mod fence;
 pub mod journals;
 pub mod leases;
 pub mod mailbox;
@@ -38,6 +39,7 @@ use crate::auth::token::{TokenSpec, Tokens};
 use activity::Activity;
 use data_size::DataSize;
 use diagnosis::Diagnosis;
+use fence::PublishedFence;
 use journals::JournalRanges;
 use leases::LeaseFeed;
 use mailbox::Mailbox;
@@ -78,6 +80,8 @@ pub struct Published {
     pub keyspace: Arc<Keyspace>,
     /// The cluster id in response headers. Each tenant has its own.
     pub cluster_id: u64,
+    /// Where the store stands in a move.
+    pub fence: Arc<PublishedFence>,
     /// The size of the data, for the quota and for metrics.
     pub size: DataSize,
     /// Changes of leases, for the lessor. The lessor is the component that tracks when leases expire.
@@ -195,7 +199,7 @@ impl Published {
 
     /// Creates the state of a tenant beside this one, which must be that of tenant zero.
     pub fn for_tenant(&self, tenant: Arc<Tenancy>, keyspace: Arc<Keyspace>) -> Arc<Self> {
-        let cluster_id = tenancy::cluster_id(self.cluster_id, tenant.id);
+        let cluster_id = tenancy::cluster_id(self.cluster_id, &tenant.record());
         let mailboxes = self.threads.iter().map(|_| Mailbox::of_tenant(TENANT_EVENTS_BYTES_MAX)).collect();
         Self::of(Some(tenant), self.member.clone(), keyspace, cluster_id, mailboxes, self.tokens.for_tenant(cluster_id))
     }
@@ -209,6 +213,7 @@ impl Published {
         tokens: Tokens,
     ) -> Arc<Self> {
         Arc::new(Self {
+            fence: tenant.as_ref().map(|tenant| tenant.fence.clone()).unwrap_or_default(),
             tenant,
             member,
             mailboxes,

@@ -9,6 +9,8 @@ use daymark_api::daymark::v1;
 use daymark_core::error::{Error, Limited};
 use tokio::sync::watch;
 
+use super::fence::{FenceState, PublishedFence};
+
 /// One tenant on this member. A Raft snapshot closes it, and makes another one with the same id.
 pub struct Tenancy {
     /// Never 0, and never used for another tenant.
@@ -16,12 +18,18 @@ pub struct Tenancy {
     record: ArcSwap<v1::Tenant>,
     is_closed: AtomicBool,
     access: watch::Sender<()>,
+    /// The fence of its record.
+    pub fence: Arc<PublishedFence>,
     /// The number of leases, once the tenant is open.
     pub leases: AtomicU64,
     /// Whether it has bookmarks, or events that wait to be deleted.
     pub has_bookmarks: AtomicBool,
+    /// The number of its bookmarks that are lost.
+    pub lost_bookmarks: AtomicU64,
     /// Whether a client has asked for a merge of its rows.
     pub wants_merge: AtomicBool,
+    /// The watchers of the host, which do not count against the tenant's limit.
+    pub host_watchers: AtomicU64,
     /// For each net thread: the number of watchers, and of those that are behind.
     watchers: Box<[[AtomicU64; 2]]>,
 }
@@ -36,16 +44,35 @@ pub fn settings(record: &v1::Tenant) -> &v1::TenantSettings {
     record.settings.as_ref().expect("the directory stores no record without settings")
 }
 
-/// The cluster id in the headers of the tenant `id`. Backups and mirrors tell stores apart by it.
-pub fn cluster_id(of_cluster: u64, id: u64) -> u64 {
-    xxhash_rust::xxh3::xxh3_64_with_seed(&id.to_le_bytes(), of_cluster).max(1)
+/// The cluster id in the headers of a tenant. Backups and mirrors tell histories apart by it, so a move keeps it, and
+/// a restore or a branch gives another one.
+pub fn cluster_id(of_cluster: u64, record: &v1::Tenant) -> u64 {
+    match record.cluster_id {
+        0 => xxhash_rust::xxh3::xxh3_64_with_seed(&record.id.to_le_bytes(), of_cluster).max(1),
+        brought => brought,
+    }
+}
+
+/// Where the tenant of `record` stands in a move.
+pub fn fence_state(record: &v1::Tenant) -> FenceState {
+    record.fence.as_ref().map_or(FenceState::Serving, v1::Fence::state)
+}
+
+/// Whether no client has reached the tenant of `record` yet, because a restore, a branch or a move is not complete.
+pub fn is_unfinished(record: &v1::Tenant) -> bool {
+    record.filling || fence_state(record) == FenceState::Arriving
 }
 
 impl Tenancy {
     /// A tenant with this record, on a member with so many net threads.
     pub fn new(record: Arc<v1::Tenant>, threads: usize) -> Self {
+        let fence = Arc::<PublishedFence>::default();
+        fence.set(record.fence.as_ref());
         Self {
             id: record.id,
+            fence,
+            lost_bookmarks: AtomicU64::new(0),
+            host_watchers: AtomicU64::new(0),
             record: ArcSwap::new(record),
             is_closed: AtomicBool::new(false),
             access: watch::Sender::new(()),
@@ -69,6 +96,7 @@ impl Tenancy {
     /// Called by apply: replaces the record.
     pub fn set_record(&self, record: Arc<v1::Tenant>) {
         let old = self.record.swap(record.clone());
+        self.fence.set(record.fence.as_ref());
         let (before, after) = (settings(&old), settings(&record));
         let is_same_door = old.name == record.name
             && (before.open, before.suspended) == (after.open, after.suspended)

@@ -307,7 +307,7 @@ impl Engine {
                 self.headers.progress(self.keyspace.current_revision(), watcher.watch_id).encode_to_vec().into();
             payload.fragments(prefix, fragment_bytes, |parts| sink.push(parts));
             self.events_sent += payload.len() as u64;
-            (self.on_events)(sink, payload.byte_len(), &|| self.groups.rows[watcher.group].interest.range());
+            (self.on_events)(sink, payload.byte_len(), false, &|| self.groups.rows[watcher.group].interest.range());
             watcher.flags.set(Flags::QUIET, false);
             watcher.flags.set(Flags::FUTURE, false);
             watcher.next_revision = next;
@@ -522,7 +522,7 @@ impl Engine {
                 }
                 watcher.flags.set(Flags::QUIET, false);
                 self.events_sent += payload.len() as u64;
-                (self.on_events)(sink, payload.byte_len(), &|| self.groups.rows[group].interest.range());
+                (self.on_events)(sink, payload.byte_len(), false, &|| self.groups.rows[group].interest.range());
                 payload.fragments(prefixes.get(watcher.watch_id), fragment_bytes, |parts| sink.push(parts));
                 true
             });

@@ -77,7 +77,7 @@ impl Engine {
             watcher.flags.set(Flags::FUTURE, false);
             let prefix = prefixes.get(watcher.watch_id);
             self.events_sent += payload.len() as u64;
-            (self.on_events)(&stream.sink, payload.byte_len(), &|| self.groups.rows[group].interest.range());
+            (self.on_events)(&stream.sink, payload.byte_len(), true, &|| self.groups.rows[group].interest.range());
             payload.fragments(prefix, fragment_bytes, |parts| stream.sink.push(parts));
             index += 1;
         }

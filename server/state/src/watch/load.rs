@@ -9,9 +9,9 @@ use hashbrown::HashMap;
 use super::watcher::{Watcher, WatcherState};
 use super::{Engine, SlotKey};
 
-/// Is called for each response with events. It gets the stream's sink, the bytes of the events, and a function that
-/// returns the watcher's range. It must not use the engine.
-pub type OnEvents = Rc<dyn Fn(&Sink, usize, &dyn Fn() -> KeyRange)>;
+/// Is called for each response with events. It gets the stream's sink, the bytes of the events, whether they are
+/// live, and a function that returns the watcher's range. It must not use the engine.
+pub type OnEvents = Rc<dyn Fn(&Sink, usize, bool, &dyn Fn() -> KeyRange)>;
 
 /// A stream with watchers that are behind.
 pub struct SlowStream {

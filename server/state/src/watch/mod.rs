@@ -15,6 +15,7 @@ pub mod deliver;
 pub mod encode;
 pub mod gauges;
 pub mod load;
+pub mod moving;
 mod payload_cache;
 pub mod progress;
 pub mod ring;
@@ -266,7 +267,7 @@ impl Engine {
             mailbox,
             backlog: Backlog::new(options.backlog_bytes_max),
             on_fatal: Arc::new(|_| {}),
-            on_events: Rc::new(|_, _, _| {}),
+            on_events: Rc::new(|_, _, _, _| {}),
             options,
         };
         Rc::new(RefCell::new(engine))

@@ -8,6 +8,12 @@ pub fn join_backlog(engine: &mut Engine, whole: &Engine) {
     engine.backlog = whole.backlog.quarter();
 }
 
+/// Whether `engine` needs no ticks: all of its watchers have all events.
+pub fn is_settled(engine: &Engine) -> bool {
+    let stats = engine.stats();
+    stats.behind == 0 && stats.pending == 0
+}
+
 /// Empties the ring of recent events, unless a watcher is behind. A thread cannot afford a full ring for each tenant.
 pub fn forget_recent(engine: &mut Engine) {
     if engine.stats().behind == 0 {

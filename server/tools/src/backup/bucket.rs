@@ -120,9 +120,9 @@ impl Bucket {
         Ok(listed.common_prefixes.iter().filter_map(|prefix| Some(prefix.filename()?.to_owned())).collect())
     }
 
-    /// Returns the first `bytes_max` bytes of the file `name`.
-    pub fn beginning(&self, name: &str, bytes_max: u64) -> anyhow::Result<Bytes> {
-        Ok(wait_for(self.fetch(&self.path(name)?, 0..bytes_max))?.0)
+    /// A part of the file `name`, or less if the file ends before.
+    pub fn read_range(&self, name: &str, range: std::ops::Range<u64>) -> anyhow::Result<Bytes> {
+        Ok(wait_for(self.fetch(&self.path(name)?, range))?.0)
     }
 
     /// Begins to download the file `name`.

@@ -60,7 +60,13 @@ impl Time {
         Duration::from_millis(u64::try_from(self.0 - earlier.0).unwrap_or(0))
     }
 
-    fn from_name(text: &str) -> Option<Self> {
+    /// The time as the names of files have it.
+    pub fn in_name(self) -> String {
+        self.timestamp().strftime(TIME_IN_NAME).to_string()
+    }
+
+    /// Reads what [`Time::in_name`] writes.
+    pub fn from_name(text: &str) -> Option<Self> {
         Some(Self(TimeZone::UTC.to_timestamp(DateTime::strptime(TIME_IN_NAME, text).ok()?).ok()?.as_millisecond()))
     }
 
@@ -121,7 +127,8 @@ impl Entry {
     }
 
     /// Parses a file name. Returns `None` for files of other programs, which are never touched.
-    fn parse(name: &str, bytes: u64) -> Option<Self> {
+    /// The entry of the file `name`, which has `bytes`; `None` for a file of another kind.
+    pub fn parse(name: &str, bytes: u64) -> Option<Self> {
         let (stem, ending) = name.rsplit_once('.')?;
         let parts: Vec<_> = stem.split('-').collect();
         let content = match (ending, parts.get(2..)?) {

@@ -23,7 +23,11 @@ pub fn delete(place: &Place, keep: Duration, existing: Option<&BTreeSet<TenantKe
             let exists = existing.map(|existing| existing.contains(key));
             delete_of_tenant(&key.place(place), keep, exists, oldest)
         };
-        in_parallel(&TenantKey::all_in(place)?, expire).map(drop)
+        in_parallel(&TenantKey::all_in(place)?, expire)?;
+        // The cluster's oldest file says what has expired, so that a wrong clock deletes nothing here either.
+        let store =
+            |key: TenantKey, name: &str, bytes: &[u8]| key.place(place).store(name, |write| Ok(write(bytes, 0)?));
+        oldest.map_or(Ok(()), |oldest| place.bundles().delete_expired(&TenantKey::all_in(place)?, oldest, store))
     };
     own.and(tenants())
 }
@@ -56,6 +60,7 @@ fn delete_of_tenant(place: &Place, keep: Duration, exists: Option<bool>, oldest:
 
 /// A file that cannot be deleted is skipped, so that the place does not fill up behind it.
 fn delete_all(place: &Place, names: &[String]) -> anyhow::Result<()> {
+    let names = place.forget_bundled(names);
     let errors: Vec<_> = names.iter().filter_map(|name| place.delete(name).err()).take(FAILED_DELETES_MAX).collect();
     errors.into_iter().next().map_or(Ok(()), Err)
 }

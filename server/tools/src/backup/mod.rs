@@ -16,6 +16,9 @@
 mod answer;
 mod bucket;
 #[doc(hidden)]
+pub mod bundle;
+mod bundles;
+#[doc(hidden)]
 pub mod catalog;
 #[doc(hidden)]
 pub mod changes;
@@ -36,6 +39,7 @@ mod restore;
 pub mod roster;
 mod s3;
 mod scratch;
+mod storage;
 mod tenant_restore;
 mod transport;
 mod verify;

@@ -1,12 +1,13 @@
 //! Finds the state that a restore would give now, for `daymark status --backups`. This reads the names of all files,
-//! and the last file of changes.
+//! the indexes of the bundles, and the last file of changes.
 
 use clap::Args;
 use daymark_client::history::Fingerprint;
 
-use super::catalog::{Catalog, Time};
-use super::changes::Position;
+use super::catalog::{Catalog, Entry, Time};
+use super::changes::{Changes, Position};
 use super::place::Place;
+use super::roster::in_parallel;
 use super::s3;
 use crate::blocking::Background;
 
@@ -43,6 +44,9 @@ impl BackupsFlags {
             let last = catalog.last_changes(span.series).map(|last| Position::read(&place, last)).transpose()?;
             // A restore is as old as the tenant that is furthest behind.
             let tenants = last.as_ref().and_then(|last| last.tenants_saved_secs);
+            if let Some(last) = catalog.last_changes(span.series).filter(|_| tenants.is_some()) {
+                check_tenants(&place, last)?;
+            }
             let time = tenants.map_or(span.to_time, |secs| span.to_time.min(Time(secs.saturating_mul(1000))));
             Ok(NewestBackup {
                 series: format!("{:08x}", span.series),
@@ -54,4 +58,18 @@ impl BackupsFlags {
         };
         self.backups.as_ref().map(read)
     }
+}
+
+/// Fails if a tenant lacks files that the cluster's file `last` counts on. If that file is encrypted, they are unknown.
+fn check_tenants(cluster: &Place, last: &Entry) -> anyhow::Result<()> {
+    let Ok(Some(roster)) = Changes::read(cluster, last).and_then(|changes| changes.roster()) else { return Ok(()) };
+    in_parallel(&Vec::from_iter(roster.at(None)), |record| {
+        let spans = Catalog::read(&record.key().place(cluster))?.spans();
+        let own = spans.iter().filter(|span| Some(span.series) == record.series);
+        let (name, saved) = (&record.tenant.name, record.saved_revision);
+        let has = own.map(|span| span.to_revision).max().unwrap_or(0);
+        anyhow::ensure!(has >= saved, "tenant {name}: files are missing; it was saved up to revision {saved}");
+        Ok(())
+    })
+    .map(drop)
 }

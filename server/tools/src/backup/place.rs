@@ -1,34 +1,35 @@
-//! The storage for `daymark backup`. A [`Place`] is a local directory or a prefix in a bucket, and offers the same
-//! blocking operations for both: list, write, read and delete files by name. A file gets its final name only after all
-//! its content is written.
+//! The files of `daymark backup`. A [`Place`] lists, writes, reads and deletes them by name, in a [`Storage`]. That of a
+//! tenant also has the tenant's files in [`Bundles`].
 //!
 //! A place with public keys encrypts all that it writes. It recognises an encrypted file by its first bytes when it
 //! reads, so a file has the same name with and without encryption.
 
 use std::fmt;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufRead, BufReader, Read};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io::{self, BufRead, BufReader};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
 
 use super::bucket::Bucket;
+use super::bundles::Bundles;
 use super::decrypted::Decrypted;
 use super::encryption::{
     DecryptFlags, EncryptFlags, HEADER_BYTES_MAX, Identities, Label, Recipients, Unreadable, is_encrypted,
 };
+use super::roster::TenantKey;
+use super::storage::{READ_BYTES, Storage};
 use super::{clouds, s3};
 use crate::blocking::Background;
 use crate::etcd_snapshot::input::TemporaryFile;
-use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::progress::Progress;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
-use crate::etcd_snapshot::save::{PieceWriter, save_to};
+use crate::etcd_snapshot::save::PieceWriter;
 
-/// Bytes that are read from a directory at once.
-const READ_BYTES: usize = 1 << 20;
+/// The place inside that of the cluster which holds the bundles.
+const BUNDLES: &str = "bundles";
 
 /// Where the backups of one cluster are stored: the value of `--to` or `--from`.
 #[derive(Clone)]
@@ -38,12 +39,10 @@ pub struct Place {
     is_inner: bool,
     recipients: Option<Arc<Recipients>>,
     identities: Arc<Identities>,
-}
-
-#[derive(Clone)]
-enum Storage {
-    Directory(PathBuf),
-    Bucket(Box<Bucket>),
+    /// Those of the cluster.
+    bundles: Arc<Bundles>,
+    /// Set for the place of a tenant.
+    tenant: Option<TenantKey>,
 }
 
 impl Place {
@@ -63,7 +62,8 @@ impl Place {
                 "{text:?} is neither a directory nor s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
             ),
         };
-        Ok(Self { storage, is_inner: false, recipients: None, identities: Arc::default() })
+        let bundles = Arc::new(Bundles::new(storage.inner(BUNDLES)));
+        Ok(Self { storage, is_inner: false, recipients: None, identities: Arc::default(), bundles, tenant: None })
     }
 
     /// Makes the place encrypt what it writes, if `flags` name public keys.
@@ -78,11 +78,17 @@ impl Place {
 
     /// The place `name` inside this one, with the same keys.
     pub fn inner(&self, name: &str) -> Self {
-        let storage = match &self.storage {
-            Storage::Directory(dir) => Storage::Directory(dir.join(name)),
-            Storage::Bucket(bucket) => Storage::Bucket(Box::new(bucket.inner(name))),
-        };
-        Self { storage, is_inner: true, recipients: self.recipients.clone(), identities: self.identities.clone() }
+        Self { storage: self.storage.inner(name), is_inner: true, tenant: None, ..self.clone() }
+    }
+
+    /// The same place, as that of the tenant `key`.
+    pub fn of_tenant(self, key: TenantKey) -> Self {
+        Self { tenant: Some(key), ..self }
+    }
+
+    /// The bundles of the cluster.
+    pub fn bundles(&self) -> &Bundles {
+        &self.bundles
     }
 
     /// Whether [`Place::inner`] has made this place.
@@ -109,14 +115,7 @@ impl Place {
     /// Creates the directory if it is missing, with access for its owner only. Does nothing for a bucket: the bucket
     /// must already exist.
     pub fn create(&self) -> anyhow::Result<()> {
-        let Storage::Directory(dir) = &self.storage else { return Ok(()) };
-        let create = || {
-            let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
-            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-            let mut parents = dir.ancestors().skip(1).take(missing).filter(|_| self.is_inner);
-            parents.try_for_each(|parent| File::open(parent)?.sync_all())
-        };
-        create().with_context(|| format!("could not create {self}"))
+        self.storage.create(self.is_inner)
     }
 
     /// Fails if the place would write in the clear although the backup `newest` is encrypted. A forgotten flag must not
@@ -131,24 +130,11 @@ impl Place {
 
     /// Returns the name and the size in bytes of every file.
     pub fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
-        let dir = match &self.storage {
-            Storage::Directory(dir) => dir,
-            Storage::Bucket(bucket) => return bucket.list(),
-        };
-        let mut files = Vec::new();
-        let entries = match fs::read_dir(dir) {
-            Err(error) if self.is_inner && error.kind() == io::ErrorKind::NotFound => return Ok(files),
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            match fs::metadata(entry.path()) {
-                Ok(found) => files.push((entry.file_name().to_string_lossy().into_owned(), found.len())),
-                // It was renamed or has expired meanwhile.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        // A file that leaves its bundle is stored on its own first, so in this order it cannot be missed.
+        let mut files = self.tenant.map(|key| self.bundles.list(key)).transpose()?.unwrap_or_default();
+        files.extend(self.storage.list(self.is_inner)?);
+        files.sort_unstable();
+        files.dedup();
         Ok(files)
     }
 
@@ -170,13 +156,20 @@ impl Place {
             Some(recipients) => recipients.encrypt(note, fill, write),
             None => fill(write),
         };
+        if let Some((key, entry)) = self.tenant.zip(self.bundles.takes(name)) {
+            let mut bytes = Vec::new();
+            fill(&mut |piece, _| io::Write::write_all(&mut bytes, piece))?;
+            return self.bundles.stage(key, entry, bytes);
+        }
+        self.store(name, fill)
+    }
+
+    /// Writes the file `name` on its own, with the bytes that `fill` produces as they are.
+    pub fn store(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
         if self.is_inner {
             self.create()?;
         }
-        let written = match &self.storage {
-            Storage::Directory(dir) => Output::open(&dir.join(name)).and_then(|output| save_to(output, fill)),
-            Storage::Bucket(bucket) => bucket.write(name, fill),
-        };
+        let written = self.storage.write(name, fill);
         written.with_context(|| format!("could not write {name} in {self}"))
     }
 
@@ -243,35 +236,32 @@ impl Place {
 
     /// Deletes a file, if it exists.
     pub fn delete(&self, name: &str) -> anyhow::Result<()> {
-        let deleted = match &self.storage {
-            Storage::Directory(dir) => match fs::remove_file(dir.join(name)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
-                _ => Ok(()),
-            },
-            Storage::Bucket(bucket) => bucket.delete(name),
-        };
-        deleted.with_context(|| format!("could not delete {name} in {self}"))
+        self.storage.delete(name).with_context(|| format!("could not delete {name} in {self}"))
+    }
+
+    /// Gives up those of the files `names` that are in bundles, and returns the others, which are yet to be deleted.
+    pub fn forget_bundled(&self, names: &[String]) -> Vec<String> {
+        self.tenant.map_or_else(|| names.to_vec(), |key| self.bundles.forget(key, names))
+    }
+
+    /// At most `bytes_max` from the beginning of the file `name`, if it is in a bundle.
+    fn bundled(&self, name: &str, bytes_max: u64) -> anyhow::Result<Option<Bytes>> {
+        self.tenant.map_or(Ok(None), |key| self.bundles.read(key, name, bytes_max))
     }
 
     /// The first bytes of the file `name` as it is stored. They include the header of an encrypted file.
     fn beginning(&self, name: &str) -> anyhow::Result<Vec<u8>> {
-        match &self.storage {
-            Storage::Directory(dir) => {
-                let mut bytes = Vec::new();
-                File::open(dir.join(name))?.take(HEADER_BYTES_MAX).read_to_end(&mut bytes)?;
-                Ok(bytes)
-            }
-            Storage::Bucket(bucket) => Ok(bucket.beginning(name, HEADER_BYTES_MAX)?.into()),
+        match self.bundled(name, HEADER_BYTES_MAX)? {
+            Some(bytes) => Ok(bytes.into()),
+            None => Ok(self.storage.read_range(name, 0..HEADER_BYTES_MAX)?.into()),
         }
     }
 
     fn read_content(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Unreadable> {
         let failed = |error: io::Error| Unreadable::Failed(error.into());
-        let mut file: Box<dyn BufRead> = match &self.storage {
-            Storage::Directory(dir) => {
-                Box::new(BufReader::with_capacity(READ_BYTES, File::open(dir.join(name)).map_err(failed)?))
-            }
-            Storage::Bucket(bucket) => Box::new(bucket.read(name).map_err(Unreadable::Failed)?),
+        let mut file: Box<dyn BufRead + '_> = match self.bundled(name, u64::MAX).map_err(Unreadable::Failed)? {
+            Some(bytes) => Box::new(io::Cursor::new(bytes)),
+            None => self.storage.read(name).map_err(Unreadable::Failed)?,
         };
         if is_encrypted(file.fill_buf().map_err(failed)?) {
             file = Box::new(BufReader::with_capacity(READ_BYTES, self.identities.decrypt(file)?));
@@ -290,9 +280,6 @@ impl Place {
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.storage {
-            Storage::Directory(dir) => dir.display().fmt(f),
-            Storage::Bucket(bucket) => bucket.fmt(f),
-        }
+        self.storage.fmt(f)
     }
 }

@@ -213,7 +213,7 @@ impl Recorder {
 
     /// Makes all further calls go to the tenant `name` of `cluster`.
     fn select(&mut self, cluster: &Source, name: &str) -> Result<(), ClientError> {
-        self.client = cluster.client.in_tenant(name)?;
+        self.client = cluster.client.in_tenant(name)?.as_host();
         (self.history, self.tenant_name) = (self.client.history(KeyRange::All), name.to_owned());
         Ok(())
     }
@@ -617,6 +617,10 @@ impl Recorder {
         let tenants_saved_secs = self.tenants_saved_secs.load(Ordering::Relaxed);
         pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX);
         pending.set_roster(self.tenants.as_ref().and_then(Tenants::roster));
+        if self.tenants.is_some() {
+            // The roster says how far each tenant is saved.
+            self.place.bundles().flush()?;
+        }
         pending.leases = series.pending_leases.values().cloned().collect();
         let content = Content::Changes { after: series.written_revision, last: pending.position.revision };
         let (entry, bytes) = (Entry { time: Time::now(), series: series.id, content, bytes: 0 }, pending.pack()?);

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use daymark_client::tenant::{Tenant, TenantSettings};
 
 use super::catalog::Catalog;
 use super::choice::Choice;
@@ -18,7 +19,7 @@ use super::place::Place;
 use super::replay::{Checks, Later, REVISION_GAP, raised, replay};
 use super::s3;
 use super::scratch::Scratch;
-use super::tenant_restore::{CHOOSE_ONE, Options, State, Tenants};
+use super::tenant_restore::{CHOOSE_ONE, Options, State, Tenants, revisions_of_names};
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, boolean};
 use crate::etcd_snapshot::import::Numbering;
@@ -72,6 +73,9 @@ pub struct RestoreArgs {
     /// With --into-tenant: allow the first tenant although authentication is off outside the tenants.
     #[arg(long, requires = "into_tenant")]
     allow_unprotected: bool,
+    /// With --into-tenant: a new tenant gets the settings of the backup, but not its client names.
+    #[arg(long, requires = "into_tenant")]
+    without_client_names: bool,
     /// One tenant is first restored into a new directory inside this one. Default: TMPDIR, or else /tmp.
     #[arg(long, value_name = "DIR")]
     scratch_dir: Option<PathBuf>,
@@ -91,7 +95,7 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
         errln!("restoring only the tenant {name}");
     }
     if let Some(path) = &args.to_snapshot {
-        save_to(Output::open(path)?, |write| args.export(runtime, write))?;
+        save_to(Output::open(path)?, |write| args.export(runtime, write).map(drop))?;
         errln!("wrote the snapshot {}; it has the revision and the history of the backup", path.display());
         return Ok(());
     }
@@ -100,7 +104,7 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     }
     let directory = args.member.directory()?;
     if args.reach.tenant().is_some() {
-        let (file, numbering) = args.exported(runtime)?;
+        let (file, numbering, _) = args.exported(runtime)?;
         return directory.fill(&file, None, numbering);
     }
     if args.is_snapshot() {
@@ -156,38 +160,67 @@ impl RestoreArgs {
         let existing = runtime.wait(root.tenants().get(name)).map_err(|error| explain(error.into()))?;
         let serves = existing.and_then(|listed| listed.tenant).is_some_and(|tenant| !tenant.filling);
         ensure!(self.replace || !serves, "the tenant {name} exists: give --replace, or another name");
-        let (file, numbering) = self.exported(runtime)?;
+        let (file, numbering, saved) = self.exported(runtime)?;
         let (replace, allow_unprotected) = (self.replace, self.allow_unprotected);
-        let destination = Destination { name: name.to_owned(), replace, allow_unprotected, ..Destination::default() };
-        let (_, revision) = tenant_fill::fill(runtime, &root, &destination, &file, None, numbering).map_err(explain)?;
+        let mut destination =
+            Destination { name: name.to_owned(), replace, allow_unprotected, ..Destination::default() };
+        let saved = saved.filter(|_| !serves);
+        if let Some(Tenant { name: own, settings: Some(settings), kamaji, .. }) = saved.clone() {
+            // Under another name it is a copy, as a branch is, and the clients of the original must not reach it.
+            destination.kamaji = kamaji && own == name;
+            destination.settings = match own == name {
+                true if self.without_client_names => TenantSettings { client_names: Vec::new(), ..settings },
+                true => settings,
+                false => TenantSettings { client_names: Vec::new(), suspended: false, protected: false, ..settings },
+            };
+        }
+        let filled = tenant_fill::fill(runtime, &root, &destination, &file, None, numbering).map_err(explain);
+        let (tenant, revision) =
+            filled.map_err(|error| match format!("{error:#}").contains("another client name") {
+                true => anyhow::anyhow!("{error:#}, or restore it with --without-client-names"),
+                false => error,
+            })?;
         errln!("restored revision {revision} into the tenant {name}");
-        if !serves {
-            errln!("it has the default settings and no client names: give them with daymark tenant update");
+        let names = tenant.settings.map(|settings| settings.client_names).unwrap_or_default();
+        match (serves, saved) {
+            (true, _) => {}
+            (false, None) => {
+                errln!("it has the default settings and no client names: give them with daymark tenant update")
+            }
+            (false, Some(_)) if names.is_empty() => errln!("it has the settings of the backup, and no client names"),
+            (false, Some(_)) => errln!("it has the settings of the backup, with the client names {names:?}"),
         }
         Ok(())
     }
 
-    /// The chosen state as a temporary snapshot, and the numbering with which it is to be restored.
-    fn exported(&self, runtime: &Background) -> anyhow::Result<(EtcdFile, Numbering)> {
+    /// The chosen state as a temporary snapshot, the numbering with which it is to be restored, and its tenant.
+    fn exported(&self, runtime: &Background) -> anyhow::Result<(EtcdFile, Numbering, Option<Tenant>)> {
         let copy = TemporaryFile::create(&self.scratch_parent())?;
-        let default = self.export(runtime, &mut |piece, _| copy.write(piece))?;
-        Ok((copy.open(Checksum::Required)?.0, self.numbering().unwrap_or(default)))
+        let (default, tenant) = self.export(runtime, &mut |piece, _| copy.write(piece))?;
+        Ok((copy.open(Checksum::Required)?.0, self.numbering().unwrap_or(default), tenant))
     }
 
     /// Restores one keyspace into a scratch directory, and writes it as a snapshot: the tenant of `--tenant`, or else a
-    /// cluster without tenants. Returns the default numbering for a restore of that snapshot.
-    fn export(&self, runtime: &Background, write: &mut PieceWriter<'_>) -> anyhow::Result<Numbering> {
+    /// cluster without tenants. Returns the default numbering for a restore of that snapshot, and the tenant's record.
+    fn export(&self, runtime: &Background, write: &mut PieceWriter<'_>) -> anyhow::Result<(Numbering, Option<Tenant>)> {
         let scratch = Scratch::create(&self.scratch_parent())?;
         let mut import = TenantImport::new(&scratch.path().join("db"));
         if !self.is_snapshot() {
+            let place = self.place(runtime)?;
             let state = match self.reach.tenant() {
-                Some(name) => State::find(&self.place(runtime)?, name, &self.choice)?,
-                None => State::of_plain_cluster(self.place(runtime)?, &self.choice)?,
+                Some(name) => State::find(&place, name, &self.choice)?,
+                None => State::of_plain_cluster(place.clone(), &self.choice)?,
             };
             state.import(&mut import, 1, Numbering::Keep, self.checks())?;
             errln!("found revision {} of series {:08x}", import.revision(1)?, state.wanted.series);
             import.export(1, write)?;
-            return Ok(raised(state.catalog.newest_revision()));
+            let mut newest = state.catalog.newest_revision();
+            if self.numbering().is_none() && self.to_snapshot.is_none() {
+                let used = revisions_of_names(&place)?;
+                let names = self.reach.tenant().into_iter().chain(self.into_tenant.as_deref());
+                newest = names.filter_map(|name| used.get(name).copied()).fold(newest, i64::max);
+            }
+            return Ok((raised(newest), state.tenant));
         }
         let checksum = if self.skips_checks() { Checksum::Ignored } else { Checksum::Required };
         let (file, _) = input::open(Path::new(&self.from), scratch.path(), checksum)?;
@@ -204,6 +237,6 @@ impl RestoreArgs {
             }
         };
         import.export(id, write)?;
-        Ok(Numbering::RaiseBy(REVISION_GAP))
+        Ok((Numbering::RaiseBy(REVISION_GAP), tenants.into_iter().find(|tenant| tenant.id == id)))
     }
 }

@@ -48,7 +48,7 @@ impl TenantKey {
 
     /// The place of this tenant's backups.
     pub fn place(self, cluster: &Place) -> Place {
-        cluster.inner(TENANTS).inner(&self.name())
+        cluster.inner(TENANTS).inner(&self.name()).of_tenant(self)
     }
 
     fn name(self) -> String {
@@ -109,11 +109,11 @@ impl TenantRecord {
     }
 }
 
-/// Calls `work` for each tenant, a few at a time, because each call waits for the place. Returns the results in the
+/// Calls `work` for each of `keys`, a few at a time, because each call waits for the place. Returns the results in the
 /// order of `keys`, or the first error. Once many calls have failed, the place seems down, and no further one begins.
-pub fn in_parallel<T: Send>(
-    keys: &[TenantKey],
-    work: impl Fn(&TenantKey) -> anyhow::Result<T> + Sync,
+pub fn in_parallel<K: Sync, T: Send>(
+    keys: &[K],
+    work: impl Fn(&K) -> anyhow::Result<T> + Sync,
 ) -> anyhow::Result<Vec<T>> {
     const THREADS: usize = 8;
     const FAILURES_MAX: usize = 16;

@@ -4,7 +4,7 @@
 //! the time, the tenant comes from the cluster's full backup, which has all tenants of its moment. Every tenant that is
 //! older than asked for, or missing, gets a warning.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use daymark_api::daymark::v1::Tenant;
@@ -14,7 +14,7 @@ use super::changes::{Changes, Position};
 use super::choice::{Choice, MARK_AGE_MAX, Wanted, marks_around};
 use super::compare::Compared;
 use super::place::Place;
-use super::replay::{Checks, Later, TooNew, raised, replay};
+use super::replay::{Checks, Later, REVISION_GAP, TooNew, raised, replay};
 use super::roster::{Roster, TenantKey, TenantRecord, in_parallel};
 use crate::etcd_snapshot::import::Numbering;
 use crate::etcd_snapshot::reader::EtcdFile;
@@ -46,6 +46,8 @@ pub struct State {
     pub place: Place,
     pub catalog: Catalog,
     pub wanted: Wanted,
+    /// The tenant at that time, or as it was last; `None` if the backup does not say.
+    pub tenant: Option<Tenant>,
     /// What it lacks of the state that was asked for.
     lack: Option<String>,
 }
@@ -123,13 +125,14 @@ impl<'a> Tenants<'a> {
         let stored: BTreeSet<_> = stored.iter().map(TenantKey::of).collect();
         let (mut restored, mut copied, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         let mut stored_revisions = None;
+        let used = if options.numbering.is_none() { revisions_of_names(self.cluster)? } else { BTreeMap::new() };
         for record in &records {
             let Tenant { id, name, .. } = &record.tenant;
             // Not a `Mismatch`, because an older full backup of the cluster would not help.
             let failed = |error| anyhow!("tenant {name}: {error:#}; --without-tenant {name} restores all others");
             let place = record.key().place(self.cluster);
             let catalog = Catalog::read(&place).map_err(failed)?;
-            let newest = catalog.newest_revision().max(record.revision);
+            let newest = catalog.newest_revision().max(record.revision).max(used.get(name).copied().unwrap_or(0));
             let state = self.state_of(record, place, catalog).map_err(failed)?;
             let saved = state.as_ref().map_or(0, |state| state.wanted.revision);
             if options.checks == Checks::Everything && self.time.is_none() && saved < record.saved_revision {
@@ -169,7 +172,9 @@ impl<'a> Tenants<'a> {
                  state of this time, so LATER CHANGES MAY BE MISSING"
             ));
         }
-        import.finish(full, &restored, &absent)?;
+        let bump = options.numbering.map_or(REVISION_GAP, |numbering| numbering.bump(0));
+        let used = used.into_iter().map(|(name, newest)| (name, raised(newest).bump(0))).collect();
+        import.finish(full, &restored, &absent, bump, &used)?;
         warnings.iter().for_each(|warning| errln!("warning: {warning}"));
         if self.roster.is_none() && !stored.is_empty() {
             errln!("warning: this backup did not follow tenants, so those created after its full backup are missing");
@@ -196,7 +201,13 @@ impl<'a> Tenants<'a> {
             let (revision, reached) = (span.to_revision, record.revision.max(record.saved_revision));
             let lack = format!("the CHANGES AFTER {} ARE MISSING, from revision {revision} to {reached}", span.to_time);
             let wanted = Wanted { series: span.series, revision, is_exact: false, time: None };
-            return Ok(Some(State { place, catalog, wanted, lack: (revision < reached).then_some(lack) }));
+            return Ok(Some(State {
+                place,
+                catalog,
+                wanted,
+                tenant: Some(record.tenant.clone()),
+                lack: (revision < reached).then_some(lack),
+            }));
         };
         let (before, after) = marks_around(&place, &catalog, &span, time)?;
         let at = Time(before.unix_millis);
@@ -210,7 +221,7 @@ impl<'a> Tenants<'a> {
             (false, true) => None,
         };
         let wanted = Wanted { series: span.series, revision, is_exact: true, time: Some(time) };
-        Ok(Some(State { place, catalog, wanted, lack }))
+        Ok(Some(State { place, catalog, wanted, tenant: Some(record.tenant.clone()), lack }))
     }
 }
 
@@ -235,7 +246,7 @@ impl State {
             }
             (None, None) => last_with_name(cluster, name, choice.series)?,
         };
-        let place = key.place(cluster);
+        let (place, of_cluster) = (key.place(cluster), catalog);
         let catalog = Catalog::read(&place)?;
         let elsewhere = "a full backup of the cluster may have it: give that file to --from";
         ensure!(!catalog.spans().is_empty(), "the tenant {name} has no backups of its own; {elsewhere}");
@@ -252,7 +263,11 @@ impl State {
         if let Some(record) = record.filter(|record| !choice.is_given() && wanted.revision < record.revision) {
             errln!("warning: the tenant {name} had reached revision {}; its last changes are missing", record.revision);
         }
-        Ok(Self { place, catalog, wanted, lack: None })
+        let tenant = match record {
+            Some(record) => Some(record.tenant.clone()),
+            None => last_record(cluster, &of_cluster, key, &catalog),
+        };
+        Ok(Self { place, catalog, wanted, tenant, lack: None })
     }
 
     /// The state that `choice` asks for of the cluster itself. Fails if the cluster had tenants.
@@ -260,7 +275,7 @@ impl State {
         let catalog = Catalog::read(&place)?;
         let wanted = choice.find(&place, &catalog)?;
         ensure!(!Tenants::find(&place, &catalog, wanted)?.has_any(), "{CHOOSE_ONE}");
-        Ok(Self { place, catalog, wanted, lack: None })
+        Ok(Self { place, catalog, wanted, tenant: None, lack: None })
     }
 
     /// Writes this state as the tenant `id`. Returns what the result was compared with.
@@ -295,6 +310,36 @@ pub const CHOOSE_ONE: &str = "this is the backup of a cluster with tenants: choo
 pub fn name_in(place: &Place, catalog: &Catalog) -> anyhow::Result<Option<String>> {
     let last = catalog.series_in_order().into_iter().rev().find_map(|series| catalog.last_changes(series));
     last.map(|last| Ok(Position::read(place, last)?.tenant_name)).transpose()
+}
+
+/// The newest revision in the backups of each name. Several tenants may have had it, one after the other, and its
+/// clients may have seen the revisions of all of them.
+pub fn revisions_of_names(cluster: &Place) -> anyhow::Result<BTreeMap<String, i64>> {
+    let look = |key: &TenantKey| {
+        let place = key.place(cluster);
+        let catalog = Catalog::read(&place)?;
+        // The damaged file of another tenant must not stop this restore.
+        Ok(name_in(&place, &catalog).ok().flatten().map(|name| (name, catalog.newest_revision())))
+    };
+    let mut newest = BTreeMap::new();
+    for (name, revision) in in_parallel(&TenantKey::all_in(cluster)?, look)?.into_iter().flatten() {
+        newest.entry(name).and_modify(|newest: &mut i64| *newest = revision.max(*newest)).or_insert(revision);
+    }
+    Ok(newest)
+}
+
+/// The last record of the deleted tenant `key`, whose files are those of `own`. The rosters of the cluster have it from
+/// before its last file until its deletion, so a bisection finds the last one.
+fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Catalog) -> Option<Tenant> {
+    let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
+    let record = |place: usize| {
+        let records = Changes::read(cluster, files.get(place)?).ok()?.roster().ok()??.records;
+        records.into_iter().filter(|record| record.key() == key).max_by_key(|record| record.since_millis)
+    };
+    let written = own.entries().last()?.time;
+    let after = files.partition_point(|entry| entry.time < written);
+    let later = Vec::from_iter(after..files.len()).partition_point(|place| record(*place).is_some());
+    record((after + later).checked_sub(1)?).map(|record| record.tenant)
 }
 
 /// Of the tenants whose last name was `name`, and that have `series`, the one that was backed up last.

@@ -19,7 +19,7 @@ use daymark_storage::mvcc::Revision;
 use prost::Message;
 
 use super::progress::Progress;
-use super::writer::{Lease, TENANTS_BUCKET};
+use super::writer::{FENCES_BUCKET, Lease, TENANTS_BUCKET};
 
 /// The checksum after the database in a saved file.
 const CHECKSUM_BYTES: u64 = 32;
@@ -157,16 +157,19 @@ impl EtcdFile {
         }
     }
 
-    /// Calls `visit` for each row of the tenants, in order, until it breaks. Stops at the first error.
+    /// Calls `visit` for each row of the tenants, until it breaks: those of the directory, and then each tenant's in
+    /// order. Stops at the first error.
     pub fn tenant_rows(
         &self,
         mut visit: impl FnMut(&[u8], &[u8]) -> anyhow::Result<ControlFlow<()>>,
     ) -> anyhow::Result<()> {
         let mut has_ended = false;
-        let read = self.rows(TENANTS_BUCKET, |key, value| {
-            has_ended = visit(key, value)?.is_break();
-            ensure!(!has_ended, "the visit has ended");
-            Ok(())
+        let read = [FENCES_BUCKET, TENANTS_BUCKET].into_iter().try_for_each(|bucket| {
+            self.rows(bucket, |key, value| {
+                has_ended = visit(key, value)?.is_break();
+                ensure!(!has_ended, "the visit has ended");
+                Ok(())
+            })
         });
         if has_ended { Ok(()) } else { read }
     }

@@ -12,8 +12,9 @@ use aws_lc_rs::digest;
 use daymark_api::daymark::v1::Tenant;
 use daymark_core::error::Error;
 use daymark_core::limits::EXPORT_SORT_BYTES;
-use daymark_state::apply::state::directory;
+use daymark_state::apply::state::{alarms, directory};
 use daymark_state::published::members::MemberList;
+use daymark_state::published::tenancy::is_unfinished;
 use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
 use daymark_storage::backend::{Backend, Direction, Family, MemBackend, Span, WriteBatch};
 use daymark_storage::disk::{Disk, RealDisk};
@@ -35,7 +36,7 @@ impl EtcdFile {
     pub fn tenants(&self) -> anyhow::Result<Vec<Tenant>> {
         let rows = MemBackend::new();
         copy_rows(self, &*rows, &BTreeSet::from([DIRECTORY]))?;
-        Ok(directory::read(&*rows)?.into_iter().filter(|tenant| !tenant.filling).collect())
+        Ok(directory::read(&*rows)?.into_iter().filter(|tenant| !is_unfinished(tenant)).collect())
     }
 
     /// The revision of each tenant, by its id. Reads all their rows.
@@ -74,7 +75,7 @@ impl TenantImport {
         let tenants = file.tenants()?;
         self.copy(file, &tenants.iter().map(|tenant| tenant.id).collect())?;
         tenants.iter().try_for_each(|tenant| self.renumber(tenant.id, numbering))?;
-        self.finish(file, &tenants, &[])?;
+        self.finish(file, &tenants, &[], numbering.bump(0), &BTreeMap::new())?;
         if !tenants.is_empty() {
             errln!("restored {}", super::status::plural(tenants.len(), "tenant"));
         }
@@ -106,7 +107,8 @@ impl TenantImport {
                 }
             }
         }
-        import::import_keyspace(file, later, &scope, &self.dir, None, numbering).map(drop)
+        import::import_keyspace(file, later, &scope, &self.dir, None, numbering)?;
+        Ok(alarms::end_no_space(&*scope)?)
     }
 
     /// The revision of a tenant that was written.
@@ -123,22 +125,32 @@ impl TenantImport {
     /// Writes the directory, and makes everything durable. It has `tenants`, whose rows must have been written, and
     /// what else the directory in `file` remembers, such as the ids that were used.
     /// The clients of the `absent` tenants are refused.
-    pub fn finish(&mut self, file: &EtcdFile, tenants: &[Tenant], absent: &[Tenant]) -> anyhow::Result<()> {
+    ///
+    /// The last revisions of names rise by `bump`, and to at least what `used` says.
+    pub fn finish(
+        &mut self,
+        file: &EtcdFile,
+        tenants: &[Tenant],
+        absent: &[Tenant],
+        bump: i64,
+        used: &BTreeMap<String, i64>,
+    ) -> anyhow::Result<()> {
         let mut has_directory = false;
         file.tenant_rows(|_, _| {
             has_directory = true;
             Ok(ControlFlow::Break(()))
         })?;
-        if !has_directory && tenants.is_empty() && absent.is_empty() {
+        if !has_directory && tenants.is_empty() && absent.is_empty() && used.is_empty() {
             return Ok(());
         }
         let backend = self.backend()?;
         copy_rows(file, &*backend, &BTreeSet::from([DIRECTORY]))?;
-        for (client, first) in directory::restore(&*backend, tenants, absent)? {
+        let restored = directory::restore(&*backend, tenants, absent, bump, used)?;
+        for (client, first) in restored.guessed {
             errln!("warning: the client name {client} has several tenants; check that {first} is to be its first one");
         }
         let mut batch = WriteBatch::default();
-        batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_TENANTS.to_le_bytes());
+        batch.put(Family::Meta, layout::FORMAT_KEY, &restored.format.to_le_bytes());
         backend.write(&mut batch)?;
         for id in tenants.iter().map(|tenant| tenant.id).chain([DIRECTORY]) {
             self.digest = self.digest.rotate_left(1) ^ import::digest(&*self.scope(id)?)?;

@@ -119,11 +119,6 @@ impl Leases {
         Ok(true)
     }
 
-    /// The number of leases in the new cluster.
-    pub fn count(&self) -> usize {
-        self.renewals.lock().len()
-    }
-
     /// Gives the new cluster every lease of the old one, with its TTL. The old cluster must be stopped, and its last
     /// revision replayed.
     pub async fn finish(&self) -> anyhow::Result<()> {

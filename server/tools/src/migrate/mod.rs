@@ -5,37 +5,43 @@
 //! command watches the old cluster and replays each later revision as one transaction in the new cluster. So each
 //! revision gets the same number in both clusters.
 //!
-//! The last step is the switch: the command stops all writes to the old cluster, waits until the new one has caught up,
-//! and tells the operator to move the clients. To stop the writes, the command raises the alarm CORRUPT in the old
-//! cluster. This alarm is the only means in etcd that also stops deletes and the expiry of leases.
+//! The last step is the [`switch`]: the command stops all writes to the old cluster with a [`fence`], waits until the new
+//! one has caught up, and tells the operator to move the clients. A command that is repeated first finds its
+//! [`standing`].
 //!
 //! Either side may be a tenant. `daymark tenant move` is this migration, with the additions in the module `tenants`.
 
 mod backlog;
 mod bookmarks;
 mod compare;
+mod fence;
 mod leases;
 mod pace;
 mod replay;
+mod standing;
+mod switch;
 mod tenants;
 mod transaction;
 mod users;
 
-use std::cell::Cell;
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
-use daymark_client::{Client, ClientError, Config, tenant::is_unknown};
+use daymark_api::etcdserverpb::{AlarmType, ResponseHeader};
+use daymark_client::tenant::{FenceState, Tenant, is_unknown};
+use daymark_client::{Client, ClientError, Config};
 use daymark_core::error::Error as ServerError;
-use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
-use self::backlog::{Backlog, WatchedHistory};
+use self::backlog::Backlog;
 use self::replay::Replay;
+use self::standing::Side;
+use self::switch::Switch;
 use self::tenants::Arrival;
 pub use self::tenants::NewTenant;
 use self::users::Users;
@@ -52,17 +58,6 @@ const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and s
 
 /// Time between two lines about the progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// The switch begins only when the new cluster is at most this far behind.
-const LAG_MAX: Duration = Duration::from_millis(500);
-/// How long the switch waits for the new cluster to catch up while writes are stopped. After this time, the old cluster
-/// takes writes again.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How much longer the end of the switch may take for each lease, whose TTL it compares.
-const PAUSE_OF_LEASE: Duration = Duration::from_millis(1);
-/// How much longer it may take for each bookmark.
-const PAUSE_OF_BOOKMARK: Duration = Duration::from_millis(10);
-/// How long the command tries to disarm its alarm in the old cluster, for example during an election.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts to reach the new cluster. It is short because leases there may expire two seconds after
 /// its start, and must be renewed before that.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -90,6 +85,12 @@ pub struct SwitchFlags {
     /// A shell command that leads the clients to the new cluster. It runs right after the switch.
     #[arg(long, value_name = "COMMAND")]
     then: Option<String>,
+    /// Undo the switch: stop the new side, if no client has written to it, and let the old one serve again.
+    #[arg(long, conflicts_with = "at_once")]
+    take_back: bool,
+    /// With --take-back: the new side is lost for good, with its writes. The old one continues at a far higher revision.
+    #[arg(long, requires = "take_back")]
+    new_is_lost: bool,
 }
 
 /// The two clusters.
@@ -99,19 +100,13 @@ struct Clusters {
     old_endpoints: Vec<String>,
     new: Client,
     new_endpoints: Vec<String>,
-    /// The alarm that this command has raised to stop the old cluster, until it is disarmed.
-    fence: Cell<Option<AlarmMember>>,
-    /// The number of bookmarks that the switch has to copy.
-    bookmark_count: Cell<usize>,
-    /// Whether the command is `daymark tenant move`.
-    is_tenant_move: bool,
 }
 
 impl MigrateArgs {
     /// Runs the migration, and returns after the switch. Progress goes to stderr, and the final result to stdout.
     ///
     /// If `--command-timeout` expires, the migration ends without cleaning up, as after Ctrl-C. If the switch has begun
-    /// by then, the old cluster keeps the alarm CORRUPT and refuses writes. The timeout does not interrupt the shell
+    /// by then, an old cluster without a fence keeps the alarm CORRUPT and refuses writes. The timeout does not interrupt the shell
     /// command given with `--then`. That shell command runs after the switch, when the clients must move to the new
     /// cluster.
     pub fn run(&self) -> anyhow::Result<()> {
@@ -128,7 +123,10 @@ impl MigrateArgs {
         self.run_into(Some(new)).map_err(|error| {
             // The remedies are written for the flags of `daymark migrate`.
             let text = format!("{:#}", tenant_fill::explain(&self.source, error))
-                .replace("remove its data, and start again with --snapshot", "delete the new tenant, and start again")
+                .replace(
+                    "remove its data, and start again with --snapshot",
+                    "delete the new tenant, which has not served, and start again",
+                )
                 .replace("without --snapshot", "with --resume");
             anyhow!(text)
         })
@@ -137,7 +135,8 @@ impl MigrateArgs {
     fn run_into(&self, tenant: Option<&NewTenant<'_>>) -> anyhow::Result<()> {
         let runtime = Background::start()?;
         runtime.wait(self.source.within_timeout(self.migrate(&runtime, tenant))).context(
-            "not switched; if the switch had begun, the old cluster refuses writes until daymark alarm disarm",
+            "not switched; if the switch had begun, run this command again, or an old etcd refuses writes until daymark \
+             alarm disarm",
         )?
     }
 
@@ -145,36 +144,76 @@ impl MigrateArgs {
         let (old, caller) = self.source.settings()?;
         let new = Config { backoff_max: POLL_INTERVAL, ..self.target.settings(&old)? };
         let new_caller = self.target.caller(caller);
+        let connect = |config: &Config, caller| source::connect(config.clone(), caller).map(|client| client.as_host());
         let clusters = Clusters {
             runtime: runtime.clone(),
             old_endpoints: old.endpoints.clone(),
-            old: source::connect(old.clone(), caller)?,
-            new: source::connect(new.clone(), new_caller)?,
+            old: connect(&old, caller)?,
+            new: connect(&new, new_caller)?,
             new_endpoints: new.endpoints.clone(),
-            fence: Cell::default(),
-            bookmark_count: Cell::default(),
-            is_tenant_move: tenant.is_some(),
         };
         // Transactions keep their order only on one connection.
-        let member = |endpoint: &String| {
-            source::connect(Config { endpoints: vec![endpoint.clone()], ..new.clone() }, new_caller)
-        };
+        let member =
+            |endpoint: &String| connect(&Config { endpoints: vec![endpoint.clone()], ..new.clone() }, new_caller);
         let members = new.endpoints.iter().map(member).collect::<Result<_, _>>()?;
+        let explain = |error| self.source.explain(error, NEEDS_ROOT);
+        let root = connect(&old, Caller { tenant: None, ..caller })?;
+        let old = Side::find(clusters.old.clone(), root, caller.tenant, &old.endpoints).await.map_err(explain)?;
+        let root = connect(&new, Caller { tenant: None, ..new_caller })?;
+        // Until the operator has restored it, the new cluster may not run.
+        let name = new_caller.tenant.filter(|_| self.snapshot.is_none() && !self.switch.new_is_lost);
+        let found = Side::find(clusters.new.clone(), root, name, &new.endpoints).await.context("the new cluster")?;
 
+        if self.switch.take_back {
+            let revision = standing::take_back(&old, (!self.switch.new_is_lost).then_some(&found)).await?;
+            outln!("taken back: the old store serves again, at revision {revision}; lead the clients to it");
+            return self.switch.then.as_deref().map_or(Ok(()), run_command);
+        }
+        old.fence.read().await.map_err(explain)?;
+        let switched = match standing::complete_earlier_switch(&old, &found, self.snapshot.is_some()).await? {
+            Some(revision) => format!("the move is complete; it has switched at revision {revision}"),
+            None => {
+                let (revision, pause) = self.copy(&clusters, members, &old, found, tenant).await?;
+                format!("switched at revision {revision} after {:.2} s", pause.as_secs_f64())
+            }
+        };
+        let end = if caller.tenant.is_some() { "delete the old tenant" } else { "stop the old one" };
+        outln!("{switched}: lead the clients to the new cluster, and {end}");
+        self.switch.then.as_deref().map_or(Ok(()), run_command)
+    }
+
+    /// Copies the `old` store into the `new` one, follows it, and switches. `members` has a client for each member of the
+    /// new cluster. Returns the revision of the switch, and how long it has taken.
+    async fn copy(
+        &self,
+        clusters: &Clusters,
+        members: VecDeque<Client>,
+        old: &Side<'_>,
+        mut new: Side<'_>,
+        tenant: Option<&NewTenant<'_>>,
+    ) -> anyhow::Result<(i64, Duration)> {
         let begun = source::header(&clusters.old).await.map_err(|error| self.source.explain(error, NEEDS_ROOT))?;
         tenants::check_none(&clusters.old).await?;
-        let mut arrival = None;
-        if let Some((tenant, name)) = tenant.zip(new_caller.tenant) {
-            let root = |config, caller| source::connect(config, Caller { tenant: None, ..caller });
-            let old = Some(root(old, caller)?).zip(caller.tenant);
-            arrival = Some(Arrival::plan(root(new.clone(), new_caller)?, name, tenant, old).await?);
+        let (mut arrival, mut needs_snapshot) = (None, self.snapshot.is_some());
+        if let Some((tenant, name)) = tenant.zip(new.name) {
+            if old.name.is_some() && old.tenant.is_none() {
+                errln!(
+                    "warning: the new tenant gets default settings, because only root of the cluster can read the old ones"
+                );
+            }
+            let (root, origin) = (new.fence.root.clone(), old.as_origin().await?);
+            let old = (&old.fence, old.name.filter(|_| old.tenant.is_some()));
+            let planned = arrival.insert(Arrival { root, name, new: tenant, old, origin });
+            needs_snapshot = planned.take_up(new.tenant.clone()).await?.is_none();
         }
         let (mut users, mut saved) = (Users::default(), None);
-        if self.snapshot.is_some() || tenant.is_some_and(|tenant| !tenant.exists) {
+        if needs_snapshot {
             let alarms = clusters.old.maintenance().alarm_list().await?.alarms;
+            // A tenant is filled without alarms, and may be on its way to more space.
             ensure!(
-                alarms.is_empty(),
-                "the old cluster has an alarm, which a snapshot would copy: see daymark alarm list"
+                alarms.iter().all(|alarm| arrival.is_some() && alarm.alarm() == AlarmType::Nospace),
+                "the old cluster has an alarm, which a snapshot would copy: see daymark alarm list{}",
+                old.name.map(|name| format!(" --tenant {name}")).unwrap_or_default()
             );
             // The watch begins first, so a compaction during the restore does no harm.
             let backlog = Backlog::after(&clusters.old, begun.cluster_id, begun.revision).await?;
@@ -185,17 +224,27 @@ impl MigrateArgs {
             users = Users::copied(file.auth()?);
             saved = Some((backlog, file.revision()?));
             if let Some(arrival) = &arrival {
-                arrival.fill(runtime, file).await?;
+                new = new.with_tenant(arrival.fill(&clusters.runtime, file).await?);
             } else if let Some(path) = &self.snapshot {
-                errln!("{}", next_steps(path, new_caller.tenant));
+                errln!("{}", next_steps(path, self.target.tenant()));
             }
         }
-        let found = clusters.wait_for_new(saved.is_some()).await?;
-        ensure!(found.cluster_id != begun.cluster_id, "--to and --endpoints lead to the same cluster");
+        let found = clusters.wait_for_new(saved.is_some(), arrival.is_none()).await?;
+        let arriving = new.tenant.as_ref().filter(|tenant| fence::state_of(tenant) == FenceState::Arriving);
+        // The copy of a tenant has its cluster id.
+        ensure!(
+            found.cluster_id != begun.cluster_id || arriving.is_some(),
+            "--to and --endpoints lead to the same cluster"
+        );
+        ensure!(
+            arriving.is_none() || arrival.is_some(),
+            "{} is the copy of a `daymark tenant move`: repeat that",
+            new.place
+        );
         let leases = leases::Leases::keep(&clusters.old, &clusters.new).await?;
         let alarms = clusters.new.maintenance().alarm_list().await?.alarms;
         ensure!(alarms.is_empty(), "the new cluster has an alarm: see daymark alarm list");
-        if clusters.is_stopped().await? {
+        if old.fence.alarm().await?.is_some() {
             errln!("the old cluster refuses writes already; that ends only with daymark alarm disarm");
         }
         // Nothing is written before it is sure that this cluster is a copy.
@@ -214,78 +263,20 @@ impl MigrateArgs {
         };
         let ((position, applied), history) = (watch::channel(found.revision), backlog.history.clone());
         let mut replay = Replay::new(&clusters.old, members, backlog, leases, position);
-        let switch = async {
-            let paused_at = tokio::select! {
-                // This branch ends once the old cluster is stopped and its last revision is replayed.
-                stopped = self.stop_old(&clusters, applied.clone(), users, &history, compared) => stopped?,
-                Err(error) = replay.follow() => return Err(error),
-                never = clusters.report(applied.clone()) => match never {},
-            };
-            let limit = PAUSE_MAX + PAUSE_OF_LEASE.saturating_mul(replay.lease_count().try_into().unwrap_or(u32::MAX));
-            timeout(limit, replay.finish()).await.context("the new cluster does not answer")??;
-            let count = clusters.bookmark_count.get().try_into().unwrap_or(u32::MAX);
-            let copied = bookmarks::finish(&clusters.old, &clusters.new);
-            timeout(2 * PAUSE_MAX + PAUSE_OF_BOOKMARK.saturating_mul(count), copied)
-                .await
-                .context("the bookmarks were not copied in time: run this command again without --snapshot")??;
-            Ok(paused_at)
-        };
-        let paused_at = match switch.await {
-            Ok(paused_at) => paused_at,
-            Err(error) => {
-                clusters.release().await.with_context(|| format!("{error:#}"))?;
-                return Err(error.context("not switched"));
-            }
-        };
-        if let Some(arrival) = &arrival {
-            arrival.finish().await;
+        if let Some(tenant) = arriving {
+            replay.append_to(new.fence.root.tenants(), tenant.id);
         }
-        let (revision, pause) = (*applied.borrow(), paused_at.elapsed().as_secs_f64());
-        let end = if caller.tenant.is_some() { "delete the old tenant" } else { "stop the old one" };
-        outln!("switched at revision {revision} after {pause:.2} s: lead the clients to the new cluster, and {end}");
-        self.switch.then.as_deref().map_or(Ok(()), run_command)
+        let (new, arrival, needs_order) = (&new, arrival.as_ref(), !self.switch.at_once);
+        Switch { clusters, old, new, arrival, applied, users, history, compared, needs_order }.run(&mut replay).await
     }
+}
 
-    /// Waits for the operator's order to switch, stops the writes of the old cluster, and waits until the new cluster
-    /// has its last revision. Returns the time at which the writes were stopped.
-    ///
-    /// `compared` is the [epoch](WatchedHistory::epoch) of the last comparison of all keys, if any.
-    async fn stop_old(
-        &self,
-        clusters: &Clusters,
-        mut applied: watch::Receiver<i64>,
-        mut users: Users,
-        history: &WatchedHistory,
-        mut compared: Option<u64>,
-    ) -> anyhow::Result<Instant> {
-        let mut orders = (!self.switch.at_once).then(orders);
-        loop {
-            let attempt = async {
-                clusters.compare_if_due(&mut applied, history, &mut compared).await?;
-                // One order is enough, also if the switch is postponed.
-                if let Some(mut orders) = orders.take() {
-                    errln!("ready: type switch to stop the writes of the old cluster and end the migration");
-                    if orders.recv().await.is_none() {
-                        let resume = if clusters.is_tenant_move { "--resume" } else { "no --snapshot" };
-                        errln!("standard input has ended; to switch, start again with --switch and {resume}");
-                        std::future::pending::<()>().await;
-                    }
-                    clusters.compare_if_due(&mut applied, history, &mut compared).await?;
-                }
-                let stopped = clusters.switch(&mut applied, &mut users).await?;
-                history.check().await.map_err(with_remedy)?;
-                ensure!(compared == Some(history.epoch()), Postponed("the watch of the old cluster was interrupted"));
-                Ok(stopped)
-            };
-            match attempt.await {
-                Ok(stopped) => return Ok(stopped),
-                Err(error) if is_transient(&error) || error.is::<Postponed>() => errln!("not switched: {error:#}"),
-                Err(error) => return Err(error),
-            }
-            clusters.release().await?;
-            sleep(REPORT_INTERVAL).await;
-        }
-    }
+/// Lets the copy of a tenant serve that is arriving or has moved, because the other side of its move is lost for good.
+/// Returns the revision at which it continues.
+pub async fn adopt(root: &Client, tenant: &Tenant) -> anyhow::Result<i64> {
+    let fence = tenant.fence.as_ref().filter(|fence| matches!(fence.state(), FenceState::Arriving | FenceState::Moved));
+    let fence = fence.with_context(|| format!("the tenant {} has neither moved nor is it arriving", tenant.name))?;
+    fence::Fence::new(root.in_tenant(&tenant.name)?, root.clone(), Some(tenant.id)).open(fence, true).await
 }
 
 /// The reason why the switch has to be tried again.
@@ -333,11 +324,11 @@ impl Clusters {
         Ok(move |write: &mut save::PieceWriter| runtime.wait(save::receive(&client, &endpoint, write)).map(drop))
     }
 
-    /// Returns the header of the new cluster's first response. With `may_wait`, retries until that cluster is up.
-    async fn wait_for_new(&self, may_wait: bool) -> anyhow::Result<ResponseHeader> {
+    /// Returns the header of the new cluster's first response. With `may_wait`, retries until that cluster is up,
+    /// and if it `is_restored` by the operator, until it has the tenant.
+    async fn wait_for_new(&self, may_wait: bool, is_restored: bool) -> anyhow::Result<ResponseHeader> {
         let mut reported_at = Instant::now();
-        // A tenant is unknown until the operator has restored it.
-        let is_awaited = |error: &anyhow::Error| !self.is_tenant_move && error.downcast_ref().is_some_and(is_unknown);
+        let is_awaited = |error: &anyhow::Error| is_restored && error.downcast_ref().is_some_and(is_unknown);
         loop {
             match source::header(&self.new).await.context("the new cluster") {
                 Err(error) if may_wait && (is_transient(&error) || is_awaited(&error)) => {
@@ -366,74 +357,6 @@ impl Clusters {
         }
     }
 
-    /// Catches up and compares all keys, unless that was done since the watch last broke. Updates `compared`, the epoch
-    /// of the last comparison.
-    async fn compare_if_due(
-        &self,
-        applied: &mut watch::Receiver<i64>,
-        history: &WatchedHistory,
-        compared: &mut Option<u64>,
-    ) -> anyhow::Result<()> {
-        // First, because a watch that is behind may not have noticed its break yet.
-        while !self.catches_up(applied, LAG_MAX).await? {}
-        if *compared == Some(history.epoch()) {
-            return Ok(());
-        }
-        let (epoch, revision) = (history.epoch(), *applied.borrow());
-        history.check().await.map_err(with_remedy)?;
-        compare::all_keys(&self.old, &self.new, revision).await.map_err(with_remedy)?;
-        *compared = Some(epoch);
-        Ok(())
-    }
-
-    /// Whether the old cluster has the alarm CORRUPT.
-    async fn is_stopped(&self) -> Result<bool, ClientError> {
-        let alarms = self.old.maintenance().alarm_list().await?.alarms;
-        Ok(alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt))
-    }
-
-    /// Whether the new cluster gets the current revision of the old one within `limit`.
-    async fn catches_up(&self, applied: &mut watch::Receiver<i64>, limit: Duration) -> anyhow::Result<bool> {
-        let revision = source::header(&self.old).await?.revision;
-        Ok(timeout(limit, applied.wait_for(|applied| *applied >= revision)).await.is_ok())
-    }
-
-    /// Makes one attempt at the switch. Returns the time at which the writes of the old cluster were stopped.
-    async fn switch(&self, applied: &mut watch::Receiver<i64>, users: &mut Users) -> anyhow::Result<Instant> {
-        tenants::check_none(&self.old).await?;
-        users.copy(self).await?;
-        self.bookmark_count.set(bookmarks::prepare(&self.old, &self.new).await?);
-        while !self.catches_up(applied, LAG_MAX).await? {}
-        let fence =
-            AlarmMember { member_id: source::header(&self.old).await?.member_id, alarm: AlarmType::Corrupt.into() };
-        // An alarm that was raised before is never ended here: it may be that of a complete migration.
-        let is_stopped = self.is_stopped().await?;
-        let paused_at = Instant::now();
-        if !is_stopped {
-            errln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
-            self.fence.set(Some(fence));
-            self.old.maintenance().alarm_activate(fence).await?;
-        }
-        ensure!(self.catches_up(applied, PAUSE_MAX).await?, Postponed("the new cluster has not caught up in time"));
-        ensure!(users.are_current(&self.old).await?, Postponed("users or roles have just changed"));
-        Ok(paused_at)
-    }
-
-    /// Disarms the alarm that this command has raised, if any, so that the old cluster takes writes again.
-    async fn release(&self) -> anyhow::Result<()> {
-        let Some(fence) = self.fence.get() else { return Ok(()) };
-        let begun = Instant::now();
-        while let Err(error) = self.old.maintenance().alarm_disarm(fence).await.map_err(anyhow::Error::from) {
-            if !is_transient(&error) || begun.elapsed() > RELEASE_TIMEOUT {
-                return Err(error.context("the old cluster may still refuse writes: run daymark alarm disarm there"));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        errln!("the old cluster takes writes again");
-        self.fence.set(None);
-        Ok(())
-    }
-
     /// Prints regularly how far the new cluster is behind.
     async fn report(&self, applied: watch::Receiver<i64>) -> Infallible {
         loop {
@@ -453,16 +376,12 @@ impl Clusters {
 fn is_transient(error: &anyhow::Error) -> bool {
     // The last two occur after a change of users or roles.
     const PASSING: [&str; 4] = ["too many requests", "has been compacted", "auth store is old", "invalid auth token"];
-    error.downcast_ref::<ClientError>().is_some_and(|error| {
+    let lasts = |error: &&ClientError| server_error(error) == Some(ServerError::Moved);
+    error.downcast_ref::<ClientError>().filter(|error| !lasts(error)).is_some_and(|error| {
         error.outcome_unknown()
             || matches!(error, ClientError::Unreachable(_))
             || PASSING.iter().any(|words| source::says(error, words))
     })
-}
-
-/// Adds the remedy to the error of a comparison, unless it is a call that has failed.
-fn with_remedy(error: anyhow::Error) -> anyhow::Error {
-    if error.is::<ClientError>() { error } else { error.context(START_AGAIN) }
 }
 
 fn next_steps(snapshot: &Path, tenant: Option<&str>) -> String {
@@ -478,19 +397,6 @@ fn next_steps(snapshot: &Path, tenant: Option<&str>) -> String {
          --initial-advertise-peer-urls URL --initial-cluster MEMBERS\n\nor the same with etcdutl, and start it. Keep clients \
          away from it. Waiting for the new cluster."
     )
-}
-
-/// Yields for each line "switch" on standard input.
-fn orders() -> mpsc::UnboundedReceiver<()> {
-    let (sender, orders) = mpsc::unbounded_channel();
-    std::thread::spawn(move || {
-        std::io::stdin()
-            .lines()
-            .map_while(Result::ok)
-            .filter(|line| line.trim() == "switch")
-            .try_for_each(|_| sender.send(()))
-    });
-    orders
 }
 
 fn run_command(command: &str) -> anyhow::Result<()> {

@@ -4,6 +4,9 @@
 //! A [`Backlog`] watches the old cluster and buffers its revisions. [`Replay`] sends each of them to the new cluster as
 //! one transaction. The transaction must get the same revision number in the new cluster as in the old one. So if any
 //! other client writes to the new cluster, the migration ends with an error.
+//!
+//! A tenant that is arriving takes many revisions in one call, as a restore sends them. Only unusual ones become
+//! transactions there.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -11,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use daymark_client::kv::GetOptions;
+use daymark_client::tenant::{FillChange, Tenants};
 use daymark_client::watch::WatchOptions;
 use daymark_client::{Client, ClientError, KeyRange};
 use tokio::sync::watch;
@@ -19,7 +23,7 @@ use super::backlog::Backlog;
 use super::leases::Leases;
 use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::{Form, Revision};
-use super::{START_AGAIN, is_transient};
+use super::{Postponed, START_AGAIN, is_transient};
 use crate::source;
 
 /// The advice if a revision does not fit into a request with a comparison.
@@ -28,6 +32,9 @@ const NEEDS_HEADROOM: &str = "needs a higher --max-request-bytes in the new clus
 
 /// A batch of transactions ends once its keys and values exceed this size.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
+/// One call appends at most this many revisions and bytes. Larger ones would delay the writes of other tenants.
+const APPENDED_MAX: usize = 1_000;
+const APPENDED_BYTES_MAX: usize = 512 << 10;
 /// How often the set of leases and the compact revision are copied to the new cluster.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -53,6 +60,8 @@ pub struct Replay {
     unguarded_since: Option<Instant>,
     /// The compact revision that was copied last.
     compacted: i64,
+    /// The id of the new tenant, if it is arriving, and the service of its cluster.
+    arriving: Option<(Tenants, u64)>,
 }
 
 impl Replay {
@@ -78,13 +87,21 @@ impl Replay {
             is_in_doubt: false,
             unguarded_since: None,
             compacted: 1,
+            arriving: None,
         }
+    }
+
+    /// Lets the replay append to the new tenant, which has this `id` and is arriving.
+    pub fn append_to(&mut self, tenants: Tenants, id: u64) {
+        self.arriving = Some((tenants, id));
     }
 
     /// Replays revisions as they arrive, and retries through restarts and elections of both clusters. Returns only with
     /// an error that a retry cannot fix, for example because the clusters have diverged.
     pub async fn follow(&mut self) -> anyhow::Result<Infallible> {
         let (mut aligned_at, mut last_failure) = (Instant::now(), String::new());
+        // An earlier call may have been dropped while it was sending.
+        self.is_in_doubt |= !self.next.is_empty();
         loop {
             self.receive().await?;
             let mut step = self.send().await;
@@ -126,13 +143,8 @@ impl Replay {
         self.leases.finish().await?;
         let (old, new) =
             (source::header(&self.old).await?.revision, source::header(self.new_cluster()).await?.revision);
-        ensure!(old == self.revision(), "the old cluster has taken writes again");
+        ensure!(old == self.revision(), Postponed("the old cluster has taken writes again"));
         self.check_revision(new, old)
-    }
-
-    /// The number of leases that [`Replay::finish`] has to compare.
-    pub fn lease_count(&self) -> usize {
-        self.leases.count()
     }
 
     fn new_cluster(&self) -> &Client {
@@ -145,7 +157,7 @@ impl Replay {
 
     /// Fills `next`. Waits a while if that is empty.
     async fn receive(&mut self) -> anyhow::Result<()> {
-        while self.next.len() < WINDOW_MAX {
+        while self.next.len() < if self.arriving.is_some() { APPENDED_MAX } else { WINDOW_MAX } {
             let received = match self.next.is_empty() {
                 true => tokio::time::timeout(UPKEEP_INTERVAL, self.backlog.revisions.recv()).await.ok().flatten(),
                 false => self.backlog.revisions.try_recv().ok(),
@@ -173,6 +185,9 @@ impl Replay {
             self.is_in_doubt = true;
             tokio::time::sleep(RETRY_PAUSE).await;
             return Ok(());
+        }
+        if let Some((tenants, id)) = self.arriving.clone().filter(|_| self.appended_len() > 0) {
+            return self.append(&tenants, id).await;
         }
         let count = self.grant_leases(self.batch_len()).await?;
         let batch = || self.next.iter().take(count);
@@ -215,6 +230,35 @@ impl Replay {
             self.advance();
         }
         self.pace.adapt(count, count);
+        Ok(())
+    }
+
+    /// How many of the next revisions fit into one call that appends.
+    fn appended_len(&self) -> usize {
+        let mut bytes = 0;
+        let fits = |revision: &&Revision| {
+            bytes += revision.bytes();
+            bytes <= APPENDED_BYTES_MAX && revision.form == Form::Full && !revision.repeats_a_key()
+        };
+        self.next.iter().take_while(fits).count()
+    }
+
+    /// Appends the next revisions to the tenant `id`.
+    async fn append(&mut self, tenants: &Tenants, id: u64) -> anyhow::Result<()> {
+        let count = self.grant_leases(self.appended_len()).await?;
+        let changes = self.next.iter().take(count).flat_map(|revision| (0..).zip(&revision.changes));
+        let changes =
+            changes.map(|(sub, change)| FillChange { kv: Some(change.kv.clone()), sub, deleted: change.is_delete });
+        let found = match tenants.append(id, changes.collect()).await {
+            Err(error) if is_too_large(&error) => {
+                // The new cluster has a small --max-request-bytes.
+                self.arriving = None;
+                return Ok(());
+            }
+            found => found.with_context(|| format!("the new tenant has not taken revision {}", self.revision() + 1))?,
+        };
+        self.check_revision(found, self.revision() + count as i64)?;
+        (0..count).for_each(|_| self.advance());
         Ok(())
     }
 

@@ -1,14 +1,18 @@
 //! What a migration does about tenants.
 //!
 //! If the new side is a tenant, nobody restores a cluster: [`Arrival`] fills the tenant from the snapshot while its
-//! cluster serves. If the old side is a tenant, nothing differs, because its alarms are its own: the fence stops only
-//! that tenant. The old side must not be a whole cluster with tenants, whose changes the migration would not see.
+//! cluster serves. Both clusters record the move, so a command that is repeated finds out where it stands. The old side
+//! must not be a whole cluster with tenants, whose changes the migration would not see.
 
 use anyhow::{Context, bail, ensure};
-use daymark_client::tenant::{ListTenantsRequest, TenantSettings};
-use daymark_client::{Client, ClientError};
+use daymark_client::Client;
+use daymark_client::tenant::{FenceState, ListTenantsRequest, ListedTenant, MoveOrigin, Tenant, TenantSettings};
+use daymark_core::error::Error as ServerError;
+use daymark_core::tenant_settings::with_defaults;
 
+use super::fence::{Fence, is_unavailable_to_caller, state_of};
 use crate::blocking::Background;
+use crate::client_flags::server_error;
 use crate::etcd_snapshot::import::Numbering;
 use crate::etcd_snapshot::reader::EtcdFile;
 use crate::tenant_fill::{self, Destination};
@@ -19,89 +23,162 @@ pub struct NewTenant<'a> {
     pub settings: &'a dyn Fn(TenantSettings) -> TenantSettings,
     /// Whether the new cluster may have tenants although its authentication is off.
     pub allow_unprotected: bool,
-    /// Whether an earlier run has filled it.
+    /// Whether an earlier run has filled it. This matters only where the new cluster does not record that.
     pub exists: bool,
 }
 
 /// A tenant on its way into the new cluster.
-pub(super) struct Arrival {
+pub(super) struct Arrival<'a> {
     /// A client of the new cluster's root.
-    root: Client,
-    destination: Destination,
-    /// The rate that it gets at the switch. Until then it has none, or it might never catch up.
-    requests_per_second: i64,
+    pub root: Client,
+    pub name: &'a str,
+    pub new: &'a NewTenant<'a>,
+    /// The old store, and the name of its tenant if its record can be read.
+    pub old: (&'a Fence, Option<&'a str>),
+    pub origin: MoveOrigin,
 }
 
-impl Arrival {
-    /// Checks that the tenant `name` can move into the cluster of `root`. `old` is a client of the old cluster's root
-    /// and the name of the old tenant, if the old side is one.
-    pub async fn plan(
-        root: Client,
-        name: &str,
-        new: &NewTenant<'_>,
-        old: Option<(Client, &str)>,
-    ) -> anyhow::Result<Self> {
-        let found = root.tenants().get(name).await.context("the new cluster")?.and_then(|listed| listed.tenant);
-        match (found.is_some_and(|tenant| !tenant.filling), new.exists) {
-            (true, false) => bail!(
-                "the new cluster has a tenant {name} already: continue its move with --resume, delete it there, or \
-                 choose another name with --to-tenant"
-            ),
-            (false, true) => bail!("the new cluster has no complete tenant {name}: start again without --resume"),
-            _ => {}
-        }
-        let original = match old {
-            Some((root, name)) => settings_in(&root, name).await?,
-            None => TenantSettings::default(),
+/// The tenant `name`, unless it is missing or being filled.
+pub(super) async fn find(root: &Client, name: &str) -> Result<Option<ListedTenant>, daymark_client::ClientError> {
+    Ok(root.tenants().get(name).await?.filter(|listed| listed.tenant.as_ref().is_some_and(|tenant| !tenant.filling)))
+}
+
+/// Whether `tenant` is a copy of the store `origin`.
+pub(super) fn is_copy_of(tenant: &Tenant, origin: &MoveOrigin) -> bool {
+    tenant.origin.as_ref().is_some_and(|its| (its.cluster_id, its.epoch) == (origin.cluster_id, origin.epoch))
+}
+
+impl Arrival<'_> {
+    /// Checks that the move may use the tenant `found` in the new cluster, and returns it unless a new one has to be
+    /// filled. The old store must not have been handed over.
+    pub async fn take_up(&self, found: Option<Tenant>) -> anyhow::Result<Option<Tenant>> {
+        let name = self.name;
+        self.settings().await?;
+        let Some(tenant) = found else {
+            ensure!(!self.new.exists, "the new cluster has no complete tenant {name}: start again without --resume");
+            return Ok(None);
         };
-        let mut settings = (new.settings)(original);
-        let requests_per_second = std::mem::replace(&mut settings.requests_per_second, -1);
-        let (name, allow_unprotected) = (name.to_owned(), new.allow_unprotected);
-        let destination = Destination { name, settings, replace: false, allow_unprotected };
-        Ok(Self { root, destination, requests_per_second })
+        let other_name = "choose another name with --to-tenant";
+        let left_by_it = self.root.tenants().get(name).await?.and_then(|listed| listed.usage).map(|it| it.cluster_id);
+        let went_to = tenant.fence.as_ref().map(|fence| fence.destination_epoch);
+        let has_gone_there = (self.origin.is_tenant && left_by_it == Some(self.origin.cluster_id))
+            || went_to == Some(self.origin.cluster_id);
+        match state_of(&tenant) {
+            FenceState::Arriving if is_copy_of(&tenant, &self.origin) => errln!("continuing the move of {name}"),
+            FenceState::Arriving => bail!(
+                "the new cluster has an unfinished copy of another store under the name {name}: end that move, remove \
+                 the copy with `daymark tenant delete {name} --unfinished`, or {other_name}"
+            ),
+            FenceState::Moved if has_gone_there => {
+                errln!("deleting what {name} has left in the new cluster when it moved away");
+                self.root.tenants().delete_exactly(name, tenant.id).await.context("the new cluster")?;
+                return Ok(None);
+            }
+            FenceState::Moved => bail!(
+                "the new cluster has the remains of another tenant {name}, which has moved away: delete them, or \
+                 {other_name}"
+            ),
+            _ if tenant.origin.is_none() && self.new.exists && tenant.fence.is_none() => {}
+            _ if is_copy_of(&tenant, &self.origin) => bail!(
+                "{name} has been moved before, and the old store takes writes again; compare the two, because each may \
+                 have writes that the other lacks"
+            ),
+            _ => bail!(
+                "the new cluster has a tenant {name} already: {other_name}. If an earlier move has filled it and has \
+                 not switched, --resume continues that. If it is what this store has left there, delete it first"
+            ),
+        }
+        Ok(Some(tenant))
     }
 
-    /// Creates the tenant from a snapshot of the old side.
-    pub async fn fill(&self, runtime: &Background, file: EtcdFile) -> anyhow::Result<()> {
-        let (runtime, root, destination) = (runtime.clone(), self.root.clone(), self.destination.clone());
-        let fill = move || tenant_fill::fill(&runtime, &root, &destination, &file, None, Numbering::Keep);
+    /// Creates the tenant from a snapshot of the old side. It has no rate until the switch: a cluster of 0.3.0 would
+    /// hold the move to it.
+    pub async fn fill(&self, runtime: &Background, file: EtcdFile) -> anyhow::Result<Tenant> {
+        let (settings, shared_names, old) = self.settings().await?;
+        let mut destination = Destination {
+            name: self.name.to_owned(),
+            settings: TenantSettings { requests_per_second: -1, protected: false, ..settings },
+            replace: false,
+            allow_unprotected: self.new.allow_unprotected,
+            shared_names,
+            origin: Some(self.origin.clone()),
+            kamaji: old.kamaji && old.name == self.name,
+        };
+        let (runtime, root) = (runtime.clone(), self.root.clone());
+        let fill = move || loop {
+            let filled = tenant_fill::fill(&runtime, &root, &destination, &file, None, Numbering::Keep);
+            let refusal = filled.as_ref().err().and_then(|error| server_error(error.downcast_ref()?));
+            if refusal != Some(ServerError::FencesNotEverywhere) || destination.origin.take().is_none() {
+                return filled;
+            }
+        };
         let (tenant, revision) = tokio::task::spawn_blocking(fill).await?.context("the new cluster")?;
-        errln!("created tenant {} at revision {revision}; keep clients away from it until the switch", tenant.name);
+        let advice = if tenant.fence.is_some() { "no client reaches it" } else { "keep clients away from it" };
+        errln!("created tenant {} at revision {revision}; {advice} until the switch", tenant.name);
+        Ok(tenant)
+    }
+
+    /// Fails unless the new cluster still has the `copy` that this command has made or taken up, and its limits would
+    /// let it serve. Call this before the old store is stopped.
+    pub async fn check(&self, copy: &Tenant) -> anyhow::Result<()> {
+        let (name, (wanted, _, old)) = (self.name, self.settings().await?);
+        let ListedTenant { tenant, usage, .. } = self.find_again(copy).await?;
+        let settings = with_defaults(&wanted, &tenant.and_then(|tenant| tenant.settings).unwrap_or_default());
+        let (usage, before) = (usage.unwrap_or_default(), old.settings.unwrap_or_default());
+        for (flag, used, limit, old_limit) in [
+            ("--quota-bytes", usage.bytes, settings.quota_bytes, before.quota_bytes),
+            ("--max-leases", usage.leases, settings.max_leases, before.max_leases),
+        ] {
+            // A tenant that is full already is no worse off.
+            ensure!(
+                limit < 0 || used < limit || (1..=limit).contains(&old_limit),
+                "{name} uses {used} of {limit} and would refuse writes: repeat the command with a higher {flag}"
+            );
+        }
         Ok(())
     }
 
-    /// Gives the tenant its rate. The switch is complete, so a failure must not keep the clients from moving.
-    pub async fn finish(&self) {
-        let (name, rate) = (&self.destination.name, self.requests_per_second);
-        if rate > 0
-            && let Err(error) = self.root.tenants().update(name, |settings| settings.requests_per_second = rate).await
-        {
-            errln!(
-                "warning: {error}; run `daymark tenant update {name} --requests-per-second {rate}` in the new cluster"
-            );
-        }
+    /// Somebody may have given the move up, and its name to another tenant.
+    async fn find_again(&self, copy: &Tenant) -> anyhow::Result<ListedTenant> {
+        let is_copy = |tenant: &Tenant| tenant.id == copy.id && state_of(tenant) == state_of(copy);
+        let found = find(&self.root, self.name).await.context("the new cluster")?;
+        let found = found.filter(|listed| listed.tenant.as_ref().is_some_and(is_copy));
+        found.with_context(|| format!("the copy of {} in the new cluster was deleted, renamed or opened", self.name))
     }
-}
 
-/// The settings of the old tenant. Its own root may move it, but cannot read them.
-async fn settings_in(root: &Client, name: &str) -> anyhow::Result<TenantSettings> {
-    let found = match root.tenants().get(name).await {
-        Err(error @ ClientError::Refused { .. }) => {
-            errln!("warning: the new tenant gets default settings, because the old ones cannot be read: {error}");
-            return Ok(TenantSettings::default());
+    /// Gives the `copy` the settings that the old tenant has now. Returns the version of these, or 0.
+    pub async fn copy_settings(&self, copy: &Tenant) -> anyhow::Result<i64> {
+        let (settings, shared_names, old) = self.settings().await?;
+        self.find_again(copy).await?;
+        let tenant = self.root.tenants().update(self.name, |present| present.clone_from(&settings)).await;
+        let tenant = tenant.context("the new cluster")?;
+        tenant_fill::check_client_names(&self.root, &tenant, &shared_names).await?;
+        tenant_fill::check_protection(&tenant, &settings).unwrap_or_else(|error| errln!("warning: {error}"));
+        Ok(old.version)
+    }
+
+    /// The settings for the new tenant, the client names that have not led to the old one by themselves, and its record.
+    async fn settings(&self) -> anyhow::Result<(TenantSettings, Vec<String>, Tenant)> {
+        let mut old = ListedTenant::default();
+        if let (fence, Some(name)) = self.old {
+            old = find(&fence.root, name).await.context("the old cluster")?.context("the old tenant was deleted")?;
         }
-        found => found.context("the old cluster")?,
-    };
-    let settings = found.and_then(|listed| listed.tenant?.settings).context("the old tenant has just been deleted")?;
-    ensure!(!settings.suspended, "the tenant {name} is suspended: resume it, or copy it with `daymark tenant save`");
-    Ok(settings)
+        let (shared, tenant) = (old.shared_names.into_iter().map(|it| it.client_name), old.tenant.unwrap_or_default());
+        let (name, settings) = (&tenant.name, tenant.settings.clone().unwrap_or_default());
+        ensure!(tenant.epoch == self.origin.epoch, "the old tenant was replaced");
+        ensure!(
+            !settings.suspended,
+            "the tenant {name} is suspended: resume it, or copy it with `daymark tenant save`"
+        );
+        Ok(((self.new.settings)(settings), shared.collect(), tenant))
+    }
 }
 
 /// Fails if `old` is a whole cluster with tenants.
 pub(super) async fn check_none(old: &Client) -> anyhow::Result<()> {
     let count = match old.tenants().list_with(ListTenantsRequest { limit: 1, ..Default::default() }).await {
         // etcd lacks the call, and a tenant refuses it.
-        Err(error @ ClientError::Refused { .. }) if is_final(&error) => 0,
+        Err(error) if is_unavailable_to_caller(&error) => 0,
         listed => listed?.count,
     };
     ensure!(
@@ -110,9 +187,4 @@ pub(super) async fn check_none(old: &Client) -> anyhow::Result<()> {
          tenant move`, and delete it there"
     );
     Ok(())
-}
-
-fn is_final(error: &ClientError) -> bool {
-    let text = error.to_string();
-    text.ends_with("(Unimplemented)") || text.ends_with("(PermissionDenied)")
 }

@@ -112,9 +112,12 @@ impl Revision {
     /// deletes cannot replay such a revision. Its transaction comes from [`Revision::complex_transaction`], and must be
     /// the only one in flight. The same holds for a revision that was too large in its full form.
     pub fn is_complex(&self) -> bool {
-        self.form != Form::Full
-            || self.changes.len() > OPS_MAX
-            || self.changes.iter().any(|change| change.is_superseded)
+        self.form != Form::Full || self.changes.len() > OPS_MAX || self.repeats_a_key()
+    }
+
+    /// Whether it changes a key more than once.
+    pub fn repeats_a_key(&self) -> bool {
+        self.changes.iter().any(|change| change.is_superseded)
     }
 
     /// Returns the witness: the change whose key shows whether this revision has been applied. The witness is the first

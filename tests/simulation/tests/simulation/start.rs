@@ -14,13 +14,16 @@ use daymark_member::background::disk_space::{Directory, DiskSpaceWatch};
 use daymark_member::background::full_leader;
 use daymark_member::background::lessor::Lessor;
 use daymark_member::background::upkeep::Upkeep;
+use daymark_member::config::AutoCompaction;
 use daymark_member::config::requests::Settings;
 use daymark_member::frontend::{Frontend, Shared, SharedWork};
+use daymark_member::jobs::supervisor::Supervisor;
+use daymark_member::jobs::upkeep::StoreUpkeep;
 use daymark_member::member::{APPLIED_BYTES_MAX, DISK_SPACE_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
 use daymark_member::peers;
 use daymark_member::services::snapshot::Snapshots;
 use daymark_member::tenants::router::Router;
-use daymark_member::tenants::upkeep::TenantUpkeep;
+use daymark_member::tenants::store::Store;
 use daymark_member::tenants::{self, Tenants};
 use daymark_raft::{AppliedProgress, Bootstrap, End, Handle, MemberInfo, PeerOptions, RaftOptions};
 use daymark_state::apply::Applier;
@@ -187,7 +190,7 @@ impl Start {
         let upkeep = Upkeep::new(published.clone(), raft.clone(), members_on_disk);
         spawn_local(keep_up(
             upkeep,
-            TenantUpkeep::new(published.clone(), registry.clone()),
+            StoreUpkeep::new(published.clone(), registry.clone()),
             raft.clone(),
             on_fatal.clone(),
         ));
@@ -215,7 +218,9 @@ impl Start {
         let tenants = Tenants::new(frontend.shared.clone(), registry.clone(), options);
         let router = Router::new(frontend.clone(), tenants);
         spawn_local(router.clone().run());
-        spawn_local(router.clone().supervise());
+        // Tenant zero gets a lessor that may lie.
+        let (auto_compaction, is_supervised) = (AutoCompaction::Off, |store: &Store| store.id() != 0);
+        spawn_local(Supervisor { router: router.clone(), auto_compaction, is_supervised }.run());
         spawn_local(router.clone().answer_members(asked, Rc::new(String::new)));
 
         frontend.reader.wait_joined().await?;
@@ -262,9 +267,9 @@ async fn write_log(
 }
 
 /// The thread "upkeep".
-async fn keep_up(mut upkeep: Upkeep, mut of_tenants: TenantUpkeep, raft: Handle, on_fatal: StopProcess) {
+async fn keep_up(mut upkeep: Upkeep, mut of_stores: StoreUpkeep, raft: Handle, on_fatal: StopProcess) {
     loop {
-        if let Err(error) = upkeep.step().and_then(|()| of_tenants.step()) {
+        if let Err(error) = upkeep.step().and_then(|()| of_stores.step()) {
             return on_fatal(&error.to_string());
         }
         // Far less than the real one: who is away for long gets a snapshot.

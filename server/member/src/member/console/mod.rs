@@ -166,6 +166,7 @@ impl ConsoleSource for Console {
             let earlier = self.earlier_than(&survey);
             let tenants = sees_tenants.then(|| tenant_metrics::list(&self.reporter.tenants));
             let evidence = Evidence {
+                bookmarks_of_tenants: &[],
                 survey: &survey,
                 earlier: earlier.as_deref(),
                 bookmarks: &bookmarks,

@@ -87,6 +87,7 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("tenant/list", Rpc::TenantList),
     ("tenant/branch", Rpc::TenantBranch),
     ("tenant/fill", Rpc::TenantFill),
+    ("tenant/fence", Rpc::TenantFence),
     ("load/top", Rpc::Top),
 ];
 

@@ -79,7 +79,7 @@ async fn drive(thread: Rc<NetThread<FakeHandler>>, socket: UnixStream, waited: R
     });
     tokio::select! {
         biased;
-        _ = supervise::<Streams>(&handle, &context) => {}
+        _ = supervise::<Streams>(&handle, &context, Default::default()) => {}
         _ = turns => {}
     }
     connection.cancel_all();

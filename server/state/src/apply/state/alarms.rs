@@ -14,7 +14,7 @@ use std::sync::Arc;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_storage::Result;
-use daymark_storage::backend::Family;
+use daymark_storage::backend::{Backend, Family, WriteBatch};
 use daymark_storage::mvcc::import::Import;
 use daymark_storage::mvcc::{Keyspace, PinnedTables, Writer};
 
@@ -96,6 +96,14 @@ pub fn pinned(tables: &PinnedTables<'_>) -> Result<Vec<pb::AlarmMember>> {
 /// Adds an alarm to the state that is being imported from an etcd snapshot file.
 pub fn import(import: &mut Import, alarm: &pb::AlarmMember) -> Result<()> {
     import.row(Family::Meta, &key((alarm.member_id, alarm.alarm)), &[])
+}
+
+/// Ends the alarm about the quota in the restored tenant whose rows are in `scope`. Its settings are of a later time than
+/// its alarms, and the next write that does not fit raises it again.
+pub fn end_no_space(scope: &dyn Backend) -> Result<()> {
+    let mut batch = WriteBatch::default();
+    batch.delete(Family::Meta, &key((0, pb::AlarmType::Nospace as i32)));
+    scope.write(&mut batch)
 }
 
 /// Returns the elements of `alarms` whose type equals `alarm`, or all elements if `alarm` is `AlarmType::None`.

@@ -16,8 +16,8 @@ use super::auth::{self, StoredAuth};
 use super::{Failure, Outcome, lease};
 use crate::auth::table::AuthTable;
 
-/// Returns the rows that `part` adds to the tenant whose earlier parts are in `scope`.
-pub(super) fn rows(scope: Arc<dyn Backend>, part: &v1::FillTenantRequest) -> Outcome<WriteBatch> {
+/// Adds `part` to the tenant whose earlier parts are in `scope`. The caller suspends or completes the result.
+pub(super) fn import(scope: Arc<dyn Backend>, part: &v1::FillTenantRequest) -> Outcome<Import> {
     let mut import = Import::resume(scope.clone())?;
     let changes =
         part.compacted.iter().map(|change| (change, true)).chain(part.changes.iter().zip(std::iter::repeat(false)));
@@ -41,11 +41,23 @@ pub(super) fn rows(scope: Arc<dyn Backend>, part: &v1::FillTenantRequest) -> Out
         roles: part.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect(),
     };
     auth::import(&mut import, &auth)?;
-    if !part.finish {
-        return Ok(import.suspend());
+    if part.finish {
+        lease::detach_orphans(&mut import, &*scope)?;
+        let (revision, bump) = (import.position().0, part.bump_revision);
+        if revision.saturating_add(bump) == i64::MAX {
+            return Err(Error::TenantInvalid(format!("revision {revision} cannot be raised by {bump}")).into());
+        }
     }
-    lease::detach_orphans(&mut import, &*scope)?;
-    import.complete(part.bump_revision).map_err(refusal)
+    Ok(import)
+}
+
+/// The last rows of a tenant. Its revision is raised by `bump`, and further if that does not leave all revisions below
+/// `first_revision` compacted.
+pub(super) fn complete(import: Import, bump: i64, first_revision: Option<i64>) -> Outcome<WriteBatch> {
+    let (revision, compact_revision) = import.position();
+    let compact_revision = if bump > 0 { revision + bump } else { compact_revision };
+    let needed = first_revision.filter(|first| compact_revision < *first && revision < i64::MAX - 1);
+    Ok(import.complete(needed.map_or(bump, |first| (first - revision).max(1)))?)
 }
 
 /// An import reports data that cannot be as a wrong format. That is the client's mistake, and must not stop the member.

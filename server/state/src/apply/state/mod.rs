@@ -12,10 +12,12 @@ pub mod alarms;
 pub mod auth;
 pub mod bookmarks;
 pub mod directory;
+pub mod fence;
 mod fill;
 pub mod lease;
 mod lease_permissions;
 pub mod members;
+mod names;
 pub mod rows;
 mod txn;
 mod writes;
@@ -90,6 +92,8 @@ pub struct Effects {
     pub tokens: Vec<TokenChange>,
     /// Whether a bookmark was deleted, or became unusable ("lost") because it lagged too far.
     pub has_bookmark_ended: bool,
+    /// Whether a bookmark was created, maybe in place of a lost one.
+    pub has_new_bookmark: bool,
     /// The key ranges of the journals, if these ranges may have changed. A journal stores a copy of the events of one
     /// range for bookmarks.
     pub journals: Option<Arc<JournalRanges>>,
@@ -173,6 +177,11 @@ impl ReplicatedState {
     /// The number of leases, and whether there are bookmarks or their events.
     pub fn leases_and_bookmarks(&self) -> (u64, bool) {
         (self.leases.count() as u64, !self.bookmarks.is_empty())
+    }
+
+    /// The number of bookmarks that are lost.
+    pub fn lost_bookmarks(&self) -> usize {
+        self.bookmarks.lost_count()
     }
 
     /// Sets the limits of a tenant. If they are new and leave room, they end the alarm that the old quota has raised.
@@ -289,6 +298,18 @@ impl ReplicatedState {
             // The applier does not pass these on.
             Command::Tenants(_) | Command::InTenant(..) => Err(Error::NotInTenant.into()),
         }
+    }
+
+    /// Adds whole revisions of another store to its copy, and skips those that the copy has. A revision that does not
+    /// fit is refused and changes nothing, but those before it stay.
+    pub(super) fn append(&mut self, writer: &mut Writer, changes: Vec<v1::FillChange>) -> Outcome<()> {
+        let number = |change: &v1::FillChange| change.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        for revision in changes.chunk_by(|one, next| number(one) == number(next)) {
+            if !(1..=writer.latest_revision()).contains(&number(&revision[0])) {
+                self.write(writer, |txn, leases, moves| writes::copy_revision(txn, revision, leases, moves))?;
+            }
+        }
+        Ok(())
     }
 
     /// CORRUPT refuses all writes, NOSPACE those that add data. Commands that repair the cluster are always accepted.
@@ -465,6 +486,7 @@ impl ReplicatedState {
                     return Err(Error::LeaseNotFound.into());
                 }
                 let bookmark = Some(self.bookmarks.create(writer, create, who.map_or(&[], |who| &who.user))?);
+                self.effects.has_new_bookmark = true;
                 Reply::BookmarkCreate(v1::CreateResponse { header, bookmark })
             }
             BookmarkCommand::Advance(advance) => {

@@ -4,7 +4,10 @@
 //! The functions do not change the lease table. If the lease of a key changes, they record the change in their
 //! parameter `moves`. The state machine updates the table from `moves` once the whole request has succeeded.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use daymark_api::daymark::v1;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_storage::StorageError;
@@ -114,6 +117,34 @@ pub(super) fn delete_attached(
                 let what = format!("key {key:?} is attached to lease {id:x}, but its record says {lease:x?}");
                 return Err(StorageError::Invariant { what }.into());
             }
+        }
+    }
+    Ok(())
+}
+
+/// Repeats the `changes` of one revision of another store. Fails unless each has the same result here.
+pub(super) fn copy_revision(
+    txn: &mut WriteTxn<'_>,
+    changes: &[v1::FillChange],
+    leases: &LeaseTable,
+    moves: &mut Vec<LeaseMove>,
+) -> Outcome<()> {
+    let revision = txn.base_revision() + 1;
+    let differs = || Error::TenantInvalid(format!("revision {revision} does not follow from the earlier ones"));
+    let mut keys = BTreeSet::new();
+    for change in changes {
+        let kv = change.kv.as_ref().filter(|kv| kv.mod_revision == revision && !kv.key.is_empty());
+        let kv = kv.filter(|kv| keys.insert(&kv.key)).ok_or_else(differs)?;
+        if change.deleted {
+            detach(txn.delete_with(&kv.key, false)?.ok_or_else(differs)?, moves);
+            continue;
+        }
+        let (key, value) = (kv.key.clone(), kv.value.clone());
+        let request = pb::PutRequest { key, value, lease: kv.lease, ..Default::default() };
+        check_put(leases, txn, &request)?;
+        let got = put(txn, request, moves)?.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
+        if got != (kv.create_revision, kv.version) {
+            return Err(differs().into());
         }
     }
     Ok(())

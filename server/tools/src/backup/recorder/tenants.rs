@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail};
 use daymark_api::daymark::v1::{ListedTenant, Tenant};
 use daymark_client::ClientError;
+use daymark_state::published::tenancy::is_unfinished;
 use parking_lot::Mutex;
 
 use super::follower::{End, Follower, Standing, Step, add_mark};
@@ -28,6 +29,10 @@ use crate::source;
 const STEPS_MAX: usize = 32;
 /// Full backups of tenants at the same time. A member serves four snapshots, and the cluster's own is one of them.
 const FULL_BACKUPS_MAX: usize = 2;
+/// With more tenants than this, their files of changes go into bundles.
+const UNBUNDLED_MAX: usize = 8;
+/// Between two bundles lies at least this part of an interval.
+const BUNDLE_PAUSE_PARTS: u32 = 4;
 /// A cluster that knows no tenants is asked again after this time, because it may be upgraded.
 const UNKNOWN_PAUSE: Duration = Duration::from_secs(10);
 /// The failures of one tenant are reported once in this time.
@@ -92,6 +97,8 @@ impl Tenants {
             pending_bytes: 0,
             is_reachable: false,
             end: None,
+            begun: Instant::now(),
+            flushed_at: Instant::now(),
         };
         std::thread::Builder::new().name("tenants".into()).spawn(move || scheduler.run(&received))?;
         Ok(Self { cluster, shared, messages, unknown_at: Cell::new(None), failed_at: Cell::new(None) })
@@ -123,7 +130,7 @@ impl Tenants {
         self.failed_at.set(None);
         self.unknown_at.set((!is_known).then(Instant::now));
         let mut listed = listed.unwrap_or_default();
-        listed.retain(|listed| listed.tenant.as_ref().is_some_and(|tenant| !tenant.filling));
+        listed.retain(|listed| listed.tenant.as_ref().is_some_and(|tenant| !is_unfinished(tenant)));
         match is_known {
             true => self.shared.ledger.lock().note(&listed, now),
             false => *self.shared.ledger.lock() = Ledger::default(),
@@ -313,6 +320,10 @@ struct Scheduler {
     pending_bytes: usize,
     is_reachable: bool,
     end: Option<End>,
+    /// The intervals of tenants whose files are bundled count from here, so that they end together.
+    begun: Instant,
+    /// When the last bundle was written or tried.
+    flushed_at: Instant,
 }
 
 impl Scheduler {
@@ -334,15 +345,41 @@ impl Scheduler {
             }
             while self.steps < STEPS_MAX && self.begin_step() {}
             if let Some(answer) = answer.as_ref().filter(|_| self.steps == 0) {
+                let unwritten = self.place.bundles().flush().err().map(|error| format!("all tenants: {error:#}"));
                 self.publish();
                 // The recorder waits for it.
-                let _ = answer.send(self.failures());
+                let _ = answer.send(self.failures().into_iter().chain(unwritten).collect());
                 return;
             }
+            self.flush_if_due();
+        }
+    }
+
+    /// Writes the staged files of changes once the steps that end an interval are done, or have taken long. If the cluster
+    /// is lost, they are its last changes.
+    fn flush_if_due(&mut self) {
+        let pause = self.cluster.schedule.every / BUNDLE_PAUSE_PARTS;
+        if !self.place.bundles().has_staged() {
+            // The wait for the steps begins with the first file.
+            self.flushed_at = Instant::now().checked_sub(pause).map_or(self.flushed_at, |at| at.max(self.flushed_at));
+            return;
+        }
+        let wait = match (self.steps, self.is_reachable) {
+            (0, false) => Duration::ZERO,
+            (0, true) => pause,
+            _ => 2 * pause,
+        };
+        if self.flushed_at.elapsed() >= wait {
+            match self.place.bundles().flush() {
+                Ok(()) => self.publish_saved(),
+                Err(error) => errln!("{} the changes of the tenants wait in memory: {error:#}", Time::now()),
+            }
+            self.flushed_at = Instant::now();
         }
     }
 
     fn note_list(&mut self, listed: &[ListedTenant], time: Time) {
+        self.place.bundles().is_collecting.store(listed.len() > UNBUNDLED_MAX, Ordering::Relaxed);
         self.slots.values_mut().for_each(|slot| slot.is_deleted = true);
         for (tenant, listed) in listed.iter().filter_map(|listed| Some((listed.tenant.as_ref()?, listed))) {
             let key = TenantKey::of(tenant);
@@ -357,8 +394,14 @@ impl Scheduler {
         self.publish();
     }
 
-    /// Updates the metric.
+    /// Updates the metric, unless the slots count files as saved that are only staged.
     fn publish(&self) {
+        if !self.place.bundles().has_staged() {
+            self.publish_saved();
+        }
+    }
+
+    fn publish_saved(&self) {
         let times = self.slots.values().filter(|slot| !slot.is_deleted).filter_map(|slot| slot.saved_secs);
         self.shared.saved_secs.store(times.min().unwrap_or(i64::MAX), Ordering::Relaxed);
     }
@@ -397,7 +440,10 @@ impl Scheduler {
         let (now, fetches) = (Instant::now(), self.is_reachable && !slot.is_deleted && slot.cluster_id != 0);
         let ends_file = self.end.is_some() || (turn.is_none() && now >= slot.file_due);
         if ends_file && fetches {
-            slot.file_due = now + self.cluster.schedule.every;
+            let every = self.cluster.schedule.every;
+            let elapsed = Duration::from_nanos(((now - self.begun).as_nanos() % every.as_nanos().max(1)) as u64);
+            let is_bundled = self.place.bundles().is_collecting.load(Ordering::Relaxed);
+            slot.file_due = now + if is_bundled { every - elapsed } else { every };
         }
         slot.has_last_step = self.end.is_some();
         let step = Step {

@@ -1,10 +1,15 @@
 //! Fetches the bookmarks of a cluster for `daymark status`, so that the health rules can find consumers that lag.
 
+use daymark_api::daymark::v1::ListedTenant;
 use daymark_client::bookmark::Bookmark;
 use daymark_diagnostics::health::consumers;
 use daymark_diagnostics::health::survey::Survey;
+use daymark_diagnostics::health::tenants::Row;
 
 use crate::cli::connection::Connection;
+
+/// The bookmarks of at most so many tenants are fetched.
+const TENANTS_MAX: usize = 10;
 
 /// Fetches the bookmarks of the cluster. `survey` holds the members and their answers to the queries of
 /// `daymark status`. Lost bookmarks come first, then those whose events have waited longest. If the call that lists
@@ -21,4 +26,25 @@ pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark
     consumers::add_from_metrics(&mut bookmarks, report);
     consumers::sort(&mut bookmarks);
     bookmarks
+}
+
+/// Fetches the bookmarks of the first few `tenants` that have lost one, or hold most events for theirs.
+pub async fn of_tenants(
+    connection: &Connection,
+    survey: &Survey,
+    tenants: &[ListedTenant],
+) -> Vec<(String, Vec<Bookmark>)> {
+    let Some((_, report)) = survey.leader() else { return Vec::new() };
+    let trouble = |row: &Row<'_>| row.used(|usage| (usage.lost_bookmarks, usage.held_bytes));
+    let mut rows: Vec<_> =
+        tenants.iter().map(Row).filter(|row| trouble(row) > (0, 0) && row.moved_to().is_none()).collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(trouble(row)));
+    let fetch = async |row: &Row<'_>| {
+        let list =
+            async { connection.client(&report.endpoint)?.in_tenant(row.name())?.as_host().bookmarks().list().await };
+        let mut bookmarks = connection.in_time(list).await.unwrap_or_default();
+        consumers::sort(&mut bookmarks);
+        (row.name().to_owned(), bookmarks)
+    };
+    futures_util::future::join_all(rows.iter().take(TENANTS_MAX).map(fetch)).await
 }

@@ -71,9 +71,19 @@ impl StatusArgs {
             let bookmarks = consumers::bookmarks(connection, &survey).await;
             let (lag_time, now_secs) = (self.max_lag_time, unix_secs() as i64);
             let tenants = tenants::list(connection, &survey).await;
+            let bookmarks_of_tenants =
+                &consumers::of_tenants(connection, &survey, tenants.as_deref().unwrap_or_default()).await;
             let (earlier, tenants) = (earlier.as_ref(), tenants.as_deref());
             let totals = Totals::known(&survey, tenants, now_secs);
-            let evidence = Evidence { survey: &survey, earlier, bookmarks: &bookmarks, tenants, lag_time, now_secs };
+            let evidence = Evidence {
+                survey: &survey,
+                earlier,
+                bookmarks: &bookmarks,
+                tenants,
+                bookmarks_of_tenants,
+                lag_time,
+                now_secs,
+            };
             let mut findings = health::findings(&evidence, certificates::of_files(connection, now_secs));
             if let Some(newest) = &newest_backup {
                 findings.extend(backups::findings(connection, &survey, newest, self.max_backup_age).await);

@@ -35,7 +35,7 @@ pub async fn list(connection: &Connection, survey: &Survey) -> Option<Vec<Listed
     let mut tenants = lists.next()?;
     for list in lists {
         let others: BTreeMap<_, _> = list.into_iter().filter_map(|it| Some((it.tenant?.id, it.usage?))).collect();
-        for ListedTenant { tenant, usage } in &mut tenants {
+        for ListedTenant { tenant, usage, .. } in &mut tenants {
             if let (Some(sum), Some(other)) = (usage, tenant.as_ref().and_then(|tenant| others.get(&tenant.id))) {
                 sum.requests_per_second += other.requests_per_second;
                 sum.refused += other.refused;

@@ -1,6 +1,8 @@
 //! `daymark tenant`: creates, changes, copies, saves, restores, moves and deletes tenants, as root of a cluster.
 //! A tenant is an etcd of its own inside the cluster. See `docs/tenant-lifecycle.md`.
 
+mod apply;
+mod file;
 mod settings;
 mod view;
 
@@ -9,26 +11,25 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use daymark_client::Client;
-use daymark_client::tenant::{CreateTenantRequest, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings};
+use daymark_client::tenant::{
+    CreateTenantRequest, FenceState, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings, TenantUsage,
+};
+use daymark_core::error::Error as ServerError;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use self::apply::ApplyArgs;
 use self::settings::SettingsFlags;
 use super::output::Form;
 use crate::blocking::Background;
-use crate::client_flags::{ClientFlags, TargetFlags, new_client};
+use crate::client_flags::{ClientFlags, TargetFlags, new_client, server_error};
 use crate::etcd_snapshot::import::Numbering;
 use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::reader::Checksum;
 use crate::etcd_snapshot::{input, save};
-use crate::migrate::{MigrateArgs, NewTenant, SwitchFlags};
+use crate::migrate::{self, MigrateArgs, NewTenant, SwitchFlags};
 use crate::source;
 use crate::tenant_fill::{self, Destination};
-
-/// The warning before a restore that sets the revision of a tenant back.
-const GOES_BACK: &str = "\
-warning: the revision goes back to that of the file. Clients that go on and have seen later ones, as Kubernetes has, miss
-events and are not told. Unless all clients start anew, restore with --bump-revision 1000000000.";
 
 #[derive(Args)]
 #[command(mut_arg("selected_tenant", |flag| flag.hide(true)))]
@@ -51,6 +52,12 @@ enum Command {
         #[command(flatten)]
         new: NewFlags,
     },
+    /// Make the tenants and the defaults as a file describes them.
+    Apply(ApplyArgs),
+    /// Show or change the cluster's defaults for limits and history. They change no existing tenant.
+    #[command(mut_arg("client_name", |flag| flag.hide(true)), mut_arg("open", |flag| flag.hide(true)))]
+    #[command(mut_arg("protected", |flag| flag.hide(true)))]
+    Defaults(SettingsFlags),
     /// Show the tenants, and what they use.
     List {
         /// The order. All but name begin with the greatest.
@@ -104,6 +111,8 @@ enum Command {
     Restore(RestoreArgs),
     /// Move a running tenant to another cluster, or a running etcd into a tenant, with every revision.
     Move(Box<MoveArgs>),
+    /// Let a tenant serve that has moved away or is arriving, because the other side of its move is lost for good.
+    Adopt { name: String },
 }
 
 #[derive(ValueEnum, Copy, Clone)]
@@ -137,7 +146,8 @@ struct RestoreArgs {
     /// Take the place and the settings of the tenant with this name, which serves until then. Its data is deleted.
     #[arg(long)]
     replace: bool,
-    /// Raise the revision by so much and mark all earlier ones as compacted, so that running clients read again.
+    /// Raise the revision by so much and mark all earlier ones as compacted, so that running clients read again. If
+    /// the name has had a tenant, the cluster does that by itself.
     #[arg(long, value_name = "REVISIONS", value_parser = clap::value_parser!(i64).range(1..))]
     bump_revision: Option<i64>,
     /// Accept a file without a checksum, such as member/snap/db of a stopped etcd.
@@ -154,7 +164,7 @@ struct MoveArgs {
     /// --endpoints is an etcd, or a Daymark without tenants. All its data becomes the tenant NAME.
     #[arg(long)]
     from_cluster: bool,
-    /// Continue a move that was stopped after the new tenant was complete.
+    /// Continue a move that was stopped. Only a new cluster of Daymark 0.3.0 needs this flag for it.
     #[arg(long)]
     resume: bool,
     #[command(flatten)]
@@ -189,6 +199,13 @@ impl TenantArgs {
 
     async fn execute(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let tenants = cluster.root.tenants();
+        let revision_before = match &self.command {
+            Command::Update { name, .. } | Command::Rename { name, .. } => {
+                cluster.usage(name).await.map(|it| it.revision)
+            }
+            Command::Create { .. } => Some(1),
+            _ => None,
+        };
         let (text, tenant) = match &self.command {
             Command::Create { name, new } => {
                 let (settings, allow_unprotected) = (Some(new.settings()), new.allow_unprotected);
@@ -198,9 +215,21 @@ impl TenantArgs {
                 (format!("created tenant {name}; access: {}", view::access(&settings_of(&tenant))), tenant)
             }
             Command::List { sort, limit } => return self.list(cluster, *sort, limit.unwrap_or(0)).await,
+            Command::Apply(arguments) => return arguments.run(&cluster.root, self.write_out).await,
+            Command::Defaults(flags) => return self.defaults(cluster, flags).await,
             Command::Show { name } => {
                 let listed = cluster.find(name).await?;
-                return self.write_out.print(&view::details(&listed), &view::json(&listed));
+                let request = ListTenantsRequest { name: name.clone(), all_members: true, ..Default::default() };
+                let list = tenants.list_with(request).await?;
+                let listed = list.tenants.into_iter().next().unwrap_or(listed);
+                let text = view::details(&listed) + &view::missing(&list.members_missing);
+                return self.write_out.print(&text, &view::json(&listed));
+            }
+            Command::Adopt { name } => {
+                let revision =
+                    migrate::adopt(&cluster.root, &cluster.find(name).await?.tenant.unwrap_or_default()).await?;
+                let tenant = cluster.find(name).await?.tenant.unwrap_or_default();
+                (format!("tenant {name} serves, at revision {revision}; running clients list again"), tenant)
             }
             Command::Update { name, remove_client_name, settings } => {
                 (format!("updated tenant {name}"), cluster.update(name, remove_client_name, settings).await?)
@@ -223,7 +252,8 @@ impl TenantArgs {
             }
             Command::Branch { name, new_name, revision, settings } => {
                 let original = settings_of(&cluster.find(name).await?.tenant.unwrap_or_default());
-                let inherited = TenantSettings { client_names: Vec::new(), suspended: false, ..original };
+                let inherited =
+                    TenantSettings { client_names: Vec::new(), suspended: false, protected: false, ..original };
                 let settings = Some(settings.applied_to(inherited));
                 let tenant = tenants.branch(name, new_name, revision.unwrap_or(0), settings).await?;
                 let at = revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
@@ -246,7 +276,51 @@ impl TenantArgs {
             }
             Command::Move(_) => unreachable!("it has its own clients"),
         };
-        self.write_out.print(&(text + "\n"), &view::json(&ListedTenant { tenant: Some(tenant), usage: None }))
+        if let Command::Create { new: NewFlags { settings, .. }, .. }
+        | Command::Restore(RestoreArgs { new: NewFlags { settings, .. }, .. })
+        | Command::Update { settings, .. }
+        | Command::Branch { settings, .. } = &self.command
+        {
+            tenant_fill::check_protection(&tenant, &settings.applied_to(TenantSettings::default()))?;
+        }
+        if let Some(before) = revision_before
+            && let Some(TenantUsage { compact_revision, .. }) = cluster.usage(&tenant.name).await
+            && compact_revision > before
+        {
+            errln!(
+                "note: one of its names has had other revisions, so it continues at {compact_revision}, and running \
+                 clients list again"
+            );
+        }
+        let gets_names =
+            matches!(self.command, Command::Create { .. } | Command::Update { .. } | Command::Branch { .. });
+        let shared_names =
+            if gets_names { tenant_fill::shared_names(&cluster.root, &tenant).await? } else { Vec::new() };
+        let notes = shared_names.iter().map(|shared| view::shared_name(&tenant.name, shared));
+        let text: String = [text].into_iter().chain(notes).map(|line| line + "\n").collect();
+        self.write_out.print(&text, &view::json(&ListedTenant { tenant: Some(tenant), usage: None, shared_names }))
+    }
+
+    async fn defaults(&self, cluster: &Cluster, flags: &SettingsFlags) -> anyhow::Result<()> {
+        let list = cluster.root.tenants().list_with(ListTenantsRequest { limit: 1, ..Default::default() }).await?;
+        let defaults = flags.applied_to(list.defaults.unwrap_or_default());
+        if !flags.is_empty() {
+            let set = cluster.root.tenants().set_defaults(defaults.clone()).await;
+            // That version takes the call for the update of a tenant without a name.
+            let is_old = |error| server_error(error) == Some(ServerError::TenantNotFound);
+            ensure!(!set.as_ref().is_err_and(is_old), "defaults need all members to run Daymark 0.4.0 or later");
+            set?;
+        }
+        let mut json =
+            view::settings_json(&daymark_core::tenant_settings::with_defaults(&Default::default(), &defaults));
+        json.as_object_mut().into_iter().for_each(|all| all.retain(|_, value| value.is_i64()));
+        let row = |(key, value): (&String, &serde_json::Value)| match value.as_i64() {
+            Some(0) => None,
+            Some(..0) => Some([key.clone(), "none".to_owned()]),
+            _ => Some([key.clone(), value.to_string()]),
+        };
+        let rows: Vec<_> = json.as_object().into_iter().flatten().filter_map(row).collect();
+        self.write_out.print(&super::output::table(&rows), &json)
     }
 
     async fn list(&self, cluster: &Cluster, sort: Sort, limit: i64) -> anyhow::Result<()> {
@@ -257,11 +331,11 @@ impl TenantArgs {
             Sort::Lagging => Order::Lagging,
             Sort::Fullest => Order::Fullest,
         };
-        let request = ListTenantsRequest { order: order.into(), limit, ..Default::default() };
+        let request = ListTenantsRequest { order: order.into(), limit, all_members: true, ..Default::default() };
         let list = cluster.root.tenants().list_with(request).await?;
         let tenants: Vec<_> = list.tenants.iter().map(view::json).collect();
-        let json =
-            json!({ "tenants": tenants, "count": list.count, "bytes": list.bytes, "quota_bytes": list.quota_bytes });
+        let json = json!({ "tenants": tenants, "count": list.count, "bytes": list.bytes, "quota_bytes": list.quota_bytes,
+ "members_missing": list.members_missing });
         self.write_out.print(&view::table(&list), &json)
     }
 }
@@ -270,6 +344,11 @@ impl Cluster {
     async fn find(&self, name: &str) -> anyhow::Result<ListedTenant> {
         let found = self.root.tenants().get(name).await?;
         found.with_context(|| format!("no tenant has the name {name:?}; `daymark tenant list` shows all"))
+    }
+
+    /// For notes after a change, which is complete even if this call fails.
+    async fn usage(&self, name: &str) -> Option<TenantUsage> {
+        self.find(name).await.ok()?.usage
     }
 
     async fn update(&self, name: &str, removed: &[String], flags: &SettingsFlags) -> anyhow::Result<Tenant> {
@@ -290,7 +369,10 @@ impl Cluster {
         let (tenants, mut found) = (self.root.tenants(), self.find(name).await?.tenant);
         if is_unfinished {
             let named = tenants.list_with(ListTenantsRequest { name: name.to_owned(), ..Default::default() }).await?;
-            found = named.tenants.into_iter().filter_map(|listed| listed.tenant).find(|tenant| tenant.filling);
+            let is_arriving =
+                |tenant: &Tenant| tenant.fence.as_ref().is_some_and(|it| it.state() == FenceState::Arriving);
+            found =
+                named.tenants.into_iter().filter_map(|listed| listed.tenant).rfind(|it| it.filling || is_arriving(it));
         }
         let id = found.with_context(|| format!("the tenant {name} is complete, so nothing was deleted"))?.id;
         Ok(tenants.delete_exactly(name, id).await?)
@@ -299,7 +381,7 @@ impl Cluster {
     /// Saves a snapshot that has the current revision of a tenant. Returns false if the output is a stream, which may
     /// be standard output.
     async fn save(&self, name: &str, path: &Path) -> anyhow::Result<bool> {
-        let (runtime, client, path) = (self.runtime.clone(), self.root.in_tenant(name)?, path.to_owned());
+        let (runtime, client, path) = (self.runtime.clone(), self.root.in_tenant(name)?.as_host(), path.to_owned());
         let endpoint = source::member_with(&client, &self.endpoints, &source::header(&client).await?).await?;
         let download = move || {
             let output = Output::open(&path)?;
@@ -330,11 +412,9 @@ impl RestoreArgs {
             !replace || self.new.settings.is_empty(),
             "the settings of {name} stay with --replace; change them with `daymark tenant update`"
         );
-        if replace && self.bump_revision.is_none() {
-            errln!("{GOES_BACK}");
-        }
         let (settings, allow_unprotected) = (self.new.settings(), self.new.allow_unprotected);
-        let destination = Destination { name: name.clone(), settings, replace, allow_unprotected };
+        let destination =
+            Destination { name: name.clone(), settings, replace, allow_unprotected, ..Destination::default() };
         let checksum = if self.skip_hash_check { Checksum::Ignored } else { Checksum::Required };
         let numbering = self.bump_revision.map_or(Numbering::Keep, Numbering::RaiseBy);
         let (runtime, root, path) = (cluster.runtime.clone(), cluster.root.clone(), self.file.clone());
@@ -349,8 +429,12 @@ impl RestoreArgs {
             tenant_fill::fill(&runtime, &root, &destination, &file, None, numbering)
         };
         let (tenant, revision) = spawn_blocking(restore).await??;
-        // The restore is complete even if this call fails.
-        let usage = cluster.find(name).await.ok().and_then(|listed| listed.usage).unwrap_or_default();
+        if tenant.fence.as_ref().is_some_and(|fence| fence.state() == FenceState::Moved) {
+            errln!(
+                "warning: {name} has moved away and does not serve here; if it is lost there, run `daymark tenant adopt {name}`"
+            );
+        }
+        let usage = cluster.usage(name).await.unwrap_or_default();
         if (1..=usage.bytes).contains(&settings_of(&tenant).quota_bytes) {
             let size = view::size(usage.bytes);
             errln!(

@@ -15,6 +15,9 @@ pub struct SettingsFlags {
     /// Anybody may select the tenant, by host name or by the header daymark-tenant. --open=false ends that.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     open: Option<bool>,
+    /// The tenant cannot be deleted or replaced. --protected=false ends that.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    protected: Option<bool>,
     /// Bytes of keys, history, leases and the events of bookmarks. Default: 2147483648.
     #[arg(long, value_name = "LIMIT", value_parser = limit)]
     quota_bytes: Option<i64>,
@@ -55,6 +58,7 @@ impl SettingsFlags {
             }
         }
         settings.open = self.open.unwrap_or(settings.open);
+        settings.protected = self.protected.unwrap_or(settings.protected);
         // The two kinds of automatic compaction exclude each other.
         if self.keep_seconds.or(self.keep_revisions).is_some() {
             (settings.keep_seconds, settings.keep_revisions) = (0, 0);
@@ -77,7 +81,7 @@ impl SettingsFlags {
 
 /// Parses a limit into its form in the API. The number 0 is refused: an operator may mean "nothing" or "unlimited" by
 /// it, and the API means the default.
-fn limit(text: &str) -> Result<i64, String> {
+pub fn limit(text: &str) -> Result<i64, String> {
     match (text, text.parse()) {
         ("default", _) => Ok(0),
         ("none", _) => Ok(-1),

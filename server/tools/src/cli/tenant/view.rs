@@ -1,6 +1,8 @@
 //! Formats tenants for `daymark tenant`: a table of many, all facts of one, and JSON.
 
-use daymark_client::tenant::{ListTenantsResponse, ListedTenant, Tenant, TenantSettings, TenantUsage};
+use daymark_client::tenant::{
+    FenceState, ListTenantsResponse, ListedTenant, SharedName, Tenant, TenantSettings, TenantUsage,
+};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
@@ -25,11 +27,28 @@ pub fn table(list: &ListTenantsResponse) -> String {
         ]);
     }
     let (count, bytes, quotas) = (list.count, size(list.bytes), size(list.quota_bytes));
-    match count {
+    let table = match count {
         0 => "no tenants; `daymark tenant create NAME` adds one\n".to_owned(),
         1 => output::table(&rows),
         _ => format!("{}{count} tenants use {bytes}; their quotas add up to {quotas}\n", output::table(&rows)),
+    };
+    table + &missing(&list.members_missing)
+}
+
+/// A line about the `members` whose figures are missing, if there are any.
+pub fn missing(members: &[String]) -> String {
+    let names: Vec<_> = members.iter().map(daymark_core::text::name).collect();
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!("the requests at these members are not counted: {}\n", names.join(", "))
     }
+}
+
+/// Says where a certificate leads that does not reach the tenant `name` by itself.
+pub fn shared_name(name: &str, SharedName { client_name, reaches }: &SharedName) -> String {
+    let there = if reaches.is_empty() { "no tenant".to_owned() } else { format!("the tenant {reaches}") };
+    format!("CN={client_name} reaches {there}, unless its client asks for {name} by name")
 }
 
 /// All facts of one tenant, one in each line.
@@ -40,6 +59,10 @@ pub fn details(listed: &ListedTenant) -> String {
         (Some(usage), 1..) => format!("{} of {}", text(used(usage)), text(max)),
         (Some(usage), _) => format!("{}, no limit", text(used(usage))),
         (None, _) => format!("limit: {}", limit(max, text)),
+    };
+    let of_each = |used: fn(&TenantUsage) -> i64, max: i64| {
+        let used = listed.usage.as_ref().map_or("-".to_owned(), |usage| number(used(usage)));
+        if max > 0 { format!("{used}; each member allows {max}") } else { format!("{used}, no limit") }
     };
     let compaction = match (settings.keep_seconds, settings.keep_revisions) {
         (0, 0) => "as the leader's flags say".to_owned(),
@@ -56,7 +79,16 @@ pub fn details(listed: &ListedTenant) -> String {
         ("leases", of(|usage| usage.leases, settings.max_leases, number)),
         ("automatic compaction", compaction),
         ("weight", number(settings.weight)),
+        ("protected", if settings.protected { "yes" } else { "no" }.to_owned()),
     ];
+    rows.extend(listed.shared_names.iter().map(|shared| ("shared client name", shared_name(&tenant.name, shared))));
+    rows.extend(tenant.origin.iter().map(|origin| ("came from", daymark_core::text::name(&origin.source))));
+    let moved = tenant.fence.iter().filter(|fence| fence.state() == FenceState::Moved);
+    rows.extend(
+        moved.map(|it| {
+            ("moved to", format!("{}, at revision {}", daymark_core::text::name(&it.destination), it.revision))
+        }),
+    );
     if let Some(usage) = &listed.usage {
         let compacted = if usage.compact_revision > 0 { number(usage.compact_revision) } else { "never".to_owned() };
         rows.extend([
@@ -68,10 +100,10 @@ pub fn details(listed: &ListedTenant) -> String {
         ]);
     }
     rows.extend([
-        ("on this member:", String::new()),
-        ("  requests a second", of(|usage| usage.requests_per_second as i64, settings.requests_per_second, number)),
-        ("  connections", of(|usage| usage.connections, settings.max_connections, number)),
-        ("  watchers", of(|usage| usage.watchers, settings.max_watchers, number)),
+        ("on all members:", String::new()),
+        ("  requests a second", of_each(|usage| usage.requests_per_second as i64, settings.requests_per_second)),
+        ("  connections", of_each(|usage| usage.connections, settings.max_connections)),
+        ("  watchers", of_each(|usage| usage.watchers, settings.max_watchers)),
     ]);
     if let Some(usage) = &listed.usage {
         rows.extend([
@@ -93,21 +125,30 @@ pub fn json(listed: &ListedTenant) -> Value {
             "cluster_id": format!("{:x}", usage.cluster_id), "requests": usage.requests,
             "requests_per_second": usage.requests_per_second,
             "refused": usage.refused, "waited_seconds": usage.waited_seconds, "connections": usage.connections,
-            "watchers": usage.watchers, "watchers_behind": usage.watchers_behind,
+            "watchers": usage.watchers, "watchers_behind": usage.watchers_behind, "lost_bookmarks": usage.lost_bookmarks,
         })
     });
     let state = state(&tenant, &settings);
-    let settings = json!({
+    let fence = tenant.fence.as_ref().filter(|fence| fence.state() == FenceState::Moved);
+    let moved_to = fence.map(|fence| json!({ "destination": fence.destination, "revision": fence.revision }));
+    let shared = listed.shared_names.iter().map(|it| json!({ "client_name": it.client_name, "reaches": it.reaches }));
+    json!({
+        "name": tenant.name, "id": tenant.id, "state": state, "version": tenant.version, "replaces": tenant.replaces,
+        "created_unix_seconds": tenant.created_unix_seconds, "kamaji": tenant.kamaji,
+        "settings": settings_json(&settings), "usage": usage, "shared_names": Vec::from_iter(shared),
+        "came_from": tenant.origin.map(|origin| origin.source), "moved_to": moved_to,
+    })
+}
+
+/// Settings as JSON, with the names of the API.
+pub fn settings_json(settings: &TenantSettings) -> Value {
+    json!({
         "client_names": settings.client_names, "open": settings.open, "suspended": settings.suspended,
         "quota_bytes": settings.quota_bytes, "requests_per_second": settings.requests_per_second,
         "max_watchers": settings.max_watchers, "max_leases": settings.max_leases,
         "max_connections": settings.max_connections, "weight": settings.weight,
         "keep_seconds": settings.keep_seconds, "keep_revisions": settings.keep_revisions,
-    });
-    json!({
-        "name": tenant.name, "id": tenant.id, "state": state, "version": tenant.version, "replaces": tenant.replaces,
-        "created_unix_seconds": tenant.created_unix_seconds, "kamaji": tenant.kamaji,
-        "settings": settings, "usage": usage,
+        "protected": settings.protected,
     })
 }
 
@@ -125,10 +166,13 @@ fn parts(listed: &ListedTenant) -> (Tenant, TenantSettings) {
 }
 
 fn state(tenant: &Tenant, settings: &TenantSettings) -> &'static str {
-    match (tenant.filling, settings.suspended) {
-        (true, _) => "filling",
-        (false, true) => "suspended",
-        (false, false) => "serving",
+    match tenant.fence.as_ref().map_or(FenceState::Serving, |fence| fence.state()) {
+        _ if tenant.filling => "filling",
+        FenceState::Arriving => "arriving",
+        FenceState::Moved => "moved",
+        FenceState::Frozen => "frozen",
+        FenceState::Serving if settings.suspended => "suspended",
+        FenceState::Serving => "serving",
     }
 }
 

@@ -155,6 +155,11 @@ impl Bookmarks {
         self.records.get(name).map(|record| &record.bookmark)
     }
 
+    /// The number of bookmarks that are lost. It looks at all of them.
+    pub fn lost_count(&self) -> usize {
+        self.records.values().filter(|record| record.is_lost()).count()
+    }
+
     /// Whether the bookmark with this name is live, that is, exists and is not lost.
     pub fn is_live(&self, name: &str) -> bool {
         live(self.records.get(name), 0).is_ok()

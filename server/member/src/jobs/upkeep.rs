@@ -1,5 +1,6 @@
-//! The maintenance of the tenants' data, on a thread that may wait for the disk: opening tenants after a start, their key
-//! counts, their compacted history, and the rows of deleted ones. It visits only tenants that have changed.
+//! [`StoreUpkeep`], the maintenance of the data of all stores, on a thread that may wait for the disk: opening tenants
+//! after a start, key counts, compacted history, the rows of deleted tenants, and merges. It visits only tenants that
+//! have changed.
 //!
 //! Rows may be dropped only once the compaction or the deletion is durable. A flush for each would mean several a second
 //! with a thousand API servers, so they wait together for the next flush. Space then returns by merges: of one tenant's
@@ -9,7 +10,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use daymark_state::apply::registry::{Registry, Slot};
@@ -19,12 +19,11 @@ use daymark_storage::mvcc::Merge;
 use daymark_storage::mvcc::tenants::Care;
 use daymark_storage::{Result, StorageError};
 
+use crate::background::key_counts::KeyCountKeeper;
+use crate::background::merges::Merger;
+
 /// One step opens tenants for at most this long.
 const OPENING_TIME_MAX: Duration = Duration::from_millis(25);
-/// The keys that one step reads for the key counts of one tenant.
-const COUNT_READS: usize = 2048;
-/// The key counts of a tenant are stored after it has written so much. Opening it reads up to twice as much.
-const STORE_AFTER_BYTES: u64 = 4 << 20;
 /// How long compacted history, and a deleted tenant, wait for a flush before they cause one.
 const COMPACTION_WAIT: Duration = Duration::from_secs(10);
 const DELETION_WAIT: Duration = Duration::from_secs(2);
@@ -34,9 +33,6 @@ const WEIGH_INTERVAL: Duration = Duration::from_secs(1);
 /// bound is for deleted tenants, for `Defragment`, and for a disk that is nearly full.
 const RANGE_GARBAGE_BYTES: u64 = 64 << 20;
 const RANGE_GARBAGE_BYTES_MIN: u64 = 8 << 20;
-/// Merges of compacted history take at most a quarter of the time.
-const PAUSE_FACTOR: u32 = 3;
-const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Work that may begin once the entry `index` is durable.
 struct Waiting<T> {
@@ -52,16 +48,70 @@ struct Known {
     slot: Weak<Slot>,
     /// The compact revision that was last queued.
     compact_revision: i64,
-    /// Its written bytes when its key counts were last stored.
-    stored_at: u64,
+    key_counts: KeyCountKeeper,
     garbage_bytes: u64,
 }
 
-/// A running merge: the history floors at its start, and its thread, which returns the pause after it.
-type Merging = (Vec<(Weak<Slot>, i64)>, JoinHandle<Option<Duration>>);
+/// Maintains the data of all stores.
+pub struct StoreUpkeep {
+    key_counts: KeyCountKeeper,
+    merger: Merger,
+    /// When tenant zero's garbage is next looked at.
+    next_look: Instant,
+    /// Whether tenant zero has had the last merge. Then the tenants come first.
+    has_zero_merged: bool,
+    tenants: TenantUpkeep,
+}
 
-/// Maintains the data of all tenants.
-pub struct TenantUpkeep {
+impl StoreUpkeep {
+    /// `zero` is the state of tenant zero, whose backend has the rows of all tenants.
+    pub fn new(zero: Arc<Published>, registry: Arc<Registry>) -> Self {
+        Self {
+            key_counts: KeyCountKeeper::default(),
+            merger: Merger::default(),
+            next_look: Instant::now(),
+            has_zero_merged: false,
+            tenants: TenantUpkeep::new(zero, registry),
+        }
+    }
+
+    /// Does what is due. Call this about twenty times a second while the member is busy.
+    pub fn step(&mut self) -> Result<()> {
+        let zero = self.tenants.zero.clone();
+        self.key_counts.step(&zero)?;
+        self.tenants.step()?;
+        if let Some(has_succeeded) = self.merger.take_ended().filter(|_| !self.has_zero_merged) {
+            self.tenants.note_merged(has_succeeded)?;
+        }
+        if !self.merger.is_free() {
+            // An idle member would take its next step much later.
+            zero.activity.note();
+            return Ok(());
+        }
+        for is_zero in [!self.has_zero_merged, self.has_zero_merged] {
+            let is_urgent = zero.disk_space() != DiskSpace::Ok || (!is_zero && !self.tenants.purged.is_empty());
+            let merge = if is_zero { self.merge_of_zero(&zero, is_urgent)? } else { self.tenants.next_merge()? };
+            if let Some(merge) = merge {
+                self.merger.start(&zero, merge, is_urgent);
+                self.has_zero_merged = is_zero;
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tenant zero has files of its own, among which its keyspace chooses.
+    fn merge_of_zero(&mut self, zero: &Published, is_urgent: bool) -> Result<Option<Merge>> {
+        if Instant::now() < self.next_look {
+            return Ok(None);
+        }
+        self.next_look = Instant::now() + daymark_core::limits::UPKEEP_INTERVAL;
+        zero.keyspace.merges().next(zero.size.held_bytes(), zero.free_bytes(), is_urgent)
+    }
+}
+
+/// What the tenants need beyond tenant zero, because they share their files and their flushes.
+struct TenantUpkeep {
     zero: Arc<Published>,
     registry: Arc<Registry>,
     known: BTreeMap<u64, Known>,
@@ -73,15 +123,15 @@ pub struct TenantUpkeep {
     purged_bytes: u64,
     /// Whether the garbage of an earlier run is yet to be estimated.
     has_old_garbage: bool,
-    merging: Option<Merging>,
+    /// The history floors at the start of the running merge.
+    merging: Vec<(Weak<Slot>, i64)>,
     next_weighing: Instant,
 }
 
 impl TenantUpkeep {
-    /// `zero` is the state of tenant zero, whose backend has the rows of all tenants.
-    pub fn new(zero: Arc<Published>, registry: Arc<Registry>) -> Self {
+    fn new(zero: Arc<Published>, registry: Arc<Registry>) -> Self {
         let (known, unopened, compacted, deleted, purged) = Default::default();
-        let (purged_bytes, has_old_garbage, merging, next_weighing) = (0, true, None, Instant::now());
+        let (purged_bytes, has_old_garbage, merging, next_weighing) = (0, true, Vec::new(), Instant::now());
         Self {
             zero,
             registry,
@@ -97,15 +147,13 @@ impl TenantUpkeep {
         }
     }
 
-    /// Does what is due. Call this about twenty times a second while the member is busy.
-    pub fn step(&mut self) -> Result<()> {
+    fn step(&mut self) -> Result<()> {
         if !self.registry.is_used() {
             return Ok(());
         }
         let news = self.registry.take_news();
         if news.is_new_state {
-            let merging = self.merging.take();
-            *self = Self { merging, ..Self::new(self.zero.clone(), self.registry.clone()) };
+            *self = Self::new(self.zero.clone(), self.registry.clone());
         }
         // Tenant zero publishes its entry before the tenants publish theirs, so this includes all of the news.
         let (index, since) = (self.zero.keyspace.applied().map_or(0, |id| id.index), Instant::now());
@@ -129,7 +177,6 @@ impl TenantUpkeep {
             self.visit(&slot, index, since)?;
         }
         self.drop_durable()?;
-        self.merge()?;
         if !(self.unopened.is_empty() && self.deleted.is_empty() && self.purged.is_empty()) {
             self.zero.activity.note();
         }
@@ -141,24 +188,16 @@ impl TenantUpkeep {
         let Some(published) = slot.opened().filter(|_| !slot.tenancy.is_closed()) else { return Ok(()) };
         let (keyspace, id) = (&published.keyspace, slot.tenancy.id);
         let known = self.known.entry(id).or_insert_with(|| Known { slot: Arc::downgrade(slot), ..Known::default() });
-        let was_counted = keyspace.key_count().is_some();
-        if keyspace.maintain_key_counts(COUNT_READS)? {
+        if known.key_counts.step(published)? {
             self.registry.note_changed(slot);
-            self.zero.activity.note();
         }
         Care::of(keyspace).forget_recent_keys();
-        let (compact_revision, written) = (keyspace.compact_revision(), keyspace.written_bytes());
-        let has_compacted = compact_revision > known.compact_revision;
-        if has_compacted {
+        let compact_revision = keyspace.compact_revision();
+        if compact_revision > known.compact_revision {
             known.compact_revision = compact_revision;
             // The compaction was published before now, but maybe after `index` was read.
             let index = self.zero.keyspace.applied().map_or(index, |id| id.index);
             self.compacted.push_back(Waiting { what: id, index, since });
-        }
-        // Without the history since they were stored, the counts would have to be made anew.
-        if (has_compacted && written > 0) || !was_counted || written - known.stored_at > STORE_AFTER_BYTES {
-            keyspace.store_key_counts()?;
-            known.stored_at = written;
         }
         Ok(())
     }
@@ -205,57 +244,44 @@ impl TenantUpkeep {
         Ok(())
     }
 
-    /// Ends the running merge, or starts one that is worth its cost.
-    fn merge(&mut self) -> Result<()> {
-        if let Some((floors, thread)) = self.merging.take_if(|(_, thread)| thread.is_finished()) {
-            let pause = thread.join().ok().flatten();
-            self.next_weighing = Instant::now() + pause.unwrap_or(FAILURE_PAUSE);
-            self.has_old_garbage |= pause.is_none();
-            for (slot, floor) in floors.iter().filter_map(|(slot, floor)| Some((slot.upgrade()?, *floor))) {
-                if let Some(published) = slot.opened().filter(|_| pause.is_some()) {
-                    Care::of(&published.keyspace).note_merged(floor)?;
-                }
+    /// Records the end of the merge that [`TenantUpkeep::next_merge`] has returned.
+    fn note_merged(&mut self, has_succeeded: bool) -> Result<()> {
+        self.has_old_garbage |= !has_succeeded;
+        for (slot, floor) in self.merging.drain(..).filter(|_| has_succeeded) {
+            if let Some(published) = slot.upgrade().as_ref().and_then(|slot| slot.opened()) {
+                Care::of(&published.keyspace).note_merged(floor)?;
             }
         }
-        if self.merging.is_some() || Instant::now() < self.next_weighing {
-            return Ok(());
+        Ok(())
+    }
+
+    /// A merge that is worth its cost, and for which the disk has space. The caller must run it.
+    fn next_merge(&mut self) -> Result<Option<Merge>> {
+        if !self.registry.is_used() || Instant::now() < self.next_weighing {
+            return Ok(None);
         }
         self.next_weighing = Instant::now() + WEIGH_INTERVAL;
-        let is_urgent = self.zero.disk_space() != DiskSpace::Ok || !self.purged.is_empty();
-        let Some((ids, kept_bytes)) = self.choose()? else { return Ok(()) };
+        let Some((ids, kept_bytes)) = self.choose()? else { return Ok(None) };
         let size = self.zero.keyspace.size()?;
         // The files at the ends of the range are rewritten, too.
         let space_bytes = (kept_bytes + size.merge_bytes / 6).min(size.merge_bytes);
         if self.zero.free_bytes() < space_bytes + size.flush_bytes_min() {
-            return Ok(());
+            return Ok(None);
         }
+        // The next one may follow at once.
+        self.next_weighing = Instant::now();
         self.purged.retain(|purged| !ids.contains(&purged.start));
         if ids.start == 0 {
             self.purged_bytes = 0;
         }
-        let mut floors = Vec::new();
         for known in self.known.range_mut(ids.clone()).map(|(_, known)| known) {
             let published = known.slot.upgrade().and_then(|slot| slot.opened().cloned());
-            floors.extend(
+            self.merging.extend(
                 published.map(|it| (known.slot.clone(), it.keyspace.history_floor())).filter(|(_, floor)| *floor > 0),
             );
             known.garbage_bytes = 0;
         }
-        let (merges, merge) = (self.zero.keyspace.merges(), Merge::of_tenants(ids.clone(), space_bytes));
-        let work = move || {
-            let begun = Instant::now();
-            merges
-                .run(&merge)
-                .inspect_err(|error| tracing::warn!(%error, "garbage of tenants stays in the files, to be tried again"))
-                .ok()?;
-            tracing::debug!(?ids, took = ?begun.elapsed(), "merged files with garbage of tenants");
-            Some(if is_urgent { Duration::ZERO } else { PAUSE_FACTOR * begun.elapsed() })
-        };
-        match thread::Builder::new().name("merge".into()).spawn(work) {
-            Ok(thread) => self.merging = Some((floors, thread)),
-            Err(error) => tracing::warn!(%error, "the thread \"merge\" could not be started"),
-        }
-        Ok(())
+        Ok(Some(Merge::of_tenants(ids, space_bytes)))
     }
 
     /// The ids to merge next, and about how many bytes they keep.

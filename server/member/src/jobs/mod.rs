@@ -1,0 +1,7 @@
+//! The periodic work that every store needs. Tenant zero is one of the stores, so whatever protects it protects each
+//! tenant. The steps themselves are in [`crate::background`]; this module decides for which store they run, and when.
+//!
+//! [`supervisor`] has the work that goes through Raft, on a net thread. [`upkeep`] has that which may wait for the disk.
+
+pub mod supervisor;
+pub mod upkeep;

@@ -1,0 +1,223 @@
+//! [`Turns`] decides which long read runs next. Stores share the threads evenly, and so do the connections of each store.
+//! Who has lately used least goes first. So a client that floods a member with lists waits behind its own reads, and
+//! nobody else does.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use daymark_core::backlog::Backlog;
+use daymark_core::error::Error;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Whose read it is: the id of a store, and the address of a connection. The member's own work has no address.
+pub(super) type Reader = (u64, Option<SocketAddr>);
+
+/// The turns of one net thread. One more than its limit is kept for connections that read little: reads cannot be
+/// interrupted, and such a connection would otherwise wait for the end of a huge one.
+pub(super) struct Turns(Mutex<Queue>);
+
+struct Queue {
+    /// Includes the turn that is kept.
+    free: usize,
+    stores: Flows<u64, Flows<Option<SocketAddr>, BTreeMap<u64, Waker>>>,
+    next_ticket: u64,
+    /// How fast the queue moves.
+    pace: Backlog<6>,
+}
+
+/// Start-time fair queuing. Each flow has a position on a virtual clock, which advances by the time that its reads take.
+struct Flows<K, T> {
+    /// The position of the flow that has last got a turn. A flow that was idle begins here.
+    clock: Duration,
+    /// Those that wait or run, or are ahead of the clock.
+    flows: BTreeMap<K, Flow<T>>,
+}
+
+#[derive(Default)]
+struct Flow<T> {
+    position: Duration,
+    running: usize,
+    waiting: usize,
+    inner: T,
+}
+
+/// A place in the queue, and then the right to run. Dropping it gives up either.
+pub(super) struct Turn {
+    turns: Arc<Turns>,
+    reader: Reader,
+    ticket: u64,
+    begun: Instant,
+}
+
+impl<K, T> Default for Flows<K, T> {
+    fn default() -> Self {
+        Self { clock: Duration::ZERO, flows: BTreeMap::new() }
+    }
+}
+
+impl<K: Copy + Ord, T: Default> Flows<K, T> {
+    fn flow(&mut self, key: K) -> &mut Flow<T> {
+        self.flows.entry(key).or_insert_with(|| Flow { position: self.clock, ..Flow::default() })
+    }
+
+    /// Whether `flow` has lately had more than the others.
+    fn is_heavy(&self, flow: &Flow<T>) -> bool {
+        flow.running > 0 || flow.position > self.clock
+    }
+
+    /// The waiting flow whose turn it is, among those that are `eligible`.
+    fn next(&self, eligible: impl Fn(&Flow<T>) -> bool) -> Option<K> {
+        let waiting = self.flows.iter().filter(|(_, flow)| flow.waiting > 0 && eligible(flow));
+        waiting.min_by_key(|(_, flow)| (flow.running, flow.position)).map(|(key, _)| *key)
+    }
+
+    fn start(&mut self, key: K) -> &mut T {
+        let position = self.flow(key).position;
+        self.clock = self.clock.max(position);
+        let flow = self.flow(key);
+        (flow.waiting, flow.running) = (flow.waiting - 1, flow.running + 1);
+        &mut flow.inner
+    }
+
+    /// Records that a read has run for `took`, or has left the queue if that is `None`.
+    fn end(&mut self, key: K, took: Option<Duration>) {
+        let flow = self.flow(key);
+        match took {
+            Some(took) => (flow.running, flow.position) = (flow.running - 1, flow.position + took),
+            None => flow.waiting -= 1,
+        }
+        let is_active = |flow: &Flow<T>| flow.running + flow.waiting > 0;
+        if !is_active(flow) {
+            // Without a rival, nobody owes anything.
+            let (clock, has_rivals) = (self.clock, self.flows.values().any(is_active));
+            self.flows.retain(|_, flow| is_active(flow) || (has_rivals && flow.position > clock));
+        }
+    }
+}
+
+impl Queue {
+    /// Hands out the free turns.
+    fn dispatch(&mut self) {
+        while self.free > 0 {
+            let is_kept = self.free == 1;
+            let first = |of: &Flows<_, _>| of.next(|flow| !is_kept || !of.is_heavy(flow));
+            let Some(store) = self.stores.next(|store| first(&store.inner).is_some()) else { return };
+            let connections = self.stores.start(store);
+            let connection = first(connections).expect("it was chosen for that");
+            connections.start(connection).pop_first().expect("it waits").1.wake();
+            self.free -= 1;
+        }
+    }
+
+    fn tickets(&mut self, (store, connection): Reader) -> &mut BTreeMap<u64, Waker> {
+        &mut self.stores.flow(store).inner.flow(connection).inner
+    }
+}
+
+impl Turns {
+    /// Lets `reads_max` reads run at a time, and one more of a connection that reads little.
+    pub fn new(reads_max: usize) -> Arc<Self> {
+        let queue = Queue { free: reads_max + 1, stores: Flows::default(), next_ticket: 0, pace: Backlog::default() };
+        Arc::new(Self(Mutex::new(queue)))
+    }
+
+    /// Fails with `TooManyRequests` if a further read of `reader` would wait for longer than `time_left`.
+    pub fn admit(&self, (store, connection): Reader, time_left: Duration) -> Result<(), Error> {
+        let queue = self.0.lock();
+        let Some(own) = queue.stores.flows.get(&store) else { return Ok(()) };
+        let (connections, flow) = (&own.inner, own.inner.flows.get(&connection));
+        // Each rival gets as many turns as this connection needs.
+        let needed = flow.map_or(0, |flow| flow.waiting) + 1;
+        let is_light = flow.is_none_or(|flow| flow.waiting == 0 && !connections.is_heavy(flow));
+        let rivals = connections.flows.values().filter(|rival| !is_light || !connections.is_heavy(rival));
+        let in_store: usize = rivals.map(|rival| rival.waiting.min(needed)).sum();
+        let ahead = queue.stores.flows.values().map(|store| store.waiting.min(in_store)).sum();
+        queue.pace.admit(ahead, time_left, std::time::Instant::now())
+    }
+
+    /// Waits for a turn of `reader`.
+    pub async fn take(self: &Arc<Self>, reader: Reader) -> Turn {
+        let mut turn = {
+            let mut queue = self.0.lock();
+            queue.next_ticket += 1;
+            let (ticket, store) = (queue.next_ticket, queue.stores.flow(reader.0));
+            store.waiting += 1;
+            store.inner.flow(reader.1).waiting += 1;
+            queue.tickets(reader).insert(ticket, Waker::noop().clone());
+            queue.dispatch();
+            Turn { turns: self.clone(), reader, ticket, begun: Instant::now() }
+        };
+        poll_fn(|context| match self.0.lock().tickets(reader).get_mut(&turn.ticket) {
+            Some(waker) => {
+                waker.clone_from(context.waker());
+                Poll::Pending
+            }
+            None => Poll::Ready(()),
+        })
+        .await;
+        turn.begun = Instant::now();
+        turn
+    }
+}
+
+impl Turn {
+    /// How long it has run.
+    pub fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let (queue, (store, connection)) = (&mut *self.turns.0.lock(), self.reader);
+        let has_run = queue.tickets(self.reader).remove(&self.ticket).is_none();
+        let took = has_run.then(|| self.elapsed().max(Duration::from_micros(1)));
+        queue.stores.flow(store).inner.end(connection, took);
+        queue.stores.end(store, took);
+        queue.free += usize::from(has_run);
+        queue.dispatch();
+        match queue.stores.flows.values().any(|store| store.waiting > 0) {
+            true if has_run => queue.pace.advance(std::time::Instant::now()),
+            true => {}
+            false => queue.pace.clear(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn reader(store: u64, port: u16) -> Reader {
+        (store, Some(([127, 0, 0, 1], port).into()))
+    }
+
+    #[test]
+    fn a_flood_waits_behind_itself() {
+        let turns = Turns::new(2);
+        let queue = |reader| {
+            let mut taking = Box::pin(turns.take(reader));
+            ((&mut taking).now_or_never(), taking)
+        };
+        let mut flood: Vec<_> = (0..100).map(|_| queue(reader(1, 1))).collect();
+        assert_eq!(flood.iter().filter(|(turn, _)| turn.is_some()).count(), 2);
+        let (kept, _) = queue(reader(1, 2));
+        assert!(kept.is_some(), "one turn is kept for others");
+        let (mut same_store, mut other_store) = (queue(reader(1, 3)), queue(reader(2, 4)));
+        assert!(same_store.0.is_none() && other_store.0.is_none());
+        flood[0].0 = None;
+        let turn = (&mut other_store.1).now_or_never().expect("its store has had least");
+        drop(turn);
+        assert!((&mut same_store.1).now_or_never().is_some(), "its connection has had least");
+        drop((flood, kept));
+        let queue = turns.0.lock();
+        assert_eq!((queue.free, queue.stores.flows.len()), (3, 0));
+    }
+}

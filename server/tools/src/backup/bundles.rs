@@ -1,0 +1,246 @@
+//! [`Bundles`] keeps the files of changes of many tenants in a few files. A thousand control planes write in every
+//! interval, and would otherwise make ten million files a week.
+//!
+//! The place of a tenant shows its bundled files beside its own, so nothing else in a backup or a restore knows of them.
+//! A file that is written is first *staged* in memory. The scheduler of the tenants flushes all staged ones together, and
+//! until then reports none of them as saved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::encoding::{decode_varint, encode_varint};
+
+use super::bundle;
+use super::catalog::{Entry, Time};
+use super::roster::{TenantKey, in_parallel};
+use super::storage::Storage;
+
+/// Whoever finds this much staged flushes it first.
+const STAGED_BYTES_MAX: u64 = 64 << 20;
+/// The list of the bundles is believed for this long. All tenants ask at about the same time.
+const LISTED_TIME: Duration = Duration::from_secs(2);
+/// The first read of a bundle has the index of some 3,000 tenants.
+const BEGINNING_BYTES: u64 = 64 << 10;
+/// An expired bundle is given up once it has no more files in use than this. They are stored on their own.
+const SURVIVORS_MAX: usize = 16;
+
+/// The bundles of one cluster's backups.
+pub struct Bundles {
+    storage: Storage,
+    /// Whether new files of changes go into bundles.
+    pub is_collecting: AtomicBool,
+    /// Held while bundles are listed, written or deleted, so that a list misses none. Has the time of the last list.
+    changing: Mutex<Option<Instant>>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// Name and time of each bundle that was ever seen. The name is `None` once it is gone.
+    bundles: Vec<(Option<String>, Time)>,
+    /// For each file of a tenant, as varints: the number of its bundle, its offset, and its entry. So a week of a
+    /// thousand tenants takes 200 MB, and not thrice that.
+    files: BTreeMap<TenantKey, Vec<u8>>,
+    staged: BTreeMap<(TenantKey, Entry), Bytes>,
+    staged_bytes: u64,
+}
+
+/// One file in a bundle.
+#[derive(Copy, Clone)]
+struct Located {
+    entry: Entry,
+    bundle: usize,
+    offset: u64,
+}
+
+impl Known {
+    fn add(&mut self, name: String, time: Time, files: Vec<(TenantKey, Entry, u64)>) {
+        self.bundles.push((Some(name), time));
+        let bundle = self.bundles.len() - 1;
+        files.into_iter().for_each(|(key, entry, offset)| self.put(key, Located { entry, bundle, offset }));
+    }
+
+    fn put(&mut self, key: TenantKey, Located { entry, bundle, offset }: Located) {
+        let out = self.files.entry(key).or_default();
+        encode_varint(bundle as u64, out);
+        encode_varint(offset, out);
+        bundle::put_entry(&entry, self.bundles[bundle].1, out);
+    }
+
+    fn files_of(&self, key: TenantKey) -> impl Iterator<Item = Located> {
+        let mut bytes = self.files.get(&key).map_or(&[][..], Vec::as_slice);
+        let next = move || {
+            let (bundle, offset) = (decode_varint(&mut bytes).ok()? as usize, decode_varint(&mut bytes).ok()?);
+            Some(Located { entry: bundle::take_entry(&mut bytes, self.bundles[bundle].1)?, bundle, offset })
+        };
+        std::iter::from_fn(next).filter(|file| self.bundles[file.bundle].0.is_some())
+    }
+
+    fn staged_of(&self, key: TenantKey) -> impl Iterator<Item = (&Entry, &Bytes)> {
+        self.staged.iter().filter(move |((of, _), _)| *of == key).map(|((_, entry), bytes)| (entry, bytes))
+    }
+}
+
+impl Bundles {
+    /// The bundles in `storage`. Nothing is read yet.
+    pub fn new(storage: Storage) -> Self {
+        Self { storage, is_collecting: AtomicBool::new(false), changing: Mutex::default(), known: Mutex::default() }
+    }
+
+    /// Name and size of each bundled or staged file of the tenant `key`.
+    pub fn list(&self, key: TenantKey) -> anyhow::Result<Vec<(String, u64)>> {
+        self.refresh()?;
+        let known = self.known.lock();
+        let entries = known.files_of(key).map(|file| file.entry).chain(known.staged_of(key).map(|(entry, _)| *entry));
+        Ok(entries.map(|entry| (entry.name(), entry.bytes)).collect())
+    }
+
+    /// At most `bytes_max` from the beginning of a file of the tenant `key`, if it is bundled or staged.
+    pub fn read(&self, key: TenantKey, name: &str, bytes_max: u64) -> anyhow::Result<Option<Bytes>> {
+        let Some(wanted) = Entry::parse(name, 0).filter(|entry| !entry.is_full()) else { return Ok(None) };
+        let is_wanted = |entry: &Entry| Entry { bytes: 0, ..*entry } == wanted;
+        let known = self.known.lock();
+        if let Some((_, bytes)) = known.staged_of(key).find(|(entry, _)| is_wanted(entry)) {
+            return Ok(Some(bytes.slice(..(bytes.len() as u64).min(bytes_max) as usize)));
+        }
+        let Some(file) = known.files_of(key).find(|file| is_wanted(&file.entry)) else { return Ok(None) };
+        let bundle = known.bundles[file.bundle].0.clone().unwrap_or_default();
+        drop(known);
+        self.storage.read_range(&bundle, file.offset..file.offset + file.entry.bytes.min(bytes_max)).map(Some)
+    }
+
+    /// The entry with this name, if such a file belongs into a bundle now.
+    pub fn takes(&self, name: &str) -> Option<Entry> {
+        Entry::parse(name, 0).filter(|entry| !entry.is_full() && self.is_collecting.load(Ordering::Relaxed))
+    }
+
+    /// Keeps a file of the tenant `key` for the next bundle.
+    pub fn stage(&self, key: TenantKey, entry: Entry, bytes: Vec<u8>) -> anyhow::Result<()> {
+        if self.known.lock().staged_bytes >= STAGED_BYTES_MAX {
+            self.flush()?;
+        }
+        let (mut known, entry) = (self.known.lock(), Entry { bytes: bytes.len() as u64, ..entry });
+        known.staged_bytes += entry.bytes;
+        known.staged.insert((key, entry), bytes.into());
+        Ok(())
+    }
+
+    /// Whether a file waits for [`Bundles::flush`].
+    pub fn has_staged(&self) -> bool {
+        !self.known.lock().staged.is_empty()
+    }
+
+    /// Writes all staged files as one bundle. After a failure they stay staged.
+    pub fn flush(&self) -> anyhow::Result<()> {
+        let _changing = self.changing.lock();
+        let (staged, time) = (self.known.lock().staged.clone(), Time::now());
+        if staged.is_empty() {
+            return Ok(());
+        }
+        let name = format!("{}-{:08x}.bundle", time.in_name(), rand::random::<u32>());
+        let head = bundle::head(staged.keys().copied(), time);
+        let mut left: u64 = head.len() as u64 + staged.keys().map(|(_, entry)| entry.bytes).sum::<u64>();
+        let files = bundle::files(&head, time, left)?;
+        let written = self.storage.create(true).and_then(|()| {
+            self.storage.write(&name, |write| {
+                for piece in [&head[..]].into_iter().chain(staged.values().map(|bytes| &bytes[..])) {
+                    left -= piece.len() as u64;
+                    write(piece, left)?;
+                }
+                Ok(())
+            })
+        });
+        written.with_context(|| format!("could not write {name} in {}", self.storage))?;
+        let mut known = self.known.lock();
+        known.staged.retain(|file, _| !staged.contains_key(file));
+        known.staged_bytes = known.staged.keys().map(|(_, entry)| entry.bytes).sum();
+        known.add(name, time, files);
+        Ok(())
+    }
+
+    /// Forgets those of the expired `names` that are bundled files of the tenant `key`, and returns the others. Their
+    /// bytes go with their bundle.
+    pub fn forget(&self, key: TenantKey, names: &[String]) -> Vec<String> {
+        let (mut known, mut others) = (self.known.lock(), BTreeSet::from_iter(names.iter().cloned()));
+        let kept: Vec<_> = known.files_of(key).filter(|file| !others.remove(&file.entry.name())).collect();
+        known.files.remove(&key);
+        kept.into_iter().for_each(|file| known.put(key, file));
+        // The order matters to a reader that comes while they are deleted.
+        names.iter().filter(|name| others.contains(*name)).cloned().collect()
+    }
+
+    /// Deletes the bundles from before `expired_at` in which next to nothing is in use any more. Only the tenants in
+    /// `keys` have files in use. `store` stores a file on its own: an idle tenant may need its last one for ever, and
+    /// must not keep the expired data of all others with it.
+    pub fn delete_expired(
+        &self,
+        keys: &[TenantKey],
+        expired_at: Time,
+        store: impl Fn(TenantKey, &str, &[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        self.refresh()?;
+        let mut old: BTreeMap<usize, Vec<(TenantKey, Entry)>> = BTreeMap::new();
+        {
+            let known = self.known.lock();
+            let is_old = |(_, (name, time)): &(usize, &(Option<String>, Time))| name.is_some() && *time < expired_at;
+            old.extend(known.bundles.iter().enumerate().filter(is_old).map(|(bundle, _)| (bundle, Vec::new())));
+            for (key, file) in keys.iter().flat_map(|key| known.files_of(*key).map(move |file| (*key, file))) {
+                if let Some(survivors) = old.get_mut(&file.bundle).filter(|it| it.len() <= SURVIVORS_MAX) {
+                    survivors.push((key, file.entry));
+                }
+            }
+        }
+        for (bundle, survivors) in old.into_iter().filter(|(_, survivors)| survivors.len() <= SURVIVORS_MAX) {
+            for (key, name) in survivors.into_iter().map(|(key, entry)| (key, entry.name())) {
+                self.read(key, &name, u64::MAX)?.map_or(Ok(()), |bytes| store(key, &name, &bytes))?;
+            }
+            let _changing = self.changing.lock();
+            let Some(name) = self.known.lock().bundles[bundle].0.clone() else { continue };
+            self.storage.delete(&name).with_context(|| format!("could not delete {name} in {}", self.storage))?;
+            self.known.lock().bundles[bundle].0 = None;
+        }
+        let is_left_over =
+            |name: &String| name.strip_suffix(".part").and_then(time_of).is_some_and(|time| time < expired_at);
+        self.storage
+            .list(true)?
+            .into_iter()
+            .filter(|(name, _)| is_left_over(name))
+            .try_for_each(|(name, _)| self.storage.delete(&name))
+    }
+
+    /// Reads the indexes of the bundles that are new, and forgets those that are gone.
+    fn refresh(&self) -> anyhow::Result<()> {
+        let mut listed_at = self.changing.lock();
+        if listed_at.is_some_and(|at| at.elapsed() < LISTED_TIME) {
+            return Ok(());
+        }
+        let listed = self.storage.list(true).with_context(|| format!("could not list {}", self.storage))?;
+        let mut new: BTreeMap<_, _> = listed.into_iter().collect();
+        for (name, _) in &mut self.known.lock().bundles {
+            name.take_if(|name| new.remove(name).is_none());
+        }
+        let new: Vec<_> = new.into_iter().filter_map(|(name, bytes)| Some((time_of(&name)?, name, bytes))).collect();
+        in_parallel(&new, |(time, name, bytes)| {
+            let mut beginning = self.storage.read_range(name, 0..BEGINNING_BYTES)?;
+            if let Some(length) = bundle::head_len(&beginning).ok().filter(|length| *length > beginning.len()) {
+                beginning = self.storage.read_range(name, 0..length as u64)?;
+            }
+            // The restore then finds that files of tenants are missing.
+            let damaged = |error: &anyhow::Error| errln!("warning: {name} in {} is left out: {error}", self.storage);
+            let files = bundle::files(&beginning, *time, *bytes).inspect_err(damaged).unwrap_or_default();
+            self.known.lock().add(name.clone(), *time, files);
+            Ok(())
+        })?;
+        *listed_at = Some(Instant::now());
+        Ok(())
+    }
+}
+
+/// The time in the name of a bundle; `None` for any other file.
+fn time_of(name: &str) -> Option<Time> {
+    Time::from_name(name.strip_suffix(".bundle")?.split_once('-')?.0)
+}
