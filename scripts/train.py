@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 
+import apiserver
 import compare
 from members import Results, clean_up_at_sigterm
 
@@ -31,7 +32,7 @@ def main() -> None:
         counts = shlex.quote(f"{directory}/%p.profraw")
         member.write_text(f'#!/bin/sh\nLLVM_PROFILE_FILE={counts} exec {shlex.quote(program)} "$@"\n')
         member.chmod(0o755)
-        options = argparse.Namespace(daymark=program, benchmark=compare.BENCHMARK, kube_apiserver=compare.KUBE_APISERVER)
+        options = argparse.Namespace(daymark=program, benchmark=compare.BENCHMARK, kube_apiserver=apiserver.KUBE_APISERVER)
         side = compare.Side("daymark", str(member), options, SIZE, Results(), root)
         # A member that is killed leaves no counts.
         side.ending = signal.SIGTERM

@@ -286,12 +286,12 @@ async fn busy() {
     create(&root, 1).await;
     let planes = |caller: Caller| Vec::from_iter((0..1000).map(|it| Plane::new(caller.clone(), format!("/{it}"))));
     let (inside, outside) = (planes(root.tenant("t0")), planes(root.clone()));
-    let (mut with, mut without) = (Vec::new(), Vec::new());
-    for _ in 0..5 {
-        with.push(cpu_at_full_load(&pids, &inside, 40).await);
-        without.push(cpu_at_full_load(&pids, &outside, 40).await);
+    // Short rounds and their mean, because flushes and the machine's speed change the cost of each by a third.
+    let (mut with, mut without) = (0.0, 0.0);
+    for _ in 0..20 {
+        with += cpu_at_full_load(&pids, &inside, 10).await / 20.0;
+        without += cpu_at_full_load(&pids, &outside, 10).await / 20.0;
     }
-    let (with, without) = (median(with), median(without));
     println!("one busy tenant: {with:.0} us of CPU for an update, {without:.0} us outside; {:.2}", with / without);
 }
 
