@@ -1,6 +1,6 @@
-//! A set of keys, stored as sorted intervals. Each user has two such sets: the keys that the user may read, and the
-//! keys that the user may write. Both sets are built from the permissions of the user's roles. Authorizing a request
-//! then takes one binary search for each key range, with [`Intervals::covers`].
+//! A set of keys, stored as sorted intervals. Each role has two such sets: the keys that it may read, and the keys
+//! that it may write. Both sets are built from its permissions. Authorizing a request
+//! then takes one binary search for each key range and role, with [`cover`].
 //!
 //! Callers give a range in etcd's notation, as `key` and `range_end`. An empty `range_end` means `key` alone. A
 //! `range_end` of one zero byte means `key` and all greater keys. The set converts each range to a half-open interval.

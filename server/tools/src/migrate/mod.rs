@@ -5,9 +5,9 @@
 //! command watches the old cluster and replays each later revision as one transaction in the new cluster. So each
 //! revision gets the same number in both clusters.
 //!
-//! The last step is the [`switch`]: the command stops all writes to the old cluster with a [`fence`], waits until the new
+//! The last step is the switch: the command stops all writes to the old cluster with a fence, waits until the new
 //! one has caught up, and tells the operator to move the clients. A command that is repeated first finds its
-//! [`standing`].
+//! `standing.rs`.
 //!
 //! Either side may be a tenant. `daymark tenant move` is this migration, with the additions in the module `tenants`.
 
