@@ -88,6 +88,9 @@ async fn unread_snapshots_of_tenants_leave_the_host_its_turn() {
         unread.push((caller, snapshot));
     }
     host.create("small", closed()).await.snapshot().await.expect("it has a turn");
+    for (_, mut snapshot) in unread {
+        while snapshot.next().await.expect("none has had to give way").is_some() {}
+    }
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! [`Gate`], which holds one tenant to its rate and to its number of connections on this member, and counts what it
 //! does. Order is fixed once a command is in the log, so a tenant that is over its rate has to wait here, before it.
 //!
-//! Each connection has a [`Seat`], and pays for itself. Each [`Lane`] has the whole rate, so that neither a large list
+//! Each connection has a `Seat`, and pays for itself. Each [`Lane`] has the whole rate, so that neither a large list
 //! nor a flood of calls keeps a tenant from its health checks and its leases.
 
 use std::sync::Arc;
