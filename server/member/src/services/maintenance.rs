@@ -183,7 +183,7 @@ impl Maintenance {
     }
 }
 
-fn alarm_text(alarm: &pb::AlarmMember) -> String {
+pub(crate) fn alarm_text(alarm: &pb::AlarmMember) -> String {
     let name = pb::AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
     format!("memberID:{} alarm:{name}", alarm.member_id)
 }

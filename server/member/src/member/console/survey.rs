@@ -13,6 +13,7 @@ use daymark_diagnostics::health::survey::{Member, Survey};
 use serde_json::{Value, json};
 
 use crate::member::report::id_text;
+use crate::services::maintenance::alarm_text;
 
 /// What asking a member has yielded: its report, or why there is none. `Err(None)`: it was not asked.
 pub(super) type Answer = Result<Value, Option<Failure>>;
@@ -56,7 +57,7 @@ fn read(member_id: u64, endpoint: String, report: &Value, alarms: &[pb::AlarmMem
         raft_term: number("term", 10).unwrap_or(0),
         raft_applied_index: number("appliedIndex", 10).unwrap_or(0),
         db_size: report["dataBytes"].as_i64().unwrap_or(0),
-        errors: alarms.iter().map(|alarm| format!("alarm:{}", alarm.alarm().as_str_name())).collect(),
+        errors: alarms.iter().map(alarm_text).collect(),
         ..Default::default()
     };
     let failure = (metrics.value("daymark_member_serving") == Some(0.0)).then_some(Failure::Waiting);
