@@ -42,13 +42,15 @@ const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Commands may not be idempotent, so a batch is sent again only after a refusal, which proves that the batch is in no
 /// log. Otherwise the batch stays in the table until any leader commits its entry. This member's state machine sees
 /// every committed entry and finds the waiter by the batch id. A waiter fails early in three cases. First, a later
-/// leader has committed its first entry, and the batch was not committed before that entry. Second, the connection to
-/// the leader was lost. Third, the batch has timed out.
+/// leader has committed its first entry, the batch was not committed before that entry, and no refusal is to be
+/// expected any more. Second, the connection to the leader was lost. Third, the batch has timed out.
 ///
 /// The table's lock is not contended: in normal operation only the thread "raft", which runs openraft, takes it.
 pub(crate) struct Pending {
     member_id: u64,
     timeout: Duration,
+    /// How long after a batch was forwarded its refusal may still be on the way.
+    refusal_wait: Duration,
     table: Mutex<BatchTable>,
     /// Whether any batch has had an observer. Until then, appends do not look into the table.
     is_observed: AtomicBool,
@@ -81,6 +83,8 @@ struct PendingBatch {
     sent_term: u64,
     /// The number of the connection that it was sent on; 0 if this member led.
     sent_on: u64,
+    /// Until when a refusal may arrive. `None` unless it was sent on a connection that is still open.
+    refusal_due: Option<Instant>,
     /// The term of the leader that refused it last, and how often that leader has refused it before.
     refused: (u64, u32),
     deadline: Instant,
@@ -88,11 +92,12 @@ struct PendingBatch {
 
 impl Pending {
     /// Creates an empty table. `first` is the sequence number of the first batch. This number must be random; see
-    /// [`BatchId`]. A batch fails if it is not committed within `timeout`.
-    pub(crate) fn new(member_id: u64, first: u64, timeout: Duration) -> Self {
+    /// [`BatchId`]. A batch fails if it is not committed within `timeout`. For `refusal_wait`, see
+    /// [`end_earlier_terms`](Self::end_earlier_terms).
+    pub(crate) fn new(member_id: u64, first: u64, timeout: Duration, refusal_wait: Duration) -> Self {
         let table = BatchTable { first, slots: VecDeque::new(), held: VecDeque::new(), bytes: 0, is_stopped: false };
         let (is_observed, admitted, held, leader_changed) = Default::default();
-        Self { member_id, timeout, table: Mutex::new(table), is_observed, admitted, held, leader_changed }
+        Self { member_id, timeout, refusal_wait, table: Mutex::new(table), is_observed, admitted, held, leader_changed }
     }
 
     /// Whether a batch of `bytes` fits into the table. An empty table takes a batch of any size.
@@ -122,7 +127,15 @@ impl Pending {
         let sent_term = if table.held.is_empty() { term } else { 0 };
         let deadline = runtime::now() + self.timeout;
         table.bytes += batch.payload_bytes();
-        let pending = PendingBatch { batch: batch.clone(), waiter, sent_term, sent_on: 0, refused: (0, 0), deadline };
+        let pending = PendingBatch {
+            batch: batch.clone(),
+            waiter,
+            sent_term,
+            sent_on: 0,
+            refusal_due: None,
+            refused: (0, 0),
+            deadline,
+        };
         table.slots.push_back(Some(pending));
         self.admitted.notify_one();
         if sent_term != 0 {
@@ -164,6 +177,7 @@ impl Pending {
                 let Some(pending) = table.get(sequence) else { continue };
                 if !pending.waiter.is_given_up() {
                     (pending.sent_term, pending.sent_on) = (term, connection);
+                    pending.refusal_due = (connection != 0).then(|| runtime::now() + self.refusal_wait);
                     if let Some(observer) = pending.waiter.observer().filter(|_| connection != 0) {
                         observer(Stage::Forwarded);
                     }
@@ -214,14 +228,38 @@ impl Pending {
     /// has committed its first entry, and [`commit`](Self::commit) was called for every earlier entry. The outcome of
     /// these batches is unknown: an earlier leader may still have such a batch queued, and may append it after winning
     /// another election.
-    pub(crate) fn end_earlier_terms(&self, term: u64) {
-        let lost = self.table.lock().remove_where(|pending| (1..term).contains(&pending.sent_term));
+    ///
+    /// A leader that hands over refuses the batches that reach it late, and its successor can be faster than those
+    /// refusals. So a batch that was forwarded less than `refusal_wait` ago, on a connection that is still open, fails
+    /// only if no refusal arrives in that time.
+    pub(crate) fn end_earlier_terms(self: &Arc<Self>, term: u64) {
+        let is_earlier = |pending: &PendingBatch| (1..term).contains(&pending.sent_term);
+        let now = runtime::now();
+        let (lost, next_due) = {
+            let mut table = self.table.lock();
+            let lost =
+                table.remove_where(|pending| is_earlier(pending) && pending.refusal_due.is_none_or(|due| due <= now));
+            let spared = table.slots.iter().flatten().filter(|pending| is_earlier(pending));
+            (lost, spared.filter_map(|pending| pending.refusal_due).max())
+        };
         fail_all(lost, ProposeError::LeaderLost);
+        if let Some(due) = next_due {
+            let pending = self.clone();
+            runtime::spawn(async move {
+                runtime::sleep(due - now).await;
+                pending.end_earlier_terms(term);
+            });
+        }
     }
 
-    /// Whether a batch that was sent on `connection` still waits for its commit.
-    pub(crate) fn has_sent_on(&self, connection: u64) -> bool {
-        self.table.lock().slots.iter().flatten().any(|pending| pending.sent_on == connection)
+    /// Records that `connection` has ended, so that no refusal can arrive on it. Returns whether a batch that was sent
+    /// on it still waits for its commit.
+    pub(crate) fn note_closed(&self, connection: u64) -> bool {
+        let mut is_used = false;
+        for pending in self.table.lock().slots.iter_mut().flatten().filter(|pending| pending.sent_on == connection) {
+            (pending.refusal_due, is_used) = (None, true);
+        }
+        is_used
     }
 
     /// Fails the batches that were sent on `connection`, with `ConnectionLost`.
@@ -328,8 +366,8 @@ mod tests {
     use super::*;
     use crate::batch::testing::{Failures, GIVEN_UP, TestWaiter, proposal};
 
-    fn pending() -> Pending {
-        Pending::new(9, u64::MAX - 1, Duration::from_secs(5))
+    fn pending() -> Arc<Pending> {
+        Arc::new(Pending::new(9, u64::MAX - 1, Duration::from_secs(5), Duration::from_millis(500)))
     }
 
     #[test]
@@ -375,7 +413,7 @@ mod tests {
     #[test]
     fn a_leader_whose_log_is_behind_gets_the_batch_again() {
         let failures = Failures::default();
-        let (pending, proposal) = (Arc::new(pending()), proposal(0, &failures));
+        let (pending, proposal) = (pending(), proposal(0, &failures));
         runtime::build().unwrap().block_on(async {
             assert!(pending.admit(proposal, 0).is_none(), "held");
             let sent = pending.take_held(3, 7).unwrap();
@@ -411,6 +449,29 @@ mod tests {
         assert_eq!(pending.table.lock().bytes, 0);
     }
 
+    /// Three batches are forwarded just before a hand-over. One is refused after the next leader has committed, one gets
+    /// no answer, and the connection of one has ended.
+    #[test]
+    fn a_refusal_may_come_after_the_next_leaders_first_entry() {
+        let failures = Failures::default();
+        let pending = pending();
+        runtime::build().unwrap().block_on(async {
+            (0..3).for_each(|n| assert!(pending.admit(proposal(n, &failures), 0).is_none()));
+            let sent = [7, 7, 6].map(|connection| pending.take_held(3, connection).unwrap());
+            assert!(pending.note_closed(6));
+            pending.end_earlier_terms(4);
+            pending.clone().refused(sent[0].id().sequence, ProposeError::NoLeader);
+            assert_eq!(*failures.lock(), [(2, ProposeError::LeaderLost)]);
+            pending.wait_for_held().await;
+            assert_eq!(pending.take_held(4, 8).as_ref(), Some(&sent[0]));
+            while failures.lock().len() < 2 {
+                runtime::sleep(REFUSAL_PAUSE).await;
+            }
+            assert!(pending.commit(sent[0].id()).is_some());
+        });
+        assert_eq!(*failures.lock(), [(2, ProposeError::LeaderLost), (1, ProposeError::LeaderLost)]);
+    }
+
     #[test]
     fn a_lost_connection_fails_only_its_own_batches() {
         let failures = Failures::default();
@@ -418,10 +479,10 @@ mod tests {
         (0..4).for_each(|n| assert!(pending.admit(proposal(n, &failures), 0).is_none()));
         let ids = [7, 8, 7, 0].map(|connection| pending.take_held(3, connection).unwrap().id());
         pending.commit(ids[2]).unwrap();
-        assert!(pending.has_sent_on(7) && !pending.has_sent_on(9));
+        assert!(pending.note_closed(7) && !pending.note_closed(9));
         pending.fail_sent_on(7);
         assert_eq!(*failures.lock(), [(0, ProposeError::ConnectionLost)]);
-        assert!(!pending.has_sent_on(7) && pending.commit(ids[1]).is_some() && pending.commit(ids[3]).is_some());
+        assert!(!pending.note_closed(7) && pending.commit(ids[1]).is_some() && pending.commit(ids[3]).is_some());
     }
 
     /// It may still be the leader and wait for its quorum. The next leader gets the batch at once.
@@ -444,7 +505,7 @@ mod tests {
     #[test]
     fn batches_that_have_timed_out_are_not_held() {
         let failures = Failures::default();
-        let pending = Pending::new(9, 0, Duration::ZERO);
+        let pending = Pending::new(9, 0, Duration::ZERO, Duration::ZERO);
         for number in 0..3 {
             assert!(pending.admit(proposal(number, &failures), 0).is_none());
             pending.expire();
@@ -466,7 +527,7 @@ mod tests {
     fn only_batches_past_their_deadline_time_out() {
         let failures = Failures::default();
         for (timeout, expired) in [(Duration::ZERO, 1), (Duration::from_secs(5), 0)] {
-            let pending = Pending::new(9, 0, timeout);
+            let pending = Pending::new(9, 0, timeout, timeout);
             pending.admit(proposal(0, &failures), 1).unwrap();
             pending.expire();
             assert_eq!(std::mem::take(&mut *failures.lock()), [(0, ProposeError::TimedOut)][..expired]);

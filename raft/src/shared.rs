@@ -116,7 +116,7 @@ pub struct Shared {
 impl Shared {
     /// Creates the initial state, without `log`, `snapshots` and `calls`. `election` is the election timeout.
     pub fn new(member_id: u64, election: Duration, applied: AppliedProgress) -> Self {
-        let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election));
+        let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election), election / 2);
         Self {
             member_id,
             election,

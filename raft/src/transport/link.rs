@@ -154,7 +154,7 @@ impl Link {
     fn fail_batches(&self, connection: u64) {
         let shared = &self.context.shared;
         let (pending, grace) = (shared.pending.clone(), shared.election / LOST_BATCH_SHARE);
-        if pending.has_sent_on(connection) {
+        if pending.note_closed(connection) {
             runtime::spawn(async move {
                 runtime::sleep(grace).await;
                 pending.fail_sent_on(connection);
