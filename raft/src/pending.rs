@@ -73,6 +73,10 @@ struct BatchTable {
     /// left `slots`.
     held: VecDeque<u64>,
     bytes: usize,
+    /// The latest term whose leader is known to have committed an entry.
+    settled_term: u64,
+    /// The term of a leader that seems to be leaving, and until when nothing is forwarded to it.
+    leaving: Option<(u64, Instant)>,
     is_stopped: bool,
 }
 
@@ -85,6 +89,8 @@ struct PendingBatch {
     sent_on: u64,
     /// Until when a refusal may arrive. `None` unless it was sent on a connection that is still open.
     refusal_due: Option<Instant>,
+    /// Whether it was forwarded to a leader that had already committed in its term.
+    is_with_settled_leader: bool,
     /// The term of the leader that refused it last, and how often that leader has refused it before.
     refused: (u64, u32),
     deadline: Instant,
@@ -95,7 +101,15 @@ impl Pending {
     /// [`BatchId`]. A batch fails if it is not committed within `timeout`. For `refusal_wait`, see
     /// [`end_earlier_terms`](Self::end_earlier_terms).
     pub(crate) fn new(member_id: u64, first: u64, timeout: Duration, refusal_wait: Duration) -> Self {
-        let table = BatchTable { first, slots: VecDeque::new(), held: VecDeque::new(), bytes: 0, is_stopped: false };
+        let table = BatchTable {
+            first,
+            slots: VecDeque::new(),
+            held: VecDeque::new(),
+            bytes: 0,
+            settled_term: 0,
+            leaving: None,
+            is_stopped: false,
+        };
         let (is_observed, admitted, held, leader_changed) = Default::default();
         Self { member_id, timeout, refusal_wait, table: Mutex::new(table), is_observed, admitted, held, leader_changed }
     }
@@ -133,6 +147,7 @@ impl Pending {
             sent_term,
             sent_on: 0,
             refusal_due: None,
+            is_with_settled_leader: false,
             refused: (0, 0),
             deadline,
         };
@@ -174,10 +189,12 @@ impl Pending {
             let sequence = {
                 let mut table = self.table.lock();
                 let sequence = table.held.pop_front()?;
+                let is_settled = term <= table.settled_term;
                 let Some(pending) = table.get(sequence) else { continue };
                 if !pending.waiter.is_given_up() {
                     (pending.sent_term, pending.sent_on) = (term, connection);
                     pending.refusal_due = (connection != 0).then(|| runtime::now() + self.refusal_wait);
+                    pending.is_with_settled_leader = is_settled && connection != 0;
                     if let Some(observer) = pending.waiter.observer().filter(|_| connection != 0) {
                         observer(Stage::Forwarded);
                     }
@@ -187,6 +204,17 @@ impl Pending {
             };
             self.fail(sequence, ProposeError::TimedOut);
         }
+    }
+
+    /// How much longer nothing is to be forwarded to the leader of `term`, if at all.
+    ///
+    /// A leader that has committed in its term and then says that it does not lead has lost its quorum, or is handing
+    /// over. In the second case its process may end at any moment, and the outcome of each batch that is on the way
+    /// to it would be unknown. So after one such refusal all batches wait for the next leader, for a limited time.
+    pub(crate) fn pause_for(&self, term: u64) -> Option<Duration> {
+        let (_, until) = self.table.lock().leaving.filter(|(leaving, _)| *leaving == term)?;
+        let now = runtime::now();
+        (now < until).then(|| until - now)
     }
 
     /// Undoes [`take_held`](Self::take_held), because the connection ended before the batch was sent.
@@ -237,6 +265,7 @@ impl Pending {
         let now = runtime::now();
         let (lost, next_due) = {
             let mut table = self.table.lock();
+            table.settled_term = table.settled_term.max(term);
             let lost =
                 table.remove_where(|pending| is_earlier(pending) && pending.refusal_due.is_none_or(|due| due <= now));
             let spared = table.slots.iter().flatten().filter(|pending| is_earlier(pending));
@@ -300,6 +329,9 @@ impl RefusalHandler for Pending {
     /// Holds the batch for another attempt after a pause, if the member that was asked does not lead or is overloaded.
     /// After any other refusal the waiter fails.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError) {
+        if why == ProposeError::NoLeader {
+            self.table.lock().note_not_leading(sequence);
+        }
         let may_pass = matches!(why, ProposeError::NoLeader | ProposeError::TooManyRequests);
         let pause = may_pass.then(|| self.table.lock().pause_after_refusal(sequence)).flatten();
         let Some(pause) = pause else { return self.fail(sequence, why) };
@@ -347,6 +379,14 @@ impl BatchTable {
         while let Some(None) = self.slots.front() {
             self.slots.pop_front();
             self.first = self.first.wrapping_add(1);
+        }
+    }
+
+    /// See [`Pending::pause_for`].
+    fn note_not_leading(&mut self, sequence: u64) {
+        let term = self.get(sequence).filter(|pending| pending.is_with_settled_leader).map(|pending| pending.sent_term);
+        if let Some(term) = term {
+            self.leaving = self.leaving.max(Some((term, runtime::now() + REFUSAL_PAUSE_MAX)));
         }
     }
 
@@ -470,6 +510,27 @@ mod tests {
             assert!(pending.commit(sent[0].id()).is_some());
         });
         assert_eq!(*failures.lock(), [(2, ProposeError::LeaderLost), (1, ProposeError::LeaderLost)]);
+    }
+
+    /// A new leader refuses until it has heard from its quorum, which takes only a moment.
+    #[test]
+    fn nothing_is_forwarded_to_a_leader_that_is_leaving() {
+        let failures = Failures::default();
+        let pending = pending();
+        let leaving_after = |why| {
+            assert!(pending.admit(proposal(0, &failures), 0).is_none());
+            pending.clone().refused(pending.take_held(3, 7).unwrap().id().sequence, why);
+            pending.table.lock().leaving.map(|(term, _)| term)
+        };
+        runtime::build().unwrap().block_on(async {
+            assert_eq!(leaving_after(ProposeError::NoLeader), None);
+            pending.end_earlier_terms(3);
+            assert_eq!(leaving_after(ProposeError::TooManyRequests), None);
+            assert_eq!(leaving_after(ProposeError::NoLeader), Some(3));
+            assert_eq!(pending.pause_for(4), None, "its successor gets the batches at once");
+            runtime::sleep(REFUSAL_PAUSE_MAX).await;
+            assert_eq!(pending.pause_for(3), None, "it may have found its quorum again");
+        });
     }
 
     #[test]

@@ -98,6 +98,10 @@ pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc
             }
             continue;
         }
+        if let Some(pause) = shared.pending.pause_for(term) {
+            shared.leadership.wait_for_change(pause).await;
+            continue;
+        }
         match peers.connect_to_leader(leader, term).await {
             Some(Ok(connection)) => forward(&shared, &connection, leader, term).await,
             Some(Err(_)) => shared.leadership.wait_for_change(CONNECT_PAUSE).await,
@@ -111,7 +115,8 @@ async fn forward(shared: &Shared, connection: &Connection, leader: u64, term: u6
     loop {
         connection.outbox.wait_for_space(FORWARD_BYTES_MAX).await;
         let view = shared.leadership.view();
-        if !connection.is_open() || view.leader != Some(leader) || view.term != term {
+        let is_leading = view.leader == Some(leader) && view.term == term && shared.pending.pause_for(term).is_none();
+        if !connection.is_open() || !is_leading {
             return;
         }
         let Some(batch) = shared.pending.take_held(term, connection.number) else { return };

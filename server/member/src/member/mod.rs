@@ -94,6 +94,8 @@ pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
 pub const RELEASE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How often a stopping member checks whether the log is released.
 pub const RELEASE_WAIT_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest [`Member::linger`], whatever the election timeout is.
+const LINGER_MAX: Duration = Duration::from_secs(1);
 /// The interval at which the free disk space is checked. The reserve (`DISK_RESERVE_SHARE`) must be enough for all
 /// writes between two checks.
 pub const DISK_SPACE_INTERVAL: Duration = Duration::from_millis(100);
@@ -114,6 +116,9 @@ pub struct Member {
     net: daymark_net::NetThreads,
     timers: Vec<timer::Running>,
     raft: Handle,
+    /// How long a leader that stops still answers the other members after it has handed over. They forward writes to it
+    /// until they hear of its successor. A refused write is sent again, while one without an answer fails.
+    linger: Duration,
     wal_thread: JoinHandle<()>,
     apply_thread: JoinHandle<()>,
     keyspace: Arc<Keyspace>,
@@ -304,7 +309,8 @@ impl Member {
             "listen-metrics-urls" = ?texts(&config.listen_metrics),
             "now serving peer/client/metrics"
         );
-        Ok(Self { net, timers, raft, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
+        let linger = (config.election / 4).min(LINGER_MAX);
+        Ok(Self { net, timers, raft, linger, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
     }
 
     /// Stops the member. Running client calls get a limited time to finish, and new ones are refused. The backend is
@@ -312,8 +318,11 @@ impl Member {
     pub fn stop(self) {
         tracing::info!("closing etcd server");
         self.keyspace.backend().stop_waiting();
-        hand_over(&self.raft);
+        let linger_until = hand_over(&self.raft).then(|| Instant::now() + self.linger);
         let mut fine = self.net.stop();
+        if let Some(until) = linger_until {
+            std::thread::sleep(until.saturating_duration_since(Instant::now()));
+        }
         self.timers.into_iter().for_each(timer::Running::stop);
         // Another member may need the log to catch up. Without the log, that member would need the whole state.
         if self.raft.is_alone()
@@ -407,11 +416,12 @@ fn check_failed(why: impl fmt::Display) -> StartError {
     StartError::new(format!("the initial corruption check failed: {why}"), remedy)
 }
 
-/// Transfers leadership before a leader stops, so that the cluster is not without one.
-fn hand_over(raft: &Handle) {
+/// Transfers leadership before a leader stops, so that the cluster is not without one. Returns whether another member
+/// has taken over.
+fn hand_over(raft: &Handle) -> bool {
     let status = raft.status();
     if !status.is_leader || status.voters.len() < 2 {
-        return;
+        return false;
     }
     // The last member of a cluster that is being stopped would otherwise wait for the whole time-out.
     let has_successor =
@@ -435,11 +445,13 @@ fn hand_over(raft: &Handle) {
     let handed = current_thread_runtime().map(|runtime| runtime.block_on(transfer));
     match handed {
         Ok(Ok(leader)) => {
-            tracing::info!("new-leader-member-id" = format!("{leader:x}"), "leadership transfer finished")
+            tracing::info!("new-leader-member-id" = format!("{leader:x}"), "leadership transfer finished");
+            return true;
         }
         Ok(Err(error)) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
         Err(error) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
     }
+    false
 }
 
 /// The addresses of members in the replicated list.
