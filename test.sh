@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the tests need, builds them, runs them, and sums up. See docs/testing.md.
+# Installs what the tests need, builds them, runs them, and sums up. See docs/development/testing.md.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cd "$here"

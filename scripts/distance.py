@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares Daymark with etcd between regions, and prints the table of docs/benchmarks.md.
+"""Compares Daymark with etcd between regions, and prints a table. docs/benchmarks.md has some of its rows.
 
 Three members are a round trip away from each other, through relays on loopback. A distant client is as far from its member.
 The heartbeat interval is the round trip and the election timeout ten of them, as etcd's tuning guide says."""

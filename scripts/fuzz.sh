@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fuzzes Daymark's parsers, one after the other, and prints a line for each. See docs/fuzzing.md.
+# Fuzzes Daymark's parsers, one after the other, and prints a line for each. See docs/development/fuzzing.md.
 #   scripts/fuzz.sh                      every target for 600 s of CPU
 #   scripts/fuzz.sh SECONDS [TARGET...]  these targets, or all; 0 only builds them and runs their corpus
 set -euo pipefail

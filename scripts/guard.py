@@ -4,7 +4,7 @@ a count is more than 5 % above the one in scripts/guard.json. Needs valgrind, an
 
     scripts/guard.py [--daymark FILE] [--record] [LOAD ...]
 
-docs/benchmarks.md explains the counts, and counting.py why they repeat.
+docs/development/measuring.md explains the counts, and counting.py why they repeat.
 """
 import argparse
 import itertools

@@ -47,7 +47,7 @@ class Hung(Exception):
 
 
 class Site:
-    """Two clusters of one member, with client certificates and authentication as in docs/hosting.md."""
+    """Two clusters of one member, with client certificates and authentication as in docs/tenants.md."""
 
     def __init__(self, program: str, authority: Authority, cleanup: contextlib.ExitStack) -> None:
         self.program, self.authority = program, authority

@@ -6,7 +6,7 @@
 
 Tests run until the first fails: those that the patch names, then those of the quick crates, then the rest if --tests
 asks for it. A test counts only if it passes without the patch. The copy takes the libraries that are compiled in the
-usual target directory, and changes neither that nor the checkout. See docs/known-bugs.md.
+usual target directory, and changes neither that nor the checkout. See docs/development/known-bugs.md.
 """
 import argparse
 import fcntl

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The long level of the tests, whose suites are in tests/long/suites.toml. See docs/testing.md.
+"""The long level of the tests, whose suites are in tests/long/suites.toml. See docs/development/testing.md.
 
     ./test.sh --long                        every suite
     ./test.sh --long SUITE...               these suites

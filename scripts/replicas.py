@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures what replicas cost the voters, and prints the table of docs/replicas.md.
+"""Measures what replicas cost the voters, and prints a table.
 
 Three voters get puts of 1 KiB at a fixed rate, all through the leader. Each figure is the median of its ratios to the
 same load in the same round, on the same cluster."""

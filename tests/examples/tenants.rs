@@ -1,4 +1,4 @@
-//! Measures what tenants cost, for `docs/tenants.md`. It starts its own members, on loopback. Build them first with
+//! Measures what tenants cost, for `docs/benchmarks.md`. It starts its own members, on loopback. Build them first with
 //! `scripts/cargo build --release --workspace`; `./test.sh` installs the etcd that `memory` is compared with.
 //!
 //! Arguments: any of `memory`, `idle`, `updates`, `busy`, `many`, `flood`, `lists`, `large`, `catch-up` and `files`. Without

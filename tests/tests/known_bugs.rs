@@ -32,12 +32,12 @@ fn every_patch_applies() {
             refusals += &format!("{bug}: {}", String::from_utf8_lossy(&done.stderr));
         }
     }
-    assert!(refusals.is_empty(), "write these patches again, as docs/known-bugs.md says:\n{refusals}");
+    assert!(refusals.is_empty(), "write these patches again, as docs/development/known-bugs.md says:\n{refusals}");
 }
 
 #[test]
 fn the_manual_lists_exactly_the_patches() {
-    let page = fs::read_to_string(root().join("docs/known-bugs.md")).expect("the page");
+    let page = fs::read_to_string(root().join("docs/development/known-bugs.md")).expect("the page");
     let (_, table) = page.split_once("## The bugs").expect("the heading of the list");
     let first_cells = table.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once("` |")?.0));
     let mut listed: Vec<_> = first_cells.collect();

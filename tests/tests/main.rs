@@ -1,5 +1,5 @@
 //! The tests that need more than one crate, as one program: linking forty programs takes longer than most of them run.
-//! `docs/testing.md` says which question each module answers.
+//! `docs/development/testing.md` says which question each module answers.
 
 mod auth;
 mod bookmarks;

@@ -1,6 +1,6 @@
 //! What worked with the released state works with the program of today: data directories, a snapshot, settings,
 //! metrics, routes, and programs that use the client library. `fixtures/released` holds what was recorded of it;
-//! `docs/testing.md` says how.
+//! `docs/development/testing.md` says how.
 
 pub mod bookmarks;
 mod client_0_1_0;

@@ -1,5 +1,6 @@
-//! The harnesses and seeds of the fuzzers, see `docs/fuzzing.md`. Each [`Target`] passes an input to a parser, and
-//! panics if the parser breaks a rule. `tests/replay.rs` runs them in the gate, and `scripts/fuzz.sh` under libFuzzer.
+//! The harnesses and seeds of the fuzzers, see `docs/development/fuzzing.md`. Each [`Target`] passes an input to
+//! a parser, and panics if the parser breaks a rule. `tests/replay.rs` runs them in the gate, and `scripts/fuzz.sh`
+//! under libFuzzer.
 
 pub mod backup;
 pub mod bbolt;
