@@ -1,16 +1,16 @@
 //! The command line of `daymark bench`: its sub-commands, and the flags that they share. The `daymark` program parses
 //! [`BenchArgs`] and calls [`run`], which starts the chosen benchmark. Flags have the names of etcd's `benchmark` tool
-//! where that tool has them.
+//! where that tool has them. The flags of the connection are those of all commands: the program makes a [`Target`] of them.
 
-use std::{path::PathBuf, time::Duration};
+use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use daymark_client::config::Tls;
 use serde::Serialize;
 
 use crate::loads::{
     lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency, watch_progress, watch_resume,
 };
+pub use crate::target::Target;
 
 /// `daymark bench`: load a server and report throughput, latency and the server's cost per operation.
 #[derive(Args, Clone, Debug)]
@@ -55,6 +55,27 @@ enum Command {
     Report(ReportArgs),
 }
 
+impl Command {
+    fn common(&mut self) -> Option<&mut CommonArgs> {
+        Some(match self {
+            Self::Put(args) => &mut args.common,
+            Self::Range(args) => &mut args.common,
+            Self::TxnPut(args) => &mut args.common,
+            Self::TxnMixed(args) => &mut args.common,
+            Self::Stm(args) => &mut args.common,
+            Self::Updates(args) => &mut args.common,
+            Self::LeaseGrant(args) => &mut args.common,
+            Self::LeaseKeepalive(args) => &mut args.common,
+            Self::WatchGet(args) => &mut args.common,
+            Self::WatchLatency(args) => &mut args.common,
+            Self::WatchProgress(args) => &mut args.common,
+            Self::WatchResume(args) => &mut args.common,
+            Self::Watch(args) => &mut args.common,
+            Self::Floor(_) | Self::Report(_) => return None,
+        })
+    }
+}
+
 /// The flags that `bench floor` had.
 #[derive(Args, Clone, Debug)]
 struct FloorArgs {
@@ -84,25 +105,9 @@ struct ReportArgs {
 /// Flags that every load has.
 #[derive(Args, Clone, Debug)]
 pub struct CommonArgs {
-    /// Client addresses of the servers, Daymark or etcd, separated by commas: host:port, with http:// or https://
-    /// before it, or unix:path. Connections go to them in turn.
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
-    pub endpoints: Vec<String>,
-    /// Load this tenant. It must be open, or --cert must be that of the tenant or of root.
-    #[arg(long, value_name = "NAME")]
-    pub tenant: Option<String>,
-    /// CA certificates that verify the servers, PEM. Turns on TLS.
-    #[arg(long, value_name = "FILE")]
-    pub cacert: Option<PathBuf>,
-    /// Client certificate, PEM; needs --key.
-    #[arg(long, value_name = "FILE", requires = "key")]
-    pub cert: Option<PathBuf>,
-    /// Key of --cert, PEM.
-    #[arg(long, value_name = "FILE", requires = "cert")]
-    pub key: Option<PathBuf>,
-    /// Use TLS without verifying the servers.
-    #[arg(long)]
-    pub insecure_skip_tls_verify: bool,
+    /// [`run`] fills this in.
+    #[arg(skip)]
+    pub target: Target,
     /// Number of HTTP/2 connections.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub conns: u32,
@@ -146,21 +151,11 @@ pub struct CommonArgs {
     pub stall_timeout: Duration,
 }
 
-impl CommonArgs {
-    /// The TLS settings; `None` if no flag asks for TLS.
-    pub fn tls(&self) -> Option<Tls> {
-        let insecure_skip_verify = self.insecure_skip_tls_verify;
-        let tls =
-            Tls { cacert: self.cacert.clone(), cert: self.cert.clone(), key: self.key.clone(), insecure_skip_verify };
-        Some(tls).filter(|tls| *tls != Tls::default())
-    }
-}
-
 /// Flags that say which keys and values are used.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct KeyArgs {
     /// Size of a key in bytes.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    #[arg(long, default_value_t = 8, value_parser = size(1..=65_536))]
     pub key_size: u32,
     /// Number of different keys, from which each operation picks one at random; 0: as many as --total, each used once.
     /// Equal --key-space-size, --key-size and --seed mean the same keys in every sub-command.
@@ -171,12 +166,16 @@ pub struct KeyArgs {
     pub sequential_keys: bool,
 }
 
-/// Runs the sub-command that `args` selects, and prints its report.
+/// Runs the sub-command that `args` selects against `target`, and prints its report.
 ///
 /// # Errors
 /// Bad flags, no connection, a server that stopped answering, or failed operations without --allow-errors.
-pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
-    match &args.command {
+pub fn run(args: &BenchArgs, target: Target) -> anyhow::Result<()> {
+    let mut command = args.command.clone();
+    if let Some(common) = command.common() {
+        common.target = target;
+    }
+    match &command {
         Command::Put(args) => put::run(args),
         Command::Range(args) => range::run(args),
         Command::TxnPut(args) => txn_put::run(args),
@@ -210,6 +209,14 @@ pub fn seconds(text: &str) -> Result<Duration, String> {
     match Duration::try_from_secs_f64(seconds) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
         _ => Err("must be more than 0 seconds".to_owned()),
+    }
+}
+
+/// A parser for a flag whose value is a size within `range`.
+pub fn size(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
+    move |text| match daymark_core::values::size(text)? {
+        bytes if range.contains(&bytes) => Ok(bytes),
+        bytes => Err(format!("{bytes} is not in {range:?}")),
     }
 }
 

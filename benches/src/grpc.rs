@@ -117,12 +117,12 @@ impl From<h2::Error> for CallError {
     }
 }
 
-/// A server, and the tenant there.
+/// A server, and who the load is there.
 #[derive(Clone)]
 pub struct Address {
     pub dialer: Dialer,
-    /// The value of the header `daymark-tenant`.
-    pub tenant: Option<HeaderValue>,
+    /// The headers with the tenant and the token, for each call.
+    pub headers: HeaderMap,
 }
 
 impl std::fmt::Display for Address {
@@ -134,7 +134,7 @@ impl std::fmt::Display for Address {
 /// One HTTP/2 connection, which several clients may share. [`Client::reconnect`] replaces it after it has broken.
 pub struct Connection {
     dialer: Dialer,
-    tenant: Option<HeaderValue>,
+    headers: HeaderMap,
     window_bytes: u32,
     current: Mutex<Sender>,
 }
@@ -155,9 +155,9 @@ impl Connection {
 
     /// As [`Connection::open`], with `window_bytes` as the flow-control window of each stream.
     pub async fn open_with_window(address: &Address, window_bytes: u32) -> Result<Arc<Self>, CallError> {
-        let Address { dialer, tenant } = address.clone();
+        let Address { dialer, headers } = address.clone();
         let current = Mutex::new(Sender { requests: connect(&dialer, window_bytes).await?, generation: 0 });
-        Ok(Arc::new(Self { dialer, tenant, window_bytes, current }))
+        Ok(Arc::new(Self { dialer, headers, window_bytes, current }))
     }
 
     /// Creates a client that uses this connection. If `timeout` is given, its unary calls send it as `grpc-timeout`;
@@ -174,8 +174,8 @@ impl Connection {
             .version(http::Version::HTTP_2)
             .header("content-type", "application/grpc")
             .header("te", "trailers");
-        if let Some(tenant) = &self.tenant {
-            head = head.header("daymark-tenant", tenant);
+        for (name, value) in &self.headers {
+            head = head.header(name, value);
         }
         head.body(()).expect("constant headers are valid")
     }

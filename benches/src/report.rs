@@ -180,7 +180,7 @@ impl Report {
         Self {
             command,
             unix_seconds: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs()),
-            endpoints: args.endpoints.clone(),
+            endpoints: args.target.config.endpoints.clone(),
             conns: args.conns,
             clients: args.clients,
             threads: args.threads,

@@ -1,22 +1,84 @@
-//! The servers that a benchmark runs against. This file turns `--endpoints` and the TLS flags into addresses to connect
-//! to, and fetches each server's status for the report.
+//! The servers that a benchmark runs against. This file turns a [`Target`] into addresses to connect to, and fetches
+//! each server's status for the report.
 
 use anyhow::{Context, Result, anyhow};
-use daymark_client::{Client, Config, dial::Dialer};
+use daymark_api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use daymark_client::{Client, ClientError, Config, dial::Dialer};
+use daymark_core::error::Error as ServerError;
+use prost::Message;
 use serde::Serialize;
 
 use crate::{cli::CommonArgs, grpc::Address};
 
-/// Returns the address of each of `--endpoints`, in order. Fails for a bad endpoint, TLS setting or tenant.
-pub fn addresses(args: &CommonArgs) -> Result<Vec<Address>> {
-    if args.tenant.is_some() {
-        // A server without tenants would take the load itself. The client library notices that.
-        let asked = std::thread::scope(|scope| scope.spawn(|| status(args)).join());
-        asked.map_err(|_| anyhow!("a thread has panicked"))??;
+/// The servers, and who the load is there. Connections go to the endpoints in turn.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// A load uses its endpoints, its TLS settings and its credentials.
+    pub config: Config,
+    /// A token that takes the place of the credentials.
+    pub token: Option<String>,
+    pub tenant: Option<String>,
+}
+
+/// No server.
+impl Default for Target {
+    fn default() -> Self {
+        Self { config: Config::new([""; 0]), token: None, tenant: None }
     }
-    let (tls, tenant) = (args.tls(), args.tenant.as_deref().map(str::parse).transpose()?);
-    let address = |endpoint| Ok(Address { dialer: Dialer::new(endpoint, tls.as_ref())?, tenant: tenant.clone() });
-    args.endpoints.iter().map(String::as_str).map(address).collect()
+}
+
+impl Target {
+    fn client(&self, config: Config) -> Result<Client> {
+        let mut builder = Client::builder(config);
+        if let Some(token) = &self.token {
+            builder = builder.token(token);
+        }
+        if let Some(tenant) = &self.tenant {
+            builder = builder.tenant(tenant);
+        }
+        Ok(builder.build()?)
+    }
+
+    /// The token for the calls of the load. `None` without credentials, or if the servers have no authentication.
+    fn log_in(&self) -> Result<Option<String>> {
+        let Some(user) = &self.config.credentials else { return Ok(self.token.clone()) };
+        let request = AuthenticateRequest { name: user.user.clone(), password: user.password.clone() };
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            let client = self.client(Config { credentials: None, ..self.config.clone() })?;
+            match client.raw().read("/etcdserverpb.Auth/Authenticate", request.encode_to_vec().into()).await {
+                Ok(response) => Ok(Some(AuthenticateResponse::decode(response)?.token)),
+                Err(ClientError::Refused { message, .. })
+                    if ServerError::of_text(&message) == Some(ServerError::AuthNotEnabled) =>
+                {
+                    Ok(None)
+                }
+                Err(error) => Err(error.into()),
+            }
+        })
+    }
+}
+
+/// Returns the address of each endpoint, in order. Fails for a bad endpoint, TLS setting, user or tenant.
+pub fn addresses(args: &CommonArgs) -> Result<Vec<Address>> {
+    let Target { config, tenant, .. } = &args.target;
+    let ask = || {
+        if tenant.is_some() {
+            // A server without tenants would take the load itself. The client library notices that.
+            status(args)?;
+        }
+        args.target.log_in()
+    };
+    // The caller may be inside a runtime.
+    let token = std::thread::scope(|scope| scope.spawn(ask).join()).map_err(|_| anyhow!("a thread has panicked"))??;
+    let mut headers = http::HeaderMap::new();
+    for (name, value) in [("daymark-tenant", tenant), ("token", &token)] {
+        if let Some(value) = value {
+            headers.insert(name, value.parse()?);
+        }
+    }
+    let address =
+        |endpoint| Ok(Address { dialer: Dialer::new(endpoint, config.tls.as_ref())?, headers: headers.clone() });
+    config.endpoints.iter().map(String::as_str).map(address).collect()
 }
 
 /// The status of one server after a run, from etcd's `Status` call.
@@ -34,12 +96,10 @@ pub struct Member {
 pub fn status(args: &CommonArgs) -> Result<Vec<Member>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let config = Config { tls: args.tls(), ..Config::new(&args.endpoints) };
-        let client = Client::new(config)?;
-        let maintenance =
-            args.tenant.as_deref().map_or(Ok(client.clone()), |name| client.in_tenant(name))?.maintenance();
+        let config = &args.target.config;
+        let maintenance = args.target.client(config.clone())?.maintenance();
         let mut members = Vec::new();
-        for endpoint in &args.endpoints {
+        for endpoint in &config.endpoints {
             let status = maintenance.status(endpoint).await;
             let status = status.with_context(|| format!("{endpoint} does not answer a status request"))?;
             members.push(Member {

@@ -10,7 +10,7 @@ mod retry;
 
 use clap::Parser;
 use daymark_api::etcdserverpb::{ResponseHeader, StatusResponse};
-use daymark_benches::cli::{BenchArgs, run};
+use daymark_benches::cli::{BenchArgs, Target, run};
 use fake_server::{Call, FakeServer};
 use serde_json::Value;
 
@@ -18,11 +18,14 @@ use serde_json::Value;
 struct Cli {
     #[command(flatten)]
     bench: BenchArgs,
+    #[arg(long, global = true, value_delimiter = ',')]
+    endpoints: Vec<String>,
 }
 
 /// Runs `bench` with exactly these words.
 fn run_words<'a>(words: impl IntoIterator<Item = &'a str>) -> anyhow::Result<()> {
-    run(&Cli::try_parse_from(["bench"].into_iter().chain(words))?.bench)
+    let Cli { bench, endpoints } = Cli::try_parse_from(["bench"].into_iter().chain(words))?;
+    run(&bench, Target { config: daymark_client::Config::new(endpoints), ..Target::default() })
 }
 
 /// Runs `bench` with these words; returns its outcome and the JSON report.

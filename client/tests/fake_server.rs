@@ -1,5 +1,5 @@
 //! A gRPC server for tests whose answers the test writes itself, so that it can also answer wrongly, late or not at
-//! all. Keeps no keys. Shared by the tests of the client library and of the load harness.
+//! all. Keeps no keys. Shared by the tests of the client library, the load harness and the commands.
 
 use std::{future::Future, net::SocketAddr, thread};
 
@@ -80,10 +80,11 @@ where
             while let Some(Ok((request, respond))) = connection.accept().await {
                 let path = request.uri().path().to_owned();
                 let header = |name| request.headers().get(name).map(|value| value.to_str().expect("ASCII").to_owned());
-                let (token, timeout) = (header("token"), header("grpc-timeout"));
+                let (token, tenant, timeout) = (header("token"), header("daymark-tenant"), header("grpc-timeout"));
                 tokio::spawn(handler(Call {
                     path,
                     token,
+                    tenant,
                     timeout,
                     incoming: Incoming::new(request.into_body()),
                     respond,
@@ -99,6 +100,8 @@ pub struct Call {
     /// Who calls.
     #[allow(dead_code, reason = "not every test that shares this file looks at it")]
     pub token: Option<String>,
+    #[allow(dead_code, reason = "not every test that shares this file looks at it")]
+    pub tenant: Option<String>,
     /// How long the caller waits.
     #[allow(dead_code, reason = "not every test that shares this file looks at it")]
     pub timeout: Option<String>,

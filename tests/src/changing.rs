@@ -147,6 +147,19 @@ impl Cluster {
         self.stop(number, Signal::TERM)
     }
 
+    /// Ends a member as `daymark restart` does: if it leads, `heir` takes over first, and all members learn of that.
+    /// Leaders of 0.3.0 and before stop to answer as soon as they have handed over, so a write that another member
+    /// forwards in that moment fails.
+    pub fn retire(&mut self, ctl: &Etcdctl, number: usize, heir: usize) {
+        let all: Vec<_> = (0..self.size()).collect();
+        if self.wait_leader(ctl, &all) == number {
+            let moved = self.ctl(ctl, &[number], &format!("move-leader {:x}", self.member_id(ctl, heir)));
+            assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+            self.wait_leader(ctl, &all);
+        }
+        self.terminate(number);
+    }
+
     /// `host:port` of several members for clients, as a comma list.
     pub fn endpoints(&self, members: &[usize]) -> String {
         members.iter().map(|number| self.endpoint(*number)).collect::<Vec<_>>().join(",")

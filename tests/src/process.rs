@@ -464,7 +464,7 @@ pub fn resident_bytes(pid: u32) -> u64 {
 /// Takes etcd's and etcdctl's own settings out of a command's environment.
 pub fn clear_settings(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("ETCD") {
+        if name.to_string_lossy().starts_with("ETCD") || name == "DAYMARK_TENANT" {
             command.env_remove(name);
         }
     }

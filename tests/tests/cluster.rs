@@ -699,7 +699,10 @@ fn leadership_moves_when_asked_for_and_when_the_leader_is_stopped() {
     let unknown = cluster.ctl(&ctl, &all, "move-leader 1234");
     assert!(unknown.stderr.contains("bad leader transferee"), "{}", unknown.stderr);
 
+    let stopping = Instant::now();
     cluster.terminate(next);
+    // A quarter of the election timeout, in which it refuses the writes that others still forward to it.
+    assert!(stopping.elapsed() >= Duration::from_millis(250), "it has not lingered");
     let rest: Vec<_> = all.into_iter().filter(|number| *number != next).collect();
     let begun = Instant::now();
     cluster.wait_leader(&ctl, &rest);

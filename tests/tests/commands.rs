@@ -1,6 +1,7 @@
 //! The commands for operators, as processes against real members. `cargo test -- --nocapture` shows what they print.
 
 mod check;
+mod connecting;
 mod data;
 mod demo;
 pub mod fleet;

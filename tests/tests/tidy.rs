@@ -38,7 +38,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("server", &["member", "tools"]),
     ("client", &["api", "tls"]),
-    ("benches", &["client", "api"]),
+    ("benches", &["client", "core", "api"]),
     ("testing", &["member", "client"]),
     // They run the program, so a change of the server does not compile them again.
     ("tests", &["api", "tls", "client"]),

@@ -146,6 +146,19 @@ fn what_private_authorities_issue_is_good_for_clients_and_servers() {
 }
 
 #[test]
+fn files_may_begin_with_a_byte_order_mark() {
+    let authority = Authority::new();
+    authority.issue("client", "alice");
+    for file in ["ca.pem", "client.pem", "client.key"] {
+        let text = std::fs::read_to_string(authority.path(file)).expect("text");
+        std::fs::write(authority.path(file), format!("\u{feff}{}", text.replace('\n', "\r\n"))).expect("written");
+    }
+    let [cacert, cert, key] = ["ca.pem", "client.pem", "client.key"].map(|file| Some(authority.path(file)));
+    let tls = daymark_client::config::Tls { cacert, cert, key, insecure_skip_verify: false };
+    daymark_client::dial::Dialer::new("localhost:1", Some(&tls)).expect("all three are read");
+}
+
+#[test]
 fn a_member_names_what_is_wrong_with_its_own_files() {
     let authority = Authority::new();
     authority.issue_expired("server", "server");

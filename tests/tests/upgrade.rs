@@ -210,13 +210,15 @@ impl<'a> Upgrade<'a> {
             let leader = self.cluster.wait_leader(self.ctl, &VOTERS);
             let next = left.iter().position(|member| (*member == leader) == (order == Leader::First)).unwrap_or(0);
             println!("member {leader} leads");
-            self.replace(left.remove(next));
+            let member = left.remove(next);
+            self.replace(member, left.first().copied().unwrap_or((member + 1) % VOTERS.len()));
         }
     }
 
-    fn replace(&mut self, member: usize) {
+    /// If `member` leads, `heir` takes over.
+    fn replace(&mut self, member: usize, heir: usize) {
         println!("member {member} is upgraded");
-        self.cluster.terminate(member);
+        self.cluster.retire(self.ctl, member, heir);
         self.cluster.restart(member);
         // Through both kinds of members, as long as there are two.
         for asked in 0..self.cluster.size() {
@@ -241,7 +243,7 @@ fn recorded_members_are_upgraded_under_load_leader_first() {
     cluster.start_all();
     let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
     upgrade.work_beside_replica("blue");
-    upgrade.replace(REPLICA);
+    upgrade.replace(REPLICA, VOTERS[0]);
     upgrade.replace_voters_behind_replica("toy", Leader::First);
     upgrade.finish();
     assert_has_recorded(&cluster, &V0_3_0);
@@ -259,7 +261,7 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
     upgrade.work_beside_replica("blue");
     upgrade.replace_voters_behind_replica("toy", Leader::Last);
-    upgrade.replace(REPLICA);
+    upgrade.replace(REPLICA, VOTERS[0]);
     upgrade.finish();
 }
 

@@ -45,7 +45,9 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileErr
 
 /// Like [`certificates`], for PEM text in memory. The error is a text for the user.
 pub(crate) fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+    let all = CertificateDer::pem_slice_iter(unmarked(pem))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| error.to_string())?;
     if all.is_empty() {
         return Err("there is no certificate in PEM in it".to_owned());
     }
@@ -70,7 +72,7 @@ pub fn private_key(path: &Path) -> Result<PrivateKey, FileError> {
 /// # Errors
 /// The text contains no key that can be used.
 pub fn private_key_of(pem: &[u8]) -> Result<PrivateKey, String> {
-    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| {
+    let key = PrivateKeyDer::from_pem_slice(unmarked(pem)).map_err(|error| {
         if contains(pem, b"ENCRYPTED") {
             "the key is encrypted with a passphrase; write it without one: openssl pkey -in FILE -out NEW".to_owned()
         } else if contains(pem, b"PRIVATE KEY") {
@@ -87,6 +89,7 @@ pub fn private_key_of(pem: &[u8]) -> Result<PrivateKey, String> {
 /// Reads a public key from PEM text that holds either a certificate or a bare public key. Returns `None` if there is no
 /// valid key of a supported kind.
 pub fn public_key_of(pem: &[u8]) -> Option<PublicKey> {
+    let pem = unmarked(pem);
     if let Ok(certificate) = CertificateDer::from_pem_slice(pem) {
         return PublicKey::read(Certificate::read(&certificate).ok()?.key);
     }
@@ -94,6 +97,11 @@ pub fn public_key_of(pem: &[u8]) -> Option<PublicKey> {
     let text = String::from_utf8_lossy(pem).replace("RSA PUBLIC KEY", "PUBLIC KEY");
     let key = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()).ok()?;
     PublicKey::read(&key).or_else(|| PublicKey::read_pkcs1(&key))
+}
+
+/// Drops the byte order mark that some editors write. It would hide the first block of the file.
+fn unmarked(pem: &[u8]) -> &[u8] {
+    pem.strip_prefix(b"\xef\xbb\xbf").unwrap_or(pem)
 }
 
 fn contains(text: &[u8], word: &[u8]) -> bool {

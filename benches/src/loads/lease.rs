@@ -24,7 +24,7 @@ const OWN_LEASES: u64 = 1 << 40;
 pub struct GrantArgs {
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Time to live of the leases, in seconds.
     #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(i64).range(1..=9_000_000_000))]
     ttl: i64,
@@ -35,7 +35,7 @@ pub struct GrantArgs {
 pub struct KeepaliveArgs {
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Renew random leases out of those that an earlier `lease-grant` granted with this --total and the same --seed. 0:
     /// each client grants its own lease and renews it.
     #[arg(long, default_value_t = 0)]

@@ -26,7 +26,7 @@ pub struct PutArgs {
     #[serde(flatten)]
     keys: KeyArgs,
     /// Bytes of a value; values are random and cannot be compressed.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=16_777_216))]
+    #[arg(long, default_value_t = 256, value_parser = crate::cli::size(0..=16_777_216))]
     val_size: u32,
     /// Attach the keys to this lease (decimal).
     #[arg(long, default_value_t = 0)]

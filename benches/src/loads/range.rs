@@ -29,7 +29,7 @@ pub struct RangeArgs {
     range_end: Option<String>,
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     #[command(flatten)]
     #[serde(flatten)]
     keys: KeyArgs,

@@ -30,7 +30,7 @@ use crate::{
 pub struct StmArgs {
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Read committed (c): the commit checks nothing. Repeatable reads (r): it fails if a key that was read has
     /// changed. Serializable (s): in addition, all reads are at one revision. Serializable snapshot (ss): in addition,
     /// it fails if a key that is written has changed since that revision.
@@ -46,7 +46,7 @@ pub struct StmArgs {
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     txn_wr_percent: u32,
     /// Bytes of a value; values are random and cannot be compressed.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(0..=16_777_216))]
+    #[arg(long, default_value_t = 8, value_parser = crate::cli::size(0..=16_777_216))]
     val_size: u32,
 }
 

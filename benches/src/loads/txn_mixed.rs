@@ -31,12 +31,12 @@ pub struct TxnMixedArgs {
     end_key: Option<String>,
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     #[command(flatten)]
     #[serde(flatten)]
     keys: KeyArgs,
     /// Bytes of a value; values are random and cannot be compressed.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=16_777_216))]
+    #[arg(long, default_value_t = 256, value_parser = crate::cli::size(0..=16_777_216))]
     val_size: u32,
     /// Maximum number of keys in an answer; 0: all.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(i64).range(0..))]

@@ -20,13 +20,13 @@ use crate::{
 pub struct TxnPutArgs {
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// The transactions use the keys in turn, because a transaction must not put a key twice.
     #[command(flatten)]
     #[serde(flatten)]
     keys: KeyArgs,
     /// Bytes of a value; values are random and cannot be compressed.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=16_777_216))]
+    #[arg(long, default_value_t = 256, value_parser = crate::cli::size(0..=16_777_216))]
     val_size: u32,
     /// Number of puts in a transaction.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=65_536))]

@@ -55,12 +55,12 @@ pub struct UpdatesArgs {
     /// 1000.
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Objects, which are written before the run.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     objects: u32,
     /// Bytes of an object, 16 or more.
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(16..=1_048_576))]
+    #[arg(long, default_value_t = 1024, value_parser = crate::cli::size(16..=1_048_576))]
     val_size: u32,
     /// Watchers of all objects, each on a stream and a connection of its own.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]

@@ -58,7 +58,7 @@ pub struct WatchArgs {
     #[arg(long)]
     pub prev_kv: bool,
     /// Bytes of a value, 16 or more.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(16..=16_777_216))]
+    #[arg(long, default_value_t = 256, value_parser = crate::cli::size(16..=16_777_216))]
     pub val_size: u32,
     /// After the last put, wait for events until none has come for this many seconds.
     #[arg(long, value_name = "SECONDS", value_parser = crate::cli::seconds, default_value = "10")]
@@ -137,7 +137,7 @@ pub fn load(command: &'static str, args: &WatchArgs) -> Result<()> {
     let everything = WatchCreateRequest { key, range_end, ..Default::default() };
     let mut watched = args.common.clone();
     if !args.watch_endpoints.is_empty() {
-        watched.endpoints.clone_from(&args.watch_endpoints);
+        watched.target.config.endpoints.clone_from(&args.watch_endpoints);
     }
     let _never_reading = watchers::never_read(&watched, args.never_reading, everything)?;
     let load = Arc::new(WatchedPuts {

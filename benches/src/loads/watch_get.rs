@@ -34,7 +34,7 @@ pub struct WatchGetArgs {
     /// --conns and --clients are those of the reads; as many of them are done as fit, --total is not looked at.
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Watchers in all, spread over the streams.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     watchers: u32,

@@ -16,7 +16,7 @@ const KEY_SUFFIX_BYTES: u32 = "000000/00000000".len() as u32;
 pub struct WatchLatencyArgs {
     /// --conns is the number of connections of the streams; --total and --rate are here called --put-total and --put-rate.
     #[command(flatten)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Watch streams in all, spread over the connections.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     streams: u32,
@@ -36,7 +36,7 @@ pub struct WatchLatencyArgs {
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(16..=65_536))]
     key_size: u32,
     /// Bytes of a value, 16 or more.
-    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(16..=16_777_216))]
+    #[arg(long, default_value_t = 32, value_parser = crate::cli::size(16..=16_777_216))]
     val_size: u32,
 }
 

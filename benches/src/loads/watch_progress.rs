@@ -22,7 +22,7 @@ pub struct WatchProgressArgs {
     /// Each client has a stream of its own.
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
 }
 
 struct ProgressRequests;

@@ -31,7 +31,7 @@ pub struct WatchResumeArgs {
     /// --conns and --clients are those of the puts. --total counts the puts of other keys.
     #[command(flatten)]
     #[serde(skip)]
-    common: CommonArgs,
+    pub common: CommonArgs,
     /// Watchers, each of a prefix of its own.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     watchers: u32,
@@ -45,7 +45,7 @@ pub struct WatchResumeArgs {
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     start_revision: Option<i64>,
     /// Bytes of a value.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(..=16_777_216))]
+    #[arg(long, default_value_t = 256, value_parser = crate::cli::size(0..=16_777_216))]
     val_size: u32,
 }
 

@@ -57,6 +57,29 @@ pub fn parse_signed(text: &str) -> Result<i64, NumberError> {
     i64::try_from(if negative { -size } else { size }).map_err(|_| NumberError::Range)
 }
 
+/// Parses a size with a unit into bytes: `8GiB` and `8Gi` count in powers of 1024, `1.5GB` in powers of 1000. Returns
+/// `None` for a plain number, which each caller reads by its own rules, and for `8G`, which Docker and Kubernetes read
+/// differently.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?);
+    let unit = unit.strip_prefix(' ').unwrap_or(unit).to_ascii_lowercase();
+    let power = |prefix: &str| (1..).zip(["k", "m", "g", "t"]).find(|(_, known)| *known == prefix).map(|(it, _)| it);
+    let factor = match (unit.strip_suffix("ib").or(unit.strip_suffix('i')), unit.strip_suffix('b')) {
+        (Some(prefix), _) => 1024_u128.pow(power(prefix)?),
+        (None, Some("")) => 1,
+        (None, prefix) => 1000_u128.pow(power(prefix?)?),
+    };
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let part = fraction.parse::<u128>().ok()?.checked_mul(factor)? / 10_u128.checked_pow(fraction.len() as u32)?;
+    whole.parse::<u128>().ok()?.checked_mul(factor)?.checked_add(part)?.try_into().ok()
+}
+
+/// Parses the value of a command's flag that is a size: a decimal number of bytes, or what [`parse_size`] reads.
+pub fn size<T: TryFrom<u64> + std::str::FromStr>(text: &str) -> Result<T, String> {
+    let bytes = text.parse().ok().or_else(|| parse_size(text)?.try_into().ok());
+    bytes.ok_or_else(|| "a size is expected, as in 4096, 64KiB or 2GB".to_owned())
+}
+
 /// Parses a duration like Go's `time.ParseDuration`: `1h30m`, `1.5s`, `100ms`, `0`. Returns `None` if the text is
 /// invalid or negative.
 pub fn parse_duration(text: &str) -> Option<Duration> {
@@ -243,6 +266,25 @@ pub fn parse_url(text: &str) -> Result<Url, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_have_binary_and_decimal_units() {
+        let good = [
+            ("7B", 7),
+            ("2KiB", 2048),
+            ("2 kb", 2000),
+            ("8Gi", 8 << 30),
+            ("1.5MiB", 3 << 19),
+            ("0.25TB", 250_000_000_000),
+        ];
+        for (text, bytes) in good {
+            assert_eq!(parse_size(text), Some(bytes), "{text}");
+        }
+        for bad in ["", "8", "8G", "GiB", "-1GiB", "1,5GiB", "1.2.3GB", "1.GB", "8iB", "8GiB ", "8XB", "99999999TiB"] {
+            assert_eq!(parse_size(bad), None, "{bad:?}");
+        }
+        assert_eq!(["12", "1KiB", "4GiB"].map(|text| size::<u32>(text).ok()), [Some(12), Some(1024), None]);
+    }
 
     #[test]
     fn durations_are_written_as_in_go() {

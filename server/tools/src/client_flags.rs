@@ -1,15 +1,18 @@
 //! The connection flags of the sub-commands that act as clients of a cluster: `--endpoints`, `--cacert`, `--user` and
-//! so on. They are the global flags of etcdctl, and `ETCDCTL_*` environment variables can set them, too.
+//! so on. They are the global flags of etcdctl, and `ETCDCTL_*` environment variables can set them, too. Only
+//! `--tenant` has a variable of ours, `DAYMARK_TENANT`, because etcdctl would not obey it.
 //!
 //! A sub-command embeds [`ClientFlags`] in its arguments and creates a client from these flags. If a call fails,
 //! [`ClientFlags::explain`] tells the user which flag to correct. A sub-command that copies data from a source cluster
 //! to a target cluster also embeds [`TargetFlags`], which describe the connection to the target.
 
+use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Read, Write};
 use std::marker::PhantomData;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -25,6 +28,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a command waits for a name server. With the C library's defaults, each dead one takes 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// How long a cluster may take to answer without `--command-timeout`, as in etcdctl.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The variable for `--tenant`, and its name up to 0.3.0.
+const TENANT_VARIABLE: &str = "DAYMARK_TENANT";
+const OLD_TENANT_VARIABLE: &str = "ETCDCTL_TENANT";
 
 /// The id of `--tenant` among the arguments of a command.
 const TENANT_ID: &str = "selected_tenant";
@@ -54,7 +64,7 @@ pub fn new_client(config: Config, caller: Caller<'_>) -> Result<Client, ClientEr
 #[derive(Args, Clone, Debug)]
 pub struct ClientFlags {
     /// Client addresses of members, separated by commas.
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379", value_parser = endpoint)]
     endpoints: Vec<String>,
     /// Work inside this tenant. --user is one of its users, or root of the cluster.
     #[arg(id = TENANT_ID, long = "tenant", value_name = "NAME")]
@@ -122,6 +132,30 @@ impl ClientFlags {
         self.command_timeout
     }
 
+    /// How long one call may take in a command that makes only short ones.
+    pub fn answer_timeout(&self) -> Duration {
+        self.command_timeout.unwrap_or(ANSWER_TIMEOUT)
+    }
+
+    /// Fails unless the cluster answers soon. A command whose work has no time limit calls this first, so that it does
+    /// not wait in silence for a cluster without a quorum. With `--command-timeout`, that limit applies instead.
+    pub async fn check_answer(&self, client: &Client) -> anyhow::Result<()> {
+        if self.command_timeout.is_some() {
+            return Ok(());
+        }
+        match tokio::time::timeout(ANSWER_TIMEOUT, client.cluster().member_list(true)).await {
+            Ok(Ok(_) | Err(ClientError::Refused { .. })) => Ok(()),
+            Ok(Err(error)) => Err(error.into()),
+            Err(_) => bail!("no answer within {ANSWER_TIMEOUT:?}; `daymark status` shows why"),
+        }
+    }
+
+    /// The same flags with only this member in `--endpoints`.
+    #[must_use]
+    pub fn with_endpoint(&self, endpoint: String) -> Self {
+        Self { endpoints: vec![endpoint], ..self.clone() }
+    }
+
     /// Returns the value of `--tenant`, if it is given.
     pub fn tenant(&self) -> Option<&str> {
         self.tenant.as_deref()
@@ -153,7 +187,7 @@ impl ClientFlags {
                 "snapshot must be requested to one selected node: name it with --endpoints, not the domain {domain:?}"
             );
         }
-        let several = &self.endpoints;
+        let several = named(&self.endpoints);
         ensure!(
             several.len() == 1,
             "snapshot must be requested to one selected node, not multiple {several:?}: choose one with --endpoints"
@@ -167,7 +201,7 @@ impl ClientFlags {
 
     /// Returns the first address in `--endpoints`.
     pub fn endpoint(&self) -> anyhow::Result<&str> {
-        self.endpoints.first().map(|endpoint| endpoint.trim()).context("--endpoints names no member")
+        named(&self.endpoints).first().copied().context("--endpoints names no member")
     }
 
     /// Creates a client for all members in `--endpoints`. Must be called within a tokio runtime.
@@ -177,10 +211,11 @@ impl ClientFlags {
     }
 
     /// Returns the configuration for a client, and the values of `--auth-jwt-token` and `--tenant`. With a token,
-    /// `--user` is ignored. If `--user` is given without a password, this prompts for the password on the terminal.
+    /// `--user` is ignored. If `--user` is given without a password, this prompts for it on the terminal, or takes
+    /// the first line of standard input.
     pub fn settings(&self) -> anyhow::Result<(Config, Caller<'_>)> {
         ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
-        let mut config = Config::new(self.endpoints.iter().map(|endpoint| endpoint.trim()));
+        let mut config = Config::new(named(&self.endpoints));
         config.tls = self.tls()?;
         let settings = [
             (self.dial_timeout, &mut config.connect_timeout),
@@ -231,13 +266,7 @@ impl ClientFlags {
         if let Some((name, password)) = user.split_once(':') {
             return Ok(Some((name.to_owned(), password.to_owned())));
         }
-        let terminal = console::Term::stderr();
-        ensure!(
-            terminal.is_term() && std::io::stdin().is_terminal(),
-            "--user has no password; give name:password or --password"
-        );
-        terminal.write_str("Password: ")?;
-        Ok(Some((user, terminal.read_secure_line()?)))
+        Ok(Some((user, typed_password()?)))
     }
 
     /// Converts the error of a failed call into an error to show to the user, and adds a remedy if the error points to
@@ -283,7 +312,7 @@ impl ClientFlags {
 #[derive(Args, Clone, Debug)]
 pub struct TargetFlags {
     /// Client addresses of its members, separated by commas.
-    #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',', required = true, value_parser = endpoint)]
     to: Vec<String>,
     /// The tenant there. Default: none, also with --tenant.
     #[arg(long, value_name = "NAME")]
@@ -322,7 +351,8 @@ impl TargetFlags {
     /// Returns the configuration for a client of the target cluster. `first` is the configuration for the source
     /// cluster. Every setting that is not given by a `--to-*` flag is copied from `first`.
     pub fn settings(&self, first: &Config) -> anyhow::Result<Config> {
-        let endpoints: Vec<_> = self.to.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
+        let endpoints: Vec<_> = named(&self.to).into_iter().map(str::to_owned).collect();
+        ensure!(!endpoints.is_empty(), "--to names no member");
         let is_secure = |endpoint: &String| endpoint.starts_with("https://") || endpoint.starts_with("unixs:");
         let wants_tls = self.to_cacert.is_some() || self.to_cert.is_some() || endpoints.iter().any(is_secure);
         let tls = first.tls.clone().or_else(|| wants_tls.then(|| Tls::system_roots().unwrap_or_default()));
@@ -337,6 +367,49 @@ impl TargetFlags {
         let (name, password) = user.split_once(':').context("--to-user has no password; give name:password")?;
         Ok(config.with_user(name, password))
     }
+}
+
+/// The password of a `--user` that has none. It is read once, however many clients a command creates.
+fn typed_password() -> anyhow::Result<String> {
+    static TYPED: OnceLock<String> = OnceLock::new();
+    const MISSING: &str = "--user has no password; give name:password or --password";
+    if let Some(password) = TYPED.get() {
+        return Ok(password.clone());
+    }
+    let password = if std::io::stdin().is_terminal() {
+        let terminal = console::Term::stderr();
+        ensure!(terminal.is_term(), MISSING);
+        terminal.write_str("Password: ")?;
+        terminal.read_secure_line()?
+    } else {
+        std::io::stdin().lines().next().and_then(Result::ok).filter(|line| !line.is_empty()).context(MISSING)?
+    };
+    Ok(TYPED.get_or_init(|| password).clone())
+}
+
+/// Brings an endpoint from any spelling that etcdctl takes into that of the client library, which judges the result.
+pub fn endpoint(given: &str) -> Result<String, Infallible> {
+    let given = given.trim();
+    let (scheme, address) = match given.split_once("://") {
+        // As in Go, the scheme may have capitals, and a path has no meaning.
+        Some((scheme, rest)) if ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) => {
+            let has_path = |(_, path): &(&str, &str)| !path.is_empty();
+            let address = rest.split_once('/').filter(has_path).map_or(rest, |(address, _)| address);
+            (format!("{}://", scheme.to_ascii_lowercase()), address)
+        }
+        _ => (String::new(), given),
+    };
+    let in_brackets = address.strip_prefix('[').and_then(|rest| rest.split_once("]:"));
+    Ok(match in_brackets {
+        Some((host, port)) if !host.contains(':') => format!("{scheme}{host}:{port}"),
+        _ if address.starts_with(':') && !address.starts_with("::") => format!("{scheme}localhost{address}"),
+        _ => format!("{scheme}{address}"),
+    })
+}
+
+/// Leaves out the empty entries of a list. A script that builds the list in a loop ends it with a comma.
+fn named(endpoints: &[String]) -> Vec<&str> {
+    endpoints.iter().map(String::as_str).filter(|endpoint| !endpoint.is_empty()).collect()
 }
 
 /// The server's error, if `error` is one. etcd's API identifies an error by its whole text, which thus cannot contain
@@ -384,7 +457,8 @@ pub fn with_environment(
     mut arguments: Vec<OsString>,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Vec<OsString> {
-    let mut added = Vec::new();
+    let (mut added, variables) = (Vec::new(), Vec::from_iter(variables));
+    let has_tenant = variables.iter().any(|(name, value)| name == TENANT_VARIABLE && !value.is_empty());
     for (variable, value) in variables {
         let Some(flag) = flag_of(&variable) else { continue };
         let Some(known) = command.get_arguments().find(|known| known.get_long() == Some(flag.as_str())) else {
@@ -402,6 +476,16 @@ pub fn with_environment(
             errln!("{} is ignored: --{flag} is given", variable.display());
             continue;
         }
+        if variable == OLD_TENANT_VARIABLE && has_tenant {
+            errln!("{OLD_TENANT_VARIABLE} is ignored: {TENANT_VARIABLE} is set");
+            continue;
+        }
+        if variable == OLD_TENANT_VARIABLE {
+            errln!(
+                "warning: set {TENANT_VARIABLE} instead of {OLD_TENANT_VARIABLE}; etcd's own etcdctl obeys neither, and \
+                 works outside the tenant"
+            );
+        }
         let mut argument = OsString::from(format!("--{flag}="));
         argument.push(value);
         added.push(argument);
@@ -412,8 +496,11 @@ pub fn with_environment(
     arguments
 }
 
-/// Returns the long name of the flag that an `ETCDCTL_*` variable sets, or `None` for any other variable.
+/// Returns the long name of the flag that a variable sets, or `None` if it is no variable for the commands.
 pub fn flag_of(variable: &OsStr) -> Option<String> {
+    if variable == TENANT_VARIABLE {
+        return Some("tenant".to_owned());
+    }
     Some(variable.to_str()?.strip_prefix("ETCDCTL_")?.to_ascii_lowercase().replace('_', "-"))
 }
 
@@ -449,5 +536,35 @@ impl<T> FromArgMatches for WithoutEffect<T> {
 
     fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_are_read_as_etcdctl_reads_them() {
+        for (given, read) in [
+            (" h:1 ", "h:1"),
+            (":2379", "localhost:2379"),
+            ("HTTPS://:2379/v3", "https://localhost:2379"),
+            ("[127.0.0.1]:1", "127.0.0.1:1"),
+            ("http://[::1]:1/", "http://[::1]:1/"),
+            ("unix:///run/a:1", "unix:///run/a:1"),
+        ] {
+            assert_eq!(endpoint(given), Ok(read.to_owned()));
+        }
+    }
+
+    #[test]
+    fn the_old_variable_of_the_tenant_yields_to_the_new_one() {
+        let command = ClientFlags::augment_args(Command::new("get"));
+        let flags = |variables: &[(&str, &str)]| {
+            let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
+            with_environment(&command, vec!["get".into()], variables).split_off(1)
+        };
+        assert_eq!(flags(&[(OLD_TENANT_VARIABLE, "old"), (TENANT_VARIABLE, "")]), ["--tenant=old"]);
+        assert_eq!(flags(&[(TENANT_VARIABLE, "new"), (OLD_TENANT_VARIABLE, "old")]), ["--tenant=new"]);
     }
 }

@@ -16,9 +16,11 @@ pub mod blocking;
 pub mod cli;
 #[allow(clippy::disallowed_methods, reason = "it reads certificates")]
 pub mod client_flags;
+mod connection;
 pub mod etcd_snapshot;
 #[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
 pub mod migrate;
+pub mod saved_text;
 pub mod source;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;

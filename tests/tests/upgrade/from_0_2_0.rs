@@ -76,7 +76,7 @@ fn a_cluster_in_long_use_is_upgraded_under_load() {
         for member in all {
             go_on();
             assert!((0..member).all(|upgraded| metric(cluster.client_port(upgraded), "daymark_format_version") == 1.0));
-            cluster.terminate(member);
+            cluster.retire(&ctl, member, (member + 1) % all.len());
             cluster.restart(member);
         }
         eventually("the format is raised", || metric(cluster.client_port(0), "daymark_format_version") == 3.0);

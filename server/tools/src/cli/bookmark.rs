@@ -26,9 +26,6 @@ use super::data::printer::Printer;
 use super::output::{self, Form};
 use crate::client_flags::{ClientFlags, duration, new_client};
 
-/// How long the cluster may take for its first answer, unless `--command-timeout` is given.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-
 #[derive(Args)]
 pub struct BookmarkArgs {
     #[command(subcommand)]
@@ -96,7 +93,7 @@ struct CreateArgs {
     #[arg(long, value_name = "NUMBER")]
     max_lag_revisions: Option<i64>,
     /// The bookmark is lost when it holds more bytes of events. Default: 256 MiB.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = daymark_core::values::size::<i64>)]
     max_lag_bytes: Option<i64>,
     /// The bookmark is lost when an event waits for longer, as in 168h.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
@@ -116,8 +113,9 @@ impl BookmarkArgs {
             ) {
                 config.request_timeout = None;
             }
-            let bookmarks = new_client(config, caller)?.bookmarks();
-            self.reach.within_timeout(self.execute(&bookmarks)).await?
+            let client = new_client(config, caller)?;
+            self.reach.check_answer(&client).await?;
+            self.reach.within_timeout(self.execute(&client.bookmarks())).await?
         });
         // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.
         runtime.shutdown_background();
@@ -134,9 +132,6 @@ impl BookmarkArgs {
     }
 
     async fn execute(&self, bookmarks: &Bookmarks) -> anyhow::Result<()> {
-        if self.reach.command_timeout().is_none() {
-            check_quorum(bookmarks).await?;
-        }
         let shown = match &self.command {
             Command::Create(create) => {
                 vec![bookmarks.create_with(&create.name, create.range(), create.options(), create.origin()).await?]
@@ -203,16 +198,6 @@ impl BookmarkArgs {
             }
         }
         Ok(text)
-    }
-}
-
-/// Fails soon if the cluster cannot answer a linearizable read. A refusal is an answer: the command's own calls report
-/// it.
-async fn check_quorum(bookmarks: &Bookmarks) -> anyhow::Result<()> {
-    match tokio::time::timeout(ANSWER_TIMEOUT, bookmarks.get("quorum")).await {
-        Ok(Ok(_) | Err(ClientError::Refused { .. })) => Ok(()),
-        Ok(Err(error)) => Err(error.into()),
-        Err(_) => anyhow::bail!("no answer within {ANSWER_TIMEOUT:?}; `daymark status` shows why"),
     }
 }
 

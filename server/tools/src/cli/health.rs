@@ -1,6 +1,6 @@
 //! `daymark health`: checks whether members can serve requests, and reports that by its exit code. The command is meant
 //! for scripts and the health checks of containers. It reads each member's `/health` page, which needs no password. If
-//! a member's port has no such page, the command asks for the alarms by gRPC instead.
+//! a member's port has no such page, or with `--tenant`, the command asks for the alarms by gRPC instead.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -71,6 +71,10 @@ impl HealthArgs {
 
 /// A member is healthy if it has a leader, has no alarm, and serves a linearizable read.
 async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
+    // The page knows nothing of a tenant.
+    if connection.tenant().is_some() {
+        return check_by_grpc(connection, endpoint).await;
+    }
     let dialer = connection.dialer(endpoint)?;
     let page = http::get(&dialer, dialer.connect().await?, "/health", "daymark-health").await;
     let Some(page) = page.ok().and_then(|(_, body)| serde_json::from_str::<Value>(&body).ok()) else {
@@ -85,14 +89,14 @@ async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Checks a member whose client port serves only gRPC and has no `/health` page. That is the case if the member has
-/// `--listen-client-http-urls`.
+/// Checks a tenant, or a member whose client port serves only gRPC and has no `/health` page. That is the case if the
+/// member has `--listen-client-http-urls`.
 async fn check_by_grpc(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     let alarms = connection.client(endpoint)?.maintenance().alarm_list().await;
     match alarms.map(|answer| answer.alarms.first().map(pb::AlarmMember::alarm)) {
         Ok(None) => Ok(()),
         Ok(Some(alarm)) => bail!("the alarm {} is active", alarm.as_str_name()),
-        Err(error) if server_error(&error) == Some(Error::UserNameEmpty) => {
+        Err(error) if connection.tenant().is_none() && server_error(&error) == Some(Error::UserNameEmpty) => {
             bail!("this port has no page /health: give --user, or an address of --listen-client-http-urls")
         }
         Err(error) => Err(error.into()),

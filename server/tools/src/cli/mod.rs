@@ -6,6 +6,7 @@
 //! and the manual page are generated from that enum. A sub-command that has the flags for connecting to a cluster,
 //! [`ClientFlags`], also reads etcdctl's `ETCDCTL_*` environment variables.
 
+mod bench;
 mod bookmark;
 mod check;
 mod connection;
@@ -42,8 +43,8 @@ use crate::migrate;
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
 /// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
 /// to the new cluster.
-const LONG_RUNNING: [&[&str]; 5] =
-    [&["backup", "run"], &["backup", "restore"], &["migrate"], &["mirror"], &["tenant", "move"]];
+const LONG_RUNNING: [&[&str]; 6] =
+    [&["bench"], &["backup", "run"], &["backup", "restore"], &["migrate"], &["mirror"], &["tenant", "move"]];
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
@@ -85,7 +86,7 @@ pub enum Command {
     /// Keep a copy of a prefix in another cluster.
     Mirror(mirror::MirrorArgs),
     /// Load a server and measure it.
-    Bench(daymark_benches::cli::BenchArgs),
+    Bench(bench::BenchArgs),
     /// Print the script that completes commands and flags in a shell.
     Completion { shell: clap_complete::Shell },
     /// Print the manual page, in roff.
@@ -116,10 +117,7 @@ impl Command {
             Self::Backup(command) => command.run().map(done),
             Self::Migrate(arguments) => arguments.run().map(done),
             Self::Mirror(arguments) => arguments.run().map(done),
-            Self::Bench(arguments) => daymark_benches::cli::run(&arguments).map(done).or_else(|error| {
-                errln!("daymark bench: {error:#}");
-                Ok(ExitCode::FAILURE)
-            }),
+            Self::Bench(arguments) => Ok(arguments.run()),
             Self::Completion { shell } => output::print(&manual::completion(tree(), shell)).map(done),
             Self::Man => manual::page(tree()).and_then(|page| output::print(&page)).map(done),
             Self::Version => output::print(&version::text()).map(done),
@@ -147,7 +145,6 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
     let mut tree = tree();
     let arguments = match command_first(&tree, given) {
         Some(arguments) if arguments == ["help"] => return help(),
-        Some(arguments) if arguments[0] == "bench" => arguments,
         Some(arguments) if arguments[0] != "snapshot" => with_environment(&tree, arguments, variables),
         _ => match etcd_snapshot::cli::arguments(given, variables) {
             Some(arguments) => [vec!["snapshot".into()], arguments].concat(),
@@ -181,7 +178,8 @@ fn tree() -> clap::Command {
             return command;
         }
         let command = command
-            .after_help("As with etcdctl, variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.");
+            .after_help("As with etcdctl, variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on. For --tenant it \
+             is DAYMARK_TENANT.");
         // The flags of the connection may stand before and after a sub-command.
         match command.has_subcommands() {
             true => {

@@ -164,8 +164,8 @@ mod tests {
             let command = parsed.unwrap_or_else(|error| panic!("{line}: {error}")).command;
             match command {
                 SnapshotCommand::Save(args) => {
-                    let refused = format!("{:#}", save::save(&args).expect_err("two members, and a domain"));
-                    assert!(refused.contains("one selected node"), "{refused}");
+                    let refused = format!("{:#}", save::save(&args).expect_err("a domain"));
+                    assert!(refused.contains("--discovery-srv is not supported"), "{refused}");
                 }
                 SnapshotCommand::Restore(args) => assert!(!args.skips_checksum(), "the last one counts"),
                 SnapshotCommand::Status(_) => {}

@@ -42,8 +42,8 @@ pub struct SaveArgs {
 /// Runs `daymark snapshot save`. The download may block on its output, such as a pipe that nobody reads. So the
 /// download runs on a separate thread, and the calling thread enforces `--command-timeout`.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
-    args.reach.check_one_member()?;
     let runtime = Background::start()?;
+    let args = &SaveArgs { reach: runtime.wait(crate::connection::with_one_member(&args.reach))?, ..args.clone() };
     let client = runtime.wait(async { args.reach.client() })?;
     let limit = args.reach.command_timeout().unwrap_or(Duration::MAX);
     let work = {

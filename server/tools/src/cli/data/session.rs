@@ -14,9 +14,6 @@ use super::printer::{Format, Printer};
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, new_client};
 
-/// The default of `--command-timeout`, as in etcdctl.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Parts of the server's refusals, and what the user can do about each.
 const REMEDIES: [(&str, &str); 6] = [
     ("root user does not exist", "first run `daymark user add root`"),
@@ -47,7 +44,7 @@ impl SessionArgs {
     ) -> anyhow::Result<()> {
         ensure!(self.write_out != Format::Table, "table not supported as output format; use simple, fields or json");
         let (mut config, caller) = self.flags.settings()?;
-        let timeout = self.flags.command_timeout().unwrap_or(RESPONSE_TIMEOUT);
+        let timeout = self.flags.answer_timeout();
         config.request_timeout = Some(timeout);
         let printer = Printer::new(self.write_out, self.flags.is_hex());
         let outcome = Background::start()?.wait(async {

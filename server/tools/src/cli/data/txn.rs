@@ -1,6 +1,10 @@
 //! `daymark txn`: reads a transaction in etcdctl's notation from standard input, and runs it.
 
-use anyhow::{Context, anyhow, bail};
+use std::io::{BufRead, IsTerminal, Read};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, CommandFactory, Parser};
 use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use daymark_api::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
@@ -9,6 +13,11 @@ use super::arguments::{lease_id, with_plain_switches};
 use super::go_strings::{unquote, words};
 use super::keys::{DelArgs, GetArgs, PutArgs};
 use super::session::Session;
+use crate::saved_text;
+
+/// How long the command waits for more input after the third part. A program may keep its end of the pipe open until it
+/// has read the result.
+const END_WAIT: Duration = Duration::from_secs(1);
 
 pub const HELP: &str = r#"Run a transaction from standard input.
 
@@ -40,9 +49,11 @@ enum RequestLine {
 
 impl TxnArgs {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
-        let compare = self.read_part(&session, "compares:", comparison)?;
-        let success = self.read_part(&session, "success requests (get, put, del):", request)?;
-        let failure = self.read_part(&session, "failure requests (get, put, del):", request)?;
+        let input = Input::of_stdin();
+        let compare = self.read_part(&session, &input, "compares:", comparison)?;
+        let success = self.read_part(&session, &input, "success requests (get, put, del):", request)?;
+        let failure = self.read_part(&session, &input, "failure requests (get, put, del):", request)?;
+        input.check_end()?;
         let response: pb::TxnResponse = session.write("KV/Txn", pb::TxnRequest { compare, success, failure }).await?;
         session.printer.print(&response, |page| {
             page.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
@@ -63,6 +74,7 @@ impl TxnArgs {
     fn read_part<T>(
         &self,
         session: &Session,
+        input: &Input,
         prompt: &str,
         parse: fn(&str) -> anyhow::Result<T>,
     ) -> anyhow::Result<Vec<T>> {
@@ -71,13 +83,59 @@ impl TxnArgs {
             session.printer.print_text(|page| page.line(prompt)).map_err(|error| anyhow!("cannot prompt: {error}"))?;
         }
         let mut items = Vec::new();
-        for line in std::io::stdin().lines() {
+        for line in &input.lines {
             match line.context("cannot read standard input")?.trim() {
                 "" => return Ok(items),
                 line => items.push(parse(line).with_context(|| format!("invalid line `{line}`"))?),
             }
         }
         bail!("the input ends too early, so nothing was done; end each of the three parts with an empty line")
+    }
+}
+
+/// The lines of standard input, which may be a file as an editor has saved it.
+struct Input {
+    lines: mpsc::Receiver<anyhow::Result<String>>,
+}
+
+impl Input {
+    fn of_stdin() -> Self {
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut input = std::io::stdin().lock();
+            let mut read = || {
+                // In UTF-16 a byte of 10 does not end a line, so that is decoded as a whole.
+                if let [0xfe | 0xff | 0, ..] | [_, 0, ..] = input.fill_buf()? {
+                    let mut bytes = Vec::new();
+                    input.read_to_end(&mut bytes)?;
+                    saved_text::decode(&bytes)?.lines().for_each(|line| _ = sender.send(Ok(line.to_owned())));
+                }
+                for line in input.by_ref().lines() {
+                    let _ = sender.send(Ok(line?.trim_start_matches('\u{feff}').to_owned()));
+                }
+                Ok(())
+            };
+            if let Err(error) = read() {
+                let _ = sender.send(Err(error));
+            }
+        });
+        Self { lines }
+    }
+
+    /// Refuses a fourth part. It shows that there is an empty line too many, by which the requests for success would run
+    /// on failure.
+    fn check_end(&self) -> anyhow::Result<()> {
+        while !std::io::stdin().is_terminal()
+            && let Ok(line) = self.lines.recv_timeout(END_WAIT)
+        {
+            let line = line.context("cannot read standard input")?;
+            ensure!(
+                line.trim().is_empty(),
+                "`{}` follows the third part, so nothing was done; exactly one empty line ends each part",
+                line.trim()
+            );
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@
 //! defaults:
 //!   requests_per_second: 500
 //! tenants:
-//!   blue: {client_names: [blue-apiserver], quota_bytes: 4294967296, protected: true}
+//!   blue: {client_names: [blue-apiserver], quota_bytes: 4GiB, protected: true}
 //!   play: {open: true}
 //! ```
 //!
@@ -14,7 +14,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use daymark_client::tenant::TenantSettings;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 
-use super::settings::limit;
+use super::settings::{limit, limit_of_bytes};
 
 /// What a file says.
 #[derive(Debug, Default, PartialEq)]
@@ -41,13 +41,7 @@ struct Reader<'a> {
 
 /// Reads a file in UTF-8 or UTF-16, as editors save it.
 pub fn parse(bytes: &[u8]) -> anyhow::Result<Described> {
-    let units = |rest: &[u8], of: fn([u8; 2]) -> u16| Vec::from_iter(rest.as_chunks().0.iter().copied().map(of));
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => String::from_utf16(&units(rest, u16::from_le_bytes)).ok(),
-        [0xfe, 0xff, rest @ ..] => String::from_utf16(&units(rest, u16::from_be_bytes)).ok(),
-        bytes => String::from_utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes).to_vec()).ok(),
-    };
-    let text = text.context("it is not text in UTF-8")?;
+    let text = crate::saved_text::decode(bytes)?;
     let mut reader = Reader { parser: Parser::new_from_str(&text), line: 1 };
     reader.document().map_err(|error| anyhow!("line {}: {error:#}", reader.line))
 }
@@ -87,6 +81,7 @@ impl<'a> Reader<'a> {
         let DescribedTenant { settings, says_suspended, .. } = &mut tenant;
         self.map(|reader, key| {
             let mut text = || reader.next().and_then(scalar).with_context(|| key.to_owned());
+            let limit = if key == "quota_bytes" { limit_of_bytes } else { limit };
             let mut set =
                 |setting: &mut i64| limit(&text()?).map(|it| *setting = it).map_err(|why| anyhow!("{key}: {why}"));
             match key {

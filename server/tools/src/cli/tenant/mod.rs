@@ -192,7 +192,9 @@ impl TenantArgs {
         let (runtime, (config, caller)) = (Background::start()?, self.reach.settings()?);
         let done = runtime.wait(self.reach.within_timeout(async {
             let (runtime, endpoints) = (runtime.clone(), config.endpoints.clone());
-            self.execute(&Cluster { runtime, endpoints, root: new_client(config, caller)? }).await
+            let root = new_client(config, caller)?;
+            self.reach.check_answer(&root).await?;
+            self.execute(&Cluster { runtime, endpoints, root }).await
         }));
         done?.map_err(|error| tenant_fill::explain(&self.reach, error))
     }

@@ -18,8 +18,8 @@ pub struct SettingsFlags {
     /// The tenant cannot be deleted or replaced. --protected=false ends that.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     protected: Option<bool>,
-    /// Bytes of keys, history, leases and the events of bookmarks. Default: 2147483648.
-    #[arg(long, value_name = "LIMIT", value_parser = limit)]
+    /// Bytes of keys, history, leases and the events of bookmarks. Default: 2GiB.
+    #[arg(long, value_name = "LIMIT", value_parser = limit_of_bytes)]
     quota_bytes: Option<i64>,
     /// Requests a second on each member; large ones count as several. Default: none.
     #[arg(long, value_name = "LIMIT", value_parser = limit)]
@@ -88,4 +88,10 @@ pub fn limit(text: &str) -> Result<i64, String> {
         (_, Ok(number @ 1..)) => Ok(number),
         _ => Err("a number above 0, default or none is expected".to_owned()),
     }
+}
+
+/// Like [`limit`], but the number may have a unit.
+pub fn limit_of_bytes(text: &str) -> Result<i64, String> {
+    let bytes = daymark_core::values::parse_size(text).map(|bytes| bytes.to_string());
+    limit(bytes.as_deref().unwrap_or(text)).map_err(|why| format!("{why}; it may have a unit, as in 8GiB or 500MB"))
 }
