@@ -61,10 +61,11 @@ fn the_settings_for_a_new_member_can_be_pasted() {
     assert_eq!(ours(&fleet, &format!(r#"eval "$({add})"; echo "$ETCD_NAME""#)), "$(echo a)`echo b`\"\\\n");
 }
 
-/// A Secret `shop/db` with the entry `password`, in Kubernetes' protobuf envelope.
+/// A Secret `shop/db` with the password in an entry and in an annotation, in Kubernetes' protobuf envelope.
 fn secret(password: &str) -> String {
     let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, bytes.len() as u8], bytes].concat();
-    let metadata = field(1, &[field(1, b"db"), field(3, b"shop")].concat());
+    let copy = field(12, &[field(1, b"token"), field(2, password.as_bytes())].concat());
+    let metadata = field(1, &[field(1, b"db"), field(3, b"shop"), copy].concat());
     let data = field(2, &[field(1, b"password"), field(2, password.as_bytes())].concat());
     let kind = field(1, &[field(1, b"v1"), field(2, b"Secret")].concat());
     String::from_utf8([b"k8s\0".to_vec(), kind, field(2, &[metadata, data].concat())].concat()).expect("ASCII")

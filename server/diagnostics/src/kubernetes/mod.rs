@@ -31,6 +31,20 @@ pub use diff::{Change, Differences, differences};
 /// Stands for a value that [`View::shows_secrets`] would show.
 pub const HIDDEN: &str = "(hidden)";
 
+/// The annotations of a Secret that are shown. They name its owner or issuer. Any other may hold the secret: kubectl
+/// and Rancher copy the manifest into one, and OpenShift a token.
+const HARMLESS_ANNOTATIONS: [&str; 9] = [
+    "argocd.argoproj.io/tracking-id",
+    "cert-manager.io/certificate-name",
+    "cert-manager.io/issuer-group",
+    "cert-manager.io/issuer-kind",
+    "cert-manager.io/issuer-name",
+    "kubernetes.io/service-account.name",
+    "kubernetes.io/service-account.uid",
+    "meta.helm.sh/release-name",
+    "meta.helm.sh/release-namespace",
+];
+
 /// A value that Kubernetes has stored. Its `Display` form is one line that is safe for a terminal.
 pub enum Stored {
     Object(Object),
@@ -142,16 +156,29 @@ fn hide_secret(fields: &mut Map<String, Value>) {
         match (name.as_str(), value) {
             ("apiVersion" | "kind" | "type" | "immutable", _) => {}
             ("metadata", Value::Object(metadata)) => {
-                let annotations = metadata.get_mut("annotations").and_then(Value::as_object_mut);
-                // `kubectl apply` and similar tools keep the whole manifest in an annotation, as JSON.
-                let is_copy = |name: &str, value: &Value| {
-                    name.contains("last-applied") || value.as_str().is_none_or(|text| text.trim().starts_with('{'))
-                };
-                let copies = annotations.into_iter().flatten().filter(|(name, value)| is_copy(name, value));
-                copies.for_each(|(_, value)| *value = HIDDEN.into());
+                for (name, value) in metadata {
+                    match name.as_str() {
+                        "annotations" => hide(value, &HARMLESS_ANNOTATIONS),
+                        // A damaged annotation is named by its number, like a field that is not known.
+                        _ if name.starts_with('#') => hide(value, &[]),
+                        _ => {}
+                    }
+                }
             }
-            (_, Value::Object(entries)) => entries.values_mut().for_each(|value| *value = HIDDEN.into()),
-            (_, value) => *value = HIDDEN.into(),
+            (_, value) => hide(value, &[]),
+        }
+    }
+}
+
+/// Hides a value. Of a map, the names stay, and the texts of the `harmless` entries.
+fn hide(value: &mut Value, harmless: &[&str]) {
+    let Value::Object(entries) = value else {
+        *value = HIDDEN.into();
+        return;
+    };
+    for (name, value) in entries {
+        if !(value.is_string() && harmless.contains(&name.as_str())) {
+            *value = HIDDEN.into();
         }
     }
 }

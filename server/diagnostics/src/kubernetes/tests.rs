@@ -19,6 +19,14 @@ fn envelope(api_version: &str, kind: &str, fields: &[Vec<u8>]) -> Vec<u8> {
     [b"k8s\0".to_vec(), field(1, type_meta), field(2, fields.concat())].concat()
 }
 
+/// Encodes small maps and short texts.
+fn cbor_of(value: &Value) -> Vec<u8> {
+    let text = |text: &str| [&[0x78, text.len() as u8], text.as_bytes()].concat();
+    let Some(entries) = value.as_object() else { return text(value.as_str().unwrap()) };
+    let encoded = entries.iter().flat_map(|(name, value)| [text(name), cbor_of(value)].concat());
+    [0xa0 | entries.len() as u8].into_iter().chain(encoded).collect()
+}
+
 fn metadata(name: &str) -> Vec<u8> {
     field(1, [field(1, name), field(2, ""), field(3, "shop")].concat())
 }
@@ -76,7 +84,7 @@ fn a_secret_is_hidden_until_asked_for() {
     let secret = |password: &str| {
         let entry = |name: &str, value: &str| [field(1, name), field(2, value)].concat();
         let copy = json!({ "stringData": { "password": password } }).to_string();
-        let annotations = [("kubectl.kubernetes.io/last-applied-configuration", &*copy), ("copy", &copy), ("by", "me")];
+        let annotations = [("kubectl.kubernetes.io/last-applied-configuration", &*copy), ("copy", &copy)];
         let metadata = annotations.map(|(name, value)| field(12, entry(name, value))).concat();
         let data = [entry("password", password), entry("user", "u")].map(|entry| field(2, entry)).concat();
         object(&envelope("v1", "Secret", &[field(1, metadata), data, field(99, password)]))
@@ -84,11 +92,39 @@ fn a_secret_is_hidden_until_asked_for() {
     let (old, new) = (secret("hunter2"), secret("hunter3"));
     let hidden = [old.yaml(View::default()), changes(&old, &new, View::default()).join("\n")].concat();
     assert!(!hidden.contains("hunter") && !hidden.contains("aHVudGVy"), "{hidden}");
-    assert!(hidden.contains("by: me") && hidden.contains("~ data.password: (hidden) -> (hidden)"), "{hidden}");
+    assert!(hidden.contains("~ data.password: (hidden) -> (hidden)"), "{hidden}");
     assert!(!hidden.contains("data.user"), "{hidden}");
     assert!(changes(&old, &new, ALL).contains(&"~ data.password: aHVudGVyMg== -> aHVudGVyMw==".to_owned()));
     let replaced = changes(&old, &custom(json!(1)), View::default()).join("\n");
     assert!(!replaced.contains("hunter") && !replaced.contains("aHVudGVy"), "{replaced}");
+}
+
+#[test]
+fn only_harmless_annotations_of_a_secret_are_shown() {
+    const TOKEN: &str = "openshift.io/token-secret.value";
+    const OWNER: &str = "kubernetes.io/service-account.name";
+    let json = |kind: &str, all: Value| json!({ "apiVersion": "v1", "kind": kind, "metadata": { "annotations": all } });
+    let encodings = |kind: &str, token: &str| {
+        let entries = [(TOKEN, token), (OWNER, "builder")];
+        let metadata = entries.map(|(name, value)| field(12, [field(1, name), field(2, value)].concat())).concat();
+        let fields = json(kind, entries.into_iter().collect());
+        let cbor = [b"\xd9\xd9\xf7".to_vec(), cbor_of(&fields)].concat();
+        [envelope("v1", kind, &[field(1, metadata)]), fields.to_string().into(), cbor].map(|value| object(&value))
+    };
+    for (old, new) in encodings("Secret", "hunter2").iter().zip(&encodings("Secret", "hunter3")) {
+        let shown = &new.fields(View::default())["metadata"]["annotations"];
+        assert_eq!(shown, &json!({ TOKEN: HIDDEN, OWNER: "builder" }), "{}", new.encoding);
+        let change = format!("~ metadata.annotations[\"{TOKEN}\"]: (hidden) -> (hidden)");
+        assert_eq!(changes(old, new, View::default()), [change]);
+        assert!(new.yaml(ALL).contains("hunter3"));
+    }
+    assert!(encodings("ConfigMap", "plain").iter().all(|object| object.yaml(View::default()).contains("plain")));
+    let odd = [json!(["hunter2"]), json!({ OWNER: ["hunter2"] })].map(|it| json("Secret", it).to_string().into_bytes());
+    let damaged = envelope("v1", "Secret", &[field(1, field(12, "\x12\x7fhunter2"))]);
+    for value in odd.iter().chain([&damaged]) {
+        assert_ne!(object(value).yaml(View::default()), object(value).yaml(ALL));
+        assert!(!object(value).yaml(View::default()).contains("hunter"));
+    }
 }
 
 #[test]
