@@ -1,4 +1,4 @@
-//! Members log the lines of etcd that runbooks search for.
+//! Members log the lines of etcd that runbooks and scripts search for.
 
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::{Client, Config, KeyRange};
@@ -9,6 +9,109 @@ use daymark_tests::{
     wire::runtime,
 };
 use serde_json::Value;
+
+const CONNECTED: &str = "established TCP streaming connection with remote peer";
+const REMOVED: &str = "the member has been permanently removed from the cluster";
+const REPLACED: &str = "ignored streaming request; ID mismatch";
+const OTHER_CLUSTER: &str = r#""error":"cluster ID mismatch""#;
+const FATAL: &str = r#""level":"fatal""#;
+
+/// The entry script of Bitnami's image starts a member on trial, and waits without a limit for one of these texts.
+/// After any but the first, it deletes the member's data.
+const VERDICTS: [&str; 5] = [CONNECTED, REMOVED, REPLACED, OTHER_CLUSTER, FATAL];
+
+fn verdicts(log: &str) -> Vec<&'static str> {
+    VERDICTS.into_iter().filter(|verdict| log.contains(verdict)).collect()
+}
+
+/// Starts a member and stops it at the first verdict, as the script does. Returns all verdicts of that run.
+fn start_on_trial(cluster: &mut Cluster, member: usize) -> Vec<&'static str> {
+    let earlier = cluster.log(member).len();
+    cluster.spawn(member);
+    eventually("a verdict", || !verdicts(&cluster.log(member)[earlier..]).is_empty());
+    cluster.terminate(member);
+    verdicts(&cluster.log(member)[earlier..])
+}
+
+fn client(cluster: &Cluster, member: usize) -> Client {
+    Client::new(Config::new([cluster.endpoint(member)])).expect("a client")
+}
+
+fn id_of(cluster: &Cluster, member: usize) -> u64 {
+    let status = runtime().block_on(async { client(cluster, member).kv().get(KeyRange::prefix("none")).await });
+    status.expect("a read").header.expect("a header").member_id
+}
+
+/// Returns once each of `members` has applied all that is committed.
+fn wait_current(cluster: &mut Cluster, members: &[usize]) {
+    members.iter().for_each(|member| cluster.wait_healthy(*member));
+}
+
+#[test]
+fn a_trial_start_tells_a_member_from_a_removed_one() {
+    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--strict-reconfig-check=false"]);
+    let id = id_of(&cluster, 2);
+    cluster.terminate(2);
+    assert_eq!(start_on_trial(&mut cluster, 2), [CONNECTED]);
+    wait_current(&mut cluster, &[0, 1]);
+    runtime().block_on(async { client(&cluster, 0).cluster().member_remove(id).await }).expect("removed");
+    wait_current(&mut cluster, &[0, 1]);
+    assert_eq!(start_on_trial(&mut cluster, 2).first(), Some(&REMOVED));
+    assert_eq!([0, 1].map(|member| verdicts(&cluster.log(member))), [[CONNECTED]; 2]);
+}
+
+#[test]
+fn only_the_stranger_logs_a_mismatch_of_cluster_ids() {
+    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    (0..3).for_each(|member| cluster.kill(member));
+    cluster.set_token("another");
+    [0, 1].into_iter().for_each(|member| cluster.wipe(member));
+    [0, 1].into_iter().for_each(|member| cluster.spawn(member));
+    wait_current(&mut cluster, &[0, 1]);
+    assert_eq!(start_on_trial(&mut cluster, 2), [OTHER_CLUSTER]);
+    cluster.spawn(2);
+    for member in [0, 1] {
+        cluster.wait_logged(member, &["cannot reach a member", "belongs to another cluster"]);
+        assert_eq!(verdicts(&cluster.log(member)), [CONNECTED]);
+    }
+}
+
+#[test]
+fn a_member_logs_that_another_id_has_its_peer_url() {
+    let mut cluster = Cluster::start(&Program::daymark(), 1, &["--strict-reconfig-check=false"]);
+    let (first, second) = (id_of(&cluster, 0), cluster.prepare_joiner(&[0]));
+    let add = |cluster: &Cluster, asked: usize, added: usize, is_learner: bool| {
+        let urls = [cluster.peer_url(added)];
+        runtime()
+            .block_on(async { client(cluster, asked).cluster().member_add(&urls, is_learner).await })
+            .expect("added");
+    };
+    add(&cluster, 0, second, false);
+    cluster.restart(second);
+    cluster.wait_logged(0, &["a new member has its vote"]);
+    runtime().block_on(async { client(&cluster, 0).cluster().member_remove(first).await }).expect("removed");
+    cluster.wait_end(0);
+    cluster.wait_healthy(second);
+    add(&cluster, second, 0, true);
+    // With its old flags it has its old ids, and knows nobody who could tell it of its removal.
+    cluster.wipe(0);
+    assert_eq!(start_on_trial(&mut cluster, 0), [REPLACED]);
+    assert_eq!(verdicts(&cluster.log(second)), [CONNECTED]);
+}
+
+#[test]
+fn an_outdated_address_is_no_mismatch_of_member_ids() {
+    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    [1, 2].into_iter().for_each(|member| cluster.kill(member));
+    // Member 2 returns at the address that member 1 had.
+    cluster[2].peer = cluster.peer_url(1);
+    cluster.forget_founding(2);
+    cluster.spawn(2);
+    cluster.wait_logged(2, &["refused a connection of a member", "OtherTarget"]);
+    cluster.wait_logged(2, &[CONNECTED]);
+    cluster.terminate(2);
+    assert_eq!(verdicts(&cluster.log(2)), [CONNECTED]);
+}
 
 #[test]
 fn each_member_logs_what_changes_in_the_cluster() {

@@ -146,9 +146,14 @@ async fn handshake(
         Ok(kind) => Ok(Some((hello.sender, kind, writer))),
         Err(refusal) => {
             if context.is_new_refusal(hello.sender, refusal) {
+                let is_replaced = refusal == Refusal::OtherTarget && context.is_for_successor(&hello);
                 let (peer, cluster) = (context.shared.label(hello.sender), format!("{:x}", hello.cluster_id));
                 let (version, remedy) = (hello.version, refusal.remedy());
                 tracing::warn!(peer, cluster, version, ?refusal, remedy, "refused a connection of a member");
+                if is_replaced {
+                    let expected = format!("{:x}", hello.target);
+                    tracing::warn!(peer, expected, "ignored streaming request; ID mismatch");
+                }
             }
             // Otherwise a TCP reset could discard the answer before the other member reads it.
             let _ = writer.shutdown().await;

@@ -1,6 +1,10 @@
 //! Defines [`Context`], the state that is common to all of this member's connections with other members. The context
 //! dials other members and does the handshake. It also remembers why another member could not be reached, and why this
 //! member refused another member's connection. So a reason is not logged again at every retry.
+//!
+//! Some lines have etcd's words, because the entry script of Bitnami's image starts a member on trial and waits for one
+//! of them. After a line that says that the member does not belong to the cluster, the script deletes its data. So such
+//! a line is logged only if the fault is this member's.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -146,8 +150,11 @@ impl Context {
     async fn greet(&self, stream: PeerStream, hello: &Hello) -> Result<Halves, OpenError> {
         let greeted = runtime::timeout(self.patience(), hello::handshake(stream, hello)).await;
         let greeted = greeted.unwrap_or(Err(OpenError::TimedOut(self.patience())));
-        if greeted.as_ref().is_err_and(|error| error.refusal_of(hello) == Some(Refusal::Removed)) {
-            self.shared.removed_by.send_replace(Some(hello.target));
+        if greeted.as_ref().is_err_and(|error| error.refusal_of(hello) == Some(Refusal::Removed))
+            && self.shared.removed_by.send_replace(Some(hello.target)).is_none()
+        {
+            let peer = self.shared.label(hello.target);
+            tracing::warn!(peer, "the member has been permanently removed from the cluster");
         }
         greeted
     }
@@ -173,7 +180,28 @@ impl Context {
         // The log has a new member a moment before the applied list of members has its URL.
         if is_new && self.options.dialer.members().contains(&target) {
             tracing::warn!(peer = self.shared.label(target), error = text, "cannot reach a member");
+            if self.is_among_strangers() {
+                tracing::warn!(error = "cluster ID mismatch", "only members of another cluster answer");
+            }
         }
+    }
+
+    /// Whether this member reaches none of the other voters, and another cluster answers in the place of a member.
+    fn is_among_strangers(&self) -> bool {
+        let (view, unreachable) = (self.shared.leadership.view(), self.unreachable());
+        // A member that joins knows no voters yet.
+        let voters = if view.voters.is_empty() { self.options.dialer.members() } else { view.voters.to_vec() };
+        let is_lost = |id: u64| unreachable.iter().any(|member| member.member_id == id && !member.is_one_way);
+        voters.into_iter().all(|id| id == self.identity.member_id || is_lost(id))
+            && unreachable.iter().any(|member| member.is_of_other_cluster)
+    }
+
+    /// Whether a hello from this cluster is meant for a member that has taken over this one's peer URL. A hello for a
+    /// present or former member has only gone to an outdated address.
+    pub(crate) fn is_for_successor(&self, hello: &Hello) -> bool {
+        let is_former = |id| self.options.calls.is_removed(id);
+        let is_present = |id| id == self.identity.member_id || self.options.dialer.members().contains(&id);
+        !is_present(hello.target) && !is_former(hello.target) && !is_former(hello.sender)
     }
 
     /// Records a failed attempt. Returns whether the reason is a new one since the member was last reached.
@@ -237,7 +265,7 @@ impl Context {
         if self.reverse.is_used(target) {
             tracing::warn!(peer, "cannot connect to a member: using connections that it opens instead");
         }
-        tracing::info!(peer, "reached a member");
+        tracing::info!(peer, "established TCP streaming connection with remote peer");
     }
 
     /// Counts the end of a connection to `target` in that member's `stats`, and logs `why` unless the Raft node is
