@@ -160,6 +160,7 @@ pub struct Server {
     program: Program,
     listen: Listen,
     extra: Vec<String>,
+    variables: Vec<(String, String)>,
     client_port: u16,
     peer_port: u16,
     /// Clients are served over TLS: health is not asked then, since that may take a certificate.
@@ -176,6 +177,16 @@ impl Server {
         let home = home();
         let data_dir = home.path().join("data");
         Self::start_with(program, home, data_dir, extra)
+    }
+
+    /// The same, with these environment variables.
+    pub fn start_with_variables(program: &Program, variables: &[(&str, &str)], extra: &[&str]) -> Self {
+        let home = home();
+        let data_dir = home.path().join("data");
+        let mut server = Self::new(program, home, data_dir, extra);
+        server.variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        server.restart();
+        server
     }
 
     /// Starts a new member that serves clients over TLS, for which `extra` holds the flags, and waits until it serves.
@@ -238,6 +249,7 @@ impl Server {
             program: program.clone(),
             listen: Listen::Http,
             extra: extra.iter().map(ToString::to_string).collect(),
+            variables: Vec::new(),
             client_port: ports::free(),
             peer_port: ports::free(),
             secure: false,
@@ -296,7 +308,7 @@ impl Server {
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &format!("default={peer}")]);
-        command.args(&self.extra);
+        command.args(&self.extra).envs(self.variables.iter().cloned());
         command
     }
 

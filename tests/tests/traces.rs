@@ -1,6 +1,8 @@
 //! Traces reach the OTLP receiver of the OpenTelemetry Collector, with true times. A collector that is absent or does
 //! not read harms nothing.
 
+mod export;
+
 use std::{
     io::{BufRead, BufReader},
     net::TcpListener,
@@ -155,6 +157,8 @@ fn a_write_continues_the_callers_trace_with_true_times() {
         assert_eq!(call["name"], format!("etcdserverpb.KV/{method}"));
         assert_eq!((&call["kind"], &call["traceState"]), (&2.into(), &"vendor=1".into()));
         assert_eq!([attribute(&call, "key"), attribute(&call, "client.address")], ["key", "127.0.0.1"]);
+        let rpc = ["rpc.system", "rpc.system.name", "rpc.method", "rpc.response.status_code"];
+        assert_eq!(rpc.map(|key| attribute(&call, key)), ["grpc", "grpc", method, "OK"]);
         let resource = ["service.name", "service.instance.id", "daymark.member.name"];
         assert_eq!(resource.map(|key| attribute(&call["resource"], key)), ["etcd", "i", cluster.name(member)]);
         assert_eq!(steps.iter().map(|step| step["name"].as_str().expect("a name")).collect::<Vec<_>>(), names);
@@ -195,6 +199,22 @@ fn the_rate_samples_calls_without_a_parent() {
     let count = |key: &str| collector.spans_where(|span| attribute(span, "key") == key).len();
     // The bounds are seven standard deviations from 100.
     assert!(["none", "malformed"].iter().all(|key| (40..160).contains(&count(key))) && count("unsampled") == 0);
+}
+
+#[test]
+fn variables_shape_the_attributes() {
+    let address = format!("127.0.0.1:{}", ports::free());
+    let Some(collector) = Collector::start_or_skip("variables_shape_the_attributes", &address) else { return };
+    let variables = [
+        ("OTEL_RESOURCE_ATTRIBUTES", "team=night%20shift%2C2, share = 100%,service.name=other"),
+        ("OTEL_SEMCONV_STABILITY_OPT_IN", "http, rpc/dup"),
+    ];
+    let server = export::traced(&address, &variables);
+    export::put(&server, "key");
+    let (call, _) = collector.trace(1);
+    let resource = ["team", "share", "service.name"].map(|key| attribute(&call["resource"], key));
+    assert_eq!(resource, ["night shift,2", "100%", "etcd"]);
+    assert_eq!(attribute(&call, "rpc.method"), "etcdserverpb.KV/Put");
 }
 
 #[test]
@@ -244,7 +264,8 @@ fn wrong_settings_are_refused_with_a_remedy() {
         ("--distributed-tracing-sampling-rate=-1", "from 0 to 1000000"),
         ("--distributed-tracing-sampling-rate=1000001", "from 0 to 1000000"),
         ("--distributed-tracing-address=127.0.0.1", "host:port"),
-        ("--distributed-tracing-address=https://127.0.0.1:1", "without TLS"),
+        ("--distributed-tracing-address=https://127.0.0.1:1", "OTEL_EXPORTER_OTLP_CERTIFICATE"),
+        ("--distributed-tracing-address=dns://127.0.0.1:53/localhost:1", "dns:///host:port"),
     ] {
         let (home, flags) = (tempfile::tempdir().expect("a folder"), ["--enable-distributed-tracing", ANY, flag]);
         let ended = Server::prepare(&Program::daymark(), home.path(), &flags).refuse(Duration::from_secs(60));

@@ -231,7 +231,7 @@ const OBSERVATION: &[Flag] = &[
     used   ("listen-metrics-urls", Urls, "", "further listeners for metrics and health"),
     ignored("enable-pprof", Bool, "false", "serve /debug/pprof", "pprof is Go's; use perf"),
     used   ("enable-distributed-tracing", Bool, "false", "send traces of calls to an OpenTelemetry collector"),
-    used   ("distributed-tracing-address", Text, "localhost:4317", "where the collector receives OTLP over gRPC, without TLS"),
+    used   ("distributed-tracing-address", Text, "localhost:4317", "where the collector receives OTLP over gRPC"),
     used   ("distributed-tracing-service-name", Text, "etcd", "service.name in traces; the same for all members"),
     used   ("distributed-tracing-instance-id", Text, "", "service.instance.id in traces; different for each member"),
     used   ("distributed-tracing-sampling-rate", Signed, "0", "how many of a million calls without a parent span are traced"),

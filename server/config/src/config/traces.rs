@@ -1,7 +1,6 @@
 //! Parses etcd's flags for traces, `--enable-distributed-tracing` and `--distributed-tracing-*`.
 
-use daymark_core::values::parse_url;
-use daymark_net::traces::{MILLION, TraceOptions};
+use daymark_net::traces::{CollectorAddress, MILLION, TraceOptions};
 
 use super::flags::RawSettings;
 use super::{signed, truth};
@@ -21,10 +20,10 @@ impl Tracing {
         if is_enabled && !(0..=MILLION.into()).contains(&per_million) {
             return Err(format!("--{rate} {per_million} counts calls of a million: choose from 0 to {MILLION}"));
         }
-        if is_enabled && !is_address(address) {
+        if is_enabled && CollectorAddress::parse(address).is_none() {
             return Err(format!(
-                "--distributed-tracing-address {address:?} is not host:port or unix:///path; name a collector that \
-                 receives OTLP over gRPC without TLS"
+                "--distributed-tracing-address {address:?} is not host:port, dns:///host:port or unix:///path; name a \
+                 collector that receives OTLP over gRPC, and for TLS set OTEL_EXPORTER_OTLP_CERTIFICATE"
             ));
         }
         let options = TraceOptions {
@@ -35,14 +34,4 @@ impl Tracing {
         };
         Ok(Self { is_enabled, options })
     }
-}
-
-fn is_address(address: &str) -> bool {
-    let host_and_port = address.strip_prefix("http://").unwrap_or(address);
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte);
-    let has_port =
-        host_and_port.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    let is_tcp =
-        has_port && host_and_port.bytes().all(is_plain) && parse_url(&format!("http://{host_and_port}")).is_ok();
-    is_tcp || address.starts_with("unix:///")
 }

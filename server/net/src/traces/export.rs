@@ -1,6 +1,6 @@
-//! Sets up OpenTelemetry's SDK, and sends its batches of spans to the collector by OTLP over gRPC. As in etcd, the
-//! connection has no TLS, and the SDK reads its variables `OTEL_BSP_*` and `OTEL_RESOURCE_ATTRIBUTES`.
+//! Sets up OpenTelemetry's SDK, and sends its batches of spans to the collector by OTLP over gRPC.
 
+use std::error::Error;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,28 +14,32 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
 use tokio::runtime::Handle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+use tonic::{Extensions, Request, Status};
 
-use super::TraceOptions;
-
-/// How long the collector may take for one batch. It is OTLP's default.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+use super::connect::CollectorAddress;
+use super::variables::Variables;
+use super::{TraceOptions, retry};
 
 /// Starts the SDK, which batches spans on a thread of its own. The connection runs on `runtime`.
-pub(super) fn provider(options: &TraceOptions, member_name: &str, runtime: &Handle) -> io::Result<SdkTracerProvider> {
+pub(super) fn provider(
+    options: &TraceOptions,
+    variables: Variables,
+    member_name: &str,
+    runtime: &Handle,
+) -> io::Result<SdkTracerProvider> {
     let address = options.address.clone();
-    let has_scheme = address.starts_with("http://") || address.starts_with("unix:");
-    let url = if has_scheme { address.clone() } else { format!("http://{address}") };
-    let endpoint = Endpoint::from_shared(url)
-        .map_err(|error| io::Error::other(format!("--distributed-tracing-address {address:?}: {error}")))?;
-    // Without pings, a connection that a firewall has dropped would be used for many minutes.
-    let endpoint = endpoint.connect_timeout(EXPORT_TIMEOUT).http2_keep_alive_interval(Duration::from_secs(300));
+    let collector = CollectorAddress::parse(&address)
+        .ok_or_else(|| io::Error::other(format!("--distributed-tracing-address {address:?} is no address")))?;
     let channel = {
         let _runtime = runtime.enter();
-        endpoint.connect_lazy()
+        collector.channel(variables.tls, variables.timeout)
     };
     let instance = Some(options.instance_id.clone()).filter(|id| !id.is_empty());
     let resource = Resource::builder()
+        // The SDK has read these, too, but has not decoded them.
+        .with_attributes(variables.resource)
         .with_service_name(options.service_name.clone())
         .with_attributes(instance.map(|id| KeyValue::new("service.instance.id", id)))
         .with_attribute(KeyValue::new("service.version", daymark_core::version::VERSION))
@@ -44,6 +48,8 @@ pub(super) fn provider(options: &TraceOptions, member_name: &str, runtime: &Hand
     let exporter = Exporter {
         address,
         client: TraceServiceClient::new(channel),
+        headers: MetadataMap::from_headers(variables.headers),
+        timeout: variables.timeout,
         runtime: runtime.clone(),
         resource: (&resource).into(),
         is_failing: AtomicBool::new(false),
@@ -57,30 +63,46 @@ pub(super) fn provider(options: &TraceOptions, member_name: &str, runtime: &Hand
 struct Exporter {
     address: String,
     client: TraceServiceClient<Channel>,
+    headers: MetadataMap,
+    /// How long one batch may take. The SDK's queue fills meanwhile.
+    timeout: Duration,
     runtime: Handle,
     resource: ResourceAttributesWithSchema,
     /// Whether the last batch was lost. Only a change is logged.
     is_failing: AtomicBool,
 }
 
+impl Exporter {
+    /// Says why a batch was lost, without credentials.
+    fn describe(&self, failure: Option<Status>) -> String {
+        let Some(status) = failure else { return format!("no response within {:?}", self.timeout) };
+        match std::iter::successors(status.source(), |error| (*error).source()).last() {
+            Some(cause) => format!("the connection has failed: {cause}"),
+            None if self.headers.is_empty() => format!("{:?}: {}", status.code(), status.message()),
+            None => format!("{:?}; the collector's message is left out, because it may quote a header", status.code()),
+        }
+    }
+}
+
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let resource_spans = group_spans_by_resource_and_scope(batch, &self.resource);
-        let mut client = self.client.clone();
+        let spans =
+            ExportTraceServiceRequest { resource_spans: group_spans_by_resource_and_scope(batch, &self.resource) };
+        let (client, headers) = (self.client.clone(), self.headers.clone());
+        let attempt = move || {
+            let (mut client, request) =
+                (client.clone(), Request::from_parts(headers.clone(), Extensions::new(), spans.clone()));
+            async move { client.export(request).await.map(drop) }
+        };
         // The SDK's thread has no timers.
-        let sending = self.runtime.spawn(async move {
-            let answer = client.export(ExportTraceServiceRequest { resource_spans });
-            match tokio::time::timeout(EXPORT_TIMEOUT, answer).await {
-                Ok(answer) => answer.map(drop).map_err(|status| format!("{:?}: {}", status.code(), status.message())),
-                Err(_) => Err(format!("no response within {EXPORT_TIMEOUT:?}")),
-            }
-        });
+        let sending = self.runtime.spawn(retry::within(self.timeout, attempt));
         // The task fails only when the member stops.
-        let sent = sending.await.map_err(|_| OTelSdkError::AlreadyShutdown)?;
+        let sent = sending.await.map_err(|_| OTelSdkError::AlreadyShutdown)?.map_err(|failure| self.describe(failure));
         let address = &self.address;
         match (&sent, self.is_failing.swap(sent.is_err(), Ordering::Relaxed)) {
             (Err(error), false) => {
-                let remedy = "check that the collector receives OTLP over gRPC at this address, without TLS";
+                let remedy = "check that the collector receives OTLP over gRPC at this address; \
+                              OTEL_EXPORTER_OTLP_CERTIFICATE turns TLS on";
                 tracing::warn!(address, error, remedy, "failed to send traces; they are dropped meanwhile");
             }
             (Ok(()), true) => tracing::info!(address, "the collector takes traces again"),

@@ -7,8 +7,11 @@
 //! A net thread only notes times in a [`Timeline`], and hands them over when the call has ended. Both queues drop what
 //! does not fit, so a collector that is slow or absent delays no call.
 
+mod connect;
 mod export;
+mod retry;
 mod spans;
+mod variables;
 
 use std::rc::Rc;
 use std::sync::{Arc, mpsc as std_mpsc};
@@ -25,7 +28,9 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::sync::{Notify, mpsc};
 
+pub use connect::CollectorAddress;
 pub(crate) use spans::EndedCall;
+use variables::Variables;
 
 /// The sampling rate at which every call is traced.
 pub const MILLION: u32 = 1_000_000;
@@ -39,7 +44,7 @@ const HEADER_BYTES_MAX: usize = 512;
 /// The values of the flags `--distributed-tracing-*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceOptions {
-    /// Where the collector receives OTLP over gRPC: `host:port`, or a URL with the scheme `http` or `unix`.
+    /// Where the collector receives OTLP over gRPC: a text that [`CollectorAddress::parse`] accepts.
     pub address: String,
     pub service_name: String,
     /// Empty: none.
@@ -69,11 +74,13 @@ impl Tracer {
     /// Starts the thread. It connects to the collector when it has the first spans. The spans name the member.
     pub fn start(options: &TraceOptions, member_name: &str) -> io::Result<Arc<Self>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let provider = export::provider(options, member_name, runtime.handle())?;
+        let variables = Variables::read();
+        let has_full_method = variables.has_full_method;
+        let provider = export::provider(options, variables, member_name, runtime.handle())?;
         let ((calls, ended), stop) = (mpsc::channel(CALLS_WAITING_MAX), Arc::new(Notify::new()));
         let ((running, stopped), stopping) = (std_mpsc::channel(), stop.clone());
         thread::Builder::new().name("traces".into()).spawn(move || {
-            runtime.block_on(run(provider, ended, &stopping));
+            runtime.block_on(run(provider, has_full_method, ended, &stopping));
             // A lookup of the collector's name may still block.
             runtime.shutdown_background();
             drop(running);
@@ -109,7 +116,7 @@ impl Tracer {
     }
 }
 
-async fn run(provider: SdkTracerProvider, mut ended: mpsc::Receiver<EndedCall>, stop: &Notify) {
+async fn run(provider: SdkTracerProvider, has_full_method: bool, mut ended: mpsc::Receiver<EndedCall>, stop: &Notify) {
     let tracer = provider.tracer("daymark");
     loop {
         let call = tokio::select! {
@@ -119,7 +126,7 @@ async fn run(provider: SdkTracerProvider, mut ended: mpsc::Receiver<EndedCall>, 
         };
         let Some(call) = call else { break };
         call.wait_for_log().await;
-        call.record(&tracer);
+        call.record(&tracer, has_full_method);
     }
     // This blocks, while the export needs the runtime. The exporter logs its own failures.
     let _ = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await;

@@ -29,6 +29,27 @@ const LOG_WAIT_INTERVAL: Duration = Duration::from_millis(5);
 const SERVER_ERRORS: [Code; 6] =
     [Code::Unknown, Code::DeadlineExceeded, Code::Unimplemented, Code::Internal, Code::Unavailable, Code::DataLoss];
 
+/// The values of `rpc.response.status_code`, by the number of the code. Metrics spell them differently.
+const STATUS_NAMES: [&str; CODE_NAMES.len()] = [
+    "OK",
+    "CANCELLED",
+    "UNKNOWN",
+    "INVALID_ARGUMENT",
+    "DEADLINE_EXCEEDED",
+    "NOT_FOUND",
+    "ALREADY_EXISTS",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+    "FAILED_PRECONDITION",
+    "ABORTED",
+    "OUT_OF_RANGE",
+    "UNIMPLEMENTED",
+    "INTERNAL",
+    "UNAVAILABLE",
+    "DATA_LOSS",
+    "UNAUTHENTICATED",
+];
+
 /// Everything that the spans of a call are made of.
 pub(crate) struct EndedCall {
     /// The caller's span. It is not valid if the trace begins here.
@@ -60,7 +81,7 @@ impl EndedCall {
     }
 
     /// Hands the spans to the SDK.
-    pub(super) fn record(self, tracer: &SdkTracer) {
+    pub(super) fn record(self, tracer: &SdkTracer, has_full_method: bool) {
         // One reading of both clocks keeps the times of a call in order, even if the wall clock jumps.
         let (wall_now, now) = read_clocks();
         let wall = |at: Instant| if at <= now { wall_now - (now - at) } else { wall_now + (at - now) };
@@ -69,7 +90,8 @@ impl EndedCall {
             false => Context::new(),
         };
         let name = format!("{}/{}", self.rpc.service(), self.rpc.method());
-        let builder = tracer.span_builder(name).with_kind(SpanKind::Server).with_attributes(self.attributes());
+        let attributes = self.attributes(if has_full_method { &name } else { self.rpc.method() });
+        let builder = tracer.span_builder(name).with_kind(SpanKind::Server).with_attributes(attributes);
         let call = caller.with_span(builder.with_start_time(wall(self.started)).start_with_context(tracer, &caller));
         for (name, begun, ended) in self.steps.iter().flat_map(stages) {
             let Some(begun) = begun else { continue };
@@ -85,12 +107,15 @@ impl EndedCall {
         call.span().end_with_timestamp(wall(self.ended));
     }
 
-    /// Keys have the names that etcd's spans give them.
-    fn attributes(&self) -> Vec<KeyValue> {
+    /// Keys have the names that etcd's spans give them. OpenTelemetry has renamed the attributes of a call, so both
+    /// names are there. Only `rpc.method` has kept its name with another value, so the operator chooses the `method`.
+    fn attributes(&self, method: &str) -> Vec<KeyValue> {
         let mut attributes = vec![
+            KeyValue::new("rpc.system.name", "grpc"),
+            KeyValue::new("rpc.response.status_code", STATUS_NAMES[usize::from(self.code)]),
             KeyValue::new("rpc.system", "grpc"),
             KeyValue::new("rpc.service", self.rpc.service()),
-            KeyValue::new("rpc.method", self.rpc.method()),
+            KeyValue::new("rpc.method", method.to_owned()),
             KeyValue::new("rpc.grpc.status_code", i64::from(self.code)),
         ];
         if let Some(peer) = self.client.peer {
