@@ -263,8 +263,9 @@ fn a_backup_is_of_the_store_that_the_environment_names() {
     };
     let output = save(&server.endpoint());
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let several = save(&format!("{},127.0.0.1:1", server.endpoint()));
-    assert!(String::from_utf8_lossy(&several.stderr).contains("one selected node"), "{several:?}");
+    let other = Server::start(&Program::daymark(), &["--initial-cluster-token=other"]);
+    let several = save(&format!("{},{}", server.endpoint(), other.endpoint()));
+    assert!(String::from_utf8_lossy(&several.stderr).contains("are of different clusters"), "{several:?}");
 }
 
 #[test]

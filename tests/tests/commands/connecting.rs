@@ -127,13 +127,16 @@ fn fault_of(command: &(String, String)) -> Option<String> {
     let name = &command.0;
     let mut inside = Attempt::start(command, "blue", "1h");
     eventually(&format!("{name} calls or ends"), || inside.first_call().is_some() || inside.has_ended());
-    // These take their tenant as an argument, and work as root of the cluster.
-    let tenant = (!name.starts_with("tenant ")).then(|| "blue".to_owned());
+    // These work on a tenant from outside, as root of the cluster.
+    let tenant = (!name.starts_with("tenant ") && name != "migrate").then(|| "blue".to_owned());
     match inside.first_call() {
         Some(call) if call == [tenant, Some("secret".to_owned())] => {}
+        // It first asks each member about itself. A login would need a quorum.
+        Some([None, None]) if name == "status" => {}
         None if inside.output().contains("--tenant") => {}
         call => return Some(format!("{name} ignores the store or the user: {call:?}, {}", inside.output())),
     }
+    drop(inside);
     let mut hurried = Attempt::start(command, "", "123ms");
     eventually(&format!("{name} gives up"), || hurried.has_ended());
     let says = hurried.output();
