@@ -1,4 +1,4 @@
-"""Runs the jobs of docs/operations.md as they are written, each on machines of its own, and checks their results.
+"""Runs the jobs of docs/operations.md as they are written, from top to bottom on one cluster, and checks their results.
 
 Fails if the page has a job without a check, or a block that its check does not run. Needs root."""
 import argparse
@@ -11,39 +11,47 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import page
-from job_checks import CHECKS, Job
+from job_checks import CHECKS, VARIANTS, Reader
 from machines import SITE, open_site
 
 # The exit code on a machine that permits no such namespaces or mounts.
 UNABLE = 77
-# Jobs at the same time. Most of a job is waiting.
-JOBS_AT_ONCE = 3
+WHOLE_PAGE = "The whole page"
+# The whole page, and one variant after the other beside it.
+SITES_AT_ONCE = 2
 LOG_LINES_SHOWN = 12
 PROBE = """mount -t tmpfs tmpfs "$0" && cd "$0" && mkdir upper work &&
 mount -t overlay overlay -o lowerdir=/etc,upperdir=upper,workdir=work /etc &&
 ip link add site type bridge && ip link add cable type veth"""
 
 
+def follow_the_page(reader: Reader) -> None:
+    for title, blocks in reader.page.items():
+        print(f"--- {title} ---", flush=True)
+        reader.title = title
+        CHECKS[title](reader)
+        unchecked = [block.line for block in blocks if not block.has_run]
+        assert blocks and not unchecked, f"the check does not run the blocks in the lines {unchecked}"
+
+
 def run_in_site(title: str, arguments: argparse.Namespace) -> None:
-    """Runs one job. This process is its site."""
+    """Runs the whole page or a variant. This process is its site."""
     open_site(arguments.site)
     jobs = page.jobs(arguments.page.read_text())
-    job = Job(title, jobs, arguments.site, arguments.daymark, arguments.released or arguments.daymark)
+    reader = Reader(jobs, arguments.site, arguments.daymark, arguments.released or arguments.daymark)
     try:
-        CHECKS[title](job)
+        (follow_the_page if title == WHOLE_PAGE else VARIANTS[title])(reader)
     except AssertionError:
-        for machine in job.machines:
+        for machine in reader.machines.values():
             with contextlib.suppress(FileNotFoundError):
                 print(f"--- log of {machine.name} ---", *machine.log().splitlines()[-LOG_LINES_SHOWN:], sep="\n")
         raise
-    unchecked = [block.line for block in jobs[title] if not block.has_run]
-    assert jobs[title] and not unchecked, f"the check does not run the blocks in the lines {unchecked}"
 
 
-def run_job(title: str) -> bool:
+def run_site(title: str) -> bool:
     begun = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="daymark-jobs-") as site:
-        command = [*SITE, sys.executable, "-B", __file__, *sys.argv[1:], "--site", site, "--job", title]
+        command = [*SITE, sys.executable, "-B", __file__, *sys.argv[1:], "--site", site, "--only", title]
         ended = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if ended.returncode != 0:
         print(f"=== {title} ===\n{ended.stdout}", file=sys.stderr)
@@ -59,11 +67,11 @@ def main() -> None:
     parser.add_argument("--daymark", type=path, required=True, help="the program")
     parser.add_argument("--released", type=path, help="the program that is upgraded; default: the same")
     parser.add_argument("--page", type=path, default=page.PAGE)
-    parser.add_argument("--job", help="the heading of the only job to run")
+    parser.add_argument("--only", choices=[WHOLE_PAGE, *VARIANTS])
     parser.add_argument("--site", type=path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.site:
-        return run_in_site(arguments.job, arguments)
+        return run_in_site(arguments.only, arguments)
 
     titles = page.jobs(arguments.page.read_text()).keys()
     if unmatched := titles ^ CHECKS.keys():
@@ -73,8 +81,8 @@ def main() -> None:
     if probe.returncode != 0:
         print(f"machines cannot be made of namespaces here: {' '.join(probe.stderr.split())}", file=sys.stderr)
         sys.exit(UNABLE)
-    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
-        passed = list(pool.map(run_job, [arguments.job] if arguments.job else titles))
+    with ThreadPoolExecutor(SITES_AT_ONCE) as pool:
+        passed = list(pool.map(run_site, [arguments.only] if arguments.only else [WHOLE_PAGE, *VARIANTS]))
     sys.exit(0 if all(passed) else 1)
 
 

@@ -1,5 +1,5 @@
-//! Each job of `docs/operations.md` is run as it is written there, and has the result that the page promises. The
-//! scripts in `tests/jobs` do the work.
+//! `docs/operations.md` is followed from top to bottom on one cluster, and each job has the result that the page
+//! promises. The scripts in `tests/jobs` do the work.
 
 use std::process::{Command, Stdio};
 
