@@ -1,12 +1,13 @@
-"""What the chart renders founds a cluster, and the steps of docs/install.md scale it, replace a member and restore it."""
+"""What the chart renders founds a cluster and survives lost volumes, and the steps of docs/install.md scale and restore it."""
 import json
 import re
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 
 import yaml
-from pods import SECRETS, VOLUMES, Manifest, Pod, prepare_network
+from pods import SECRET_VARIABLES, SECRETS, VOLUMES, Manifest, Pod, prepare_network
 from sandbox import (
     DEADLINE_SECONDS,
     WORK,
@@ -19,7 +20,8 @@ from sandbox import (
 
 HELM, CHART = sys.argv[3], released("daymark-*.tgz")
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-SECURE = ["tls.enabled=true", "tls.certManager.issuerRef.name=ca", "backup.enabled=true", "backup.every=1s"]
+LOG_APART = "settings.ETCD_WAL_DIR=/var/lib/daymark/log"
+SECURE = ["tls.enabled=true", "tls.certManager.issuerRef.name=ca", "backup.enabled=true", "backup.every=1s", LOG_APART]
 
 
 class Release:
@@ -59,6 +61,9 @@ class Release:
 
 def ready(pods: list[Pod]) -> list[Pod]:
     eventually("all pods are ready", lambda: all(pod.passes(f"{probe}Probe") for pod in pods for probe in ["startup", "liveness", "readiness"]))
+    # A member is ready a moment before the cluster lists it as started. Only then does it serve clients.
+    for pod in pods:
+        succeeds_eventually(*pod.inside, "daymark", "health")
     return pods
 
 
@@ -102,41 +107,163 @@ def wrong_values_are_refused() -> None:
         assert refused.returncode != 0 and word in refused.stderr, (values, refused.stderr)
 
 
+def voters(pod: Pod, *flags: str) -> dict[str, str]:
+    """The id of each voter, by its name."""
+    members = json.loads(run(*pod.inside, "daymark", "member", "list", "-w", "json", *flags))["members"]
+    return {member["name"]: member["id"] for member in members if member["role"] == "voter"}
+
+
+def lose_volume(pod: Pod) -> None:
+    pod.kill()
+    shutil.rmtree(VOLUMES / f"data-{pod.name}")
+
+
+def waits(pod: Pod, reason: str) -> None:
+    """The pod gives this reason, and has neither started its member nor written to its volume."""
+    eventually(f"{pod.name} says: {reason}", lambda: re.search(reason, pod.log()))
+    assert pod.is_initializing and not any((VOLUMES / f"data-{pod.name}").iterdir()), pod.log()
+
+
 def one_member_grows() -> None:
     alone = Release("plain", "replicas=1")
     assert not alone.all("PodDisruptionBudget")
     (first,) = alone.members()
     etcdctl(alone, first, "put", "greeting", "hello")
-    grown = Release("plain", "replicas=2", "clusterState=existing")
+    grown = Release("plain", "replicas=3")
     assert grown.stateful_set["spec"]["template"] == alone.stateful_set["spec"]["template"], "scaling would restart members"
-    succeeds_eventually(*first.inside, "daymark", "member", "add", "plain-daymark-1", "--peer-urls", f"http://plain-daymark-1.{alone.domain}:2380")
-    pods = ready([first, grown.member(1)])
+    # As after a kill between the last two steps of `member ensure`, the cluster knows one of the new pods already.
+    added = run(*first.inside, "daymark", "member", "add", "plain-daymark-1", "--peer-urls", f"http://plain-daymark-1.{alone.domain}:2380")
+    pods = ready([first, grown.member(1), grown.member(2)])
     holds(grown, pods, "hello")
+    assert len(voters(first)) == 3 and voters(first)["plain-daymark-1"] in added
+    users_need_a_secret(grown, pods)
+
+
+def users_need_a_secret(release: Release, pods: list[Pod]) -> None:
+    for command in ["user add root:secret", "auth enable"]:
+        etcdctl(release, pods[0], *command.split())
+    before = voters(pods[0], "--user=root:secret")
+    lose_volume(pods[2])
+    pods[2] = release.member(2)
+    waits(pods[2], "the cluster has users")
+    SECRET_VARIABLES["plain-daymark-root"] = {"ETCDCTL_USER": "root:secret"}
+    after = voters(ready(pods)[0], "--user=root:secret")
+    assert [after[name] == id for name, id in before.items()] == [True, True, False]
     for pod in pods:
         pod.kill()
 
 
-def lose_a_pod_and_a_volume(release: Release, pods: list[Pod]) -> None:
+def a_replica_has_the_last_copy() -> None:
+    values = ["replicas=1", "readReplicas.count=1"]
+    release = Release("last", *values)
+    voter, replica = ready([release.member(0), release.member(0, is_replica=True)])
+    lose_volume(voter)
+    # After a restart without a leader, the replica serves no clients.
+    replica.kill()
+    replica = release.member(0, is_replica=True)
+    eventually("the replica runs", partial(replica.passes, "livenessProbe"))
+    voter = release.member(0)
+    waits(voter, "last-daymark-read-0.* has data")
+    for pod in [voter, replica]:
+        pod.kill()
+    voter = Release("last", *values, "clusterState=existing").member(0)
+    waits(voter, "founds no cluster")
+    voter.delete()
+
+
+def found_with_a_late_pod(release: Release) -> list[Pod]:
+    early = [release.member(2), release.member(1)]
+    for pod in early:
+        waits(pod, r"no data, but daymark-0 has not \([^;]*\)\. ")
+    pods = ready([release.member(0), *reversed(early)])
+    assert list(voters(pods[0])) == [pod.name for pod in pods]
+    return pods
+
+
+def one_founder_goes_ahead() -> None:
+    """The others have to learn from a member without a quorum that it has no data, also after its restart."""
+    release = Release("ahead", "replicas=2")
+    # This one answers, but never goes ahead itself.
+    second = Release("ahead", "replicas=2", "clusterState=existing").member(1)
+    for _ in range(2):
+        first = release.member(0)
+        eventually("the first member runs", partial(first.passes, "livenessProbe"))
+        first.kill()
+        second.kill()
+    for pod in ready([release.member(0), release.member(1)]):
+        pod.kill()
+
+
+def clients_cannot_pose_as_members(pod: Pod) -> None:
+    def is_refused(secret: Path) -> bool:
+        tls = ["--cacert", secret / "ca.crt", "--cert", secret / "tls.crt", "--key", secret / "tls.key"]
+        # The port speaks no HTTP, so curl always fails. Only a refused handshake ends with an alert.
+        return "alert" in attempt("curl", "--noproxy", "*", *map(str, tls), f"https://{pod.name}.{pod.domain}:2380").stderr
+
+    assert is_refused(SECRETS / "daymark-client-tls") and not is_refused(SECRETS / "daymark-member-tls")
+
+
+def lose_a_volume(release: Release, pods: list[Pod]) -> None:
+    before = voters(pods[0])
+    lose_volume(pods[0])
+    pods[0] = release.member(0)
+    holds(release, ready(pods), "hello")
+    after = voters(pods[1])
+    assert [after[name] == id for name, id in before.items()] == [False, True, True], (before, after)
+    voted = re.compile(f"a new member has its vote.*{after['daymark-0']}")
+    eventually("it votes", lambda: any(voted.search(pod.log()) for pod in pods))
     pods[1].delete()
+    holds(release, [pods[0], pods[2]], "hello")
+
+    lose_volume(pods[2])
+    pods[2] = release.member(2)
+    waits(pods[2], "no quorum.*daymark-1 is unhealthy")
     pods[1] = release.member(1)
     holds(release, ready(pods), "hello")
-
-    pods[2].delete()
-    shutil.rmtree(VOLUMES / "data-daymark-2")
-    assert release.member(2).process.wait(DEADLINE_SECONDS) != 0, "a member without its data has started"
-    succeeds_eventually(*pods[0].inside, "daymark", "member", "remove", "daymark-2")
-    succeeds_eventually(*pods[0].inside, "daymark", "member", "add", "daymark-2", "--peer-urls", f"https://daymark-2.{release.domain}:2380")
-    pods[2] = Release("daymark", *SECURE, "clusterState=existing").member(2)
-    holds(release, ready(pods), "hello")
+    assert voters(pods[0])["daymark-1"] == before["daymark-1"]
 
 
-def scale_replicas(voters: Release, pods: list[Pod]) -> None:
+def a_quorum_is_not_enough() -> None:
+    release = Release("five", "replicas=5")
+    pods = release.members()
+    before = voters(pods[0])
+    pods[3].kill()
+    lose_volume(pods[4])
+    pods[4] = release.member(4)
+    waits(pods[4], "only while all other voters are healthy, but five-daymark-3 is unhealthy")
+    assert voters(pods[0]) == before
+    pods[3] = release.member(3)
+    # Each new pod continues where the last one was killed.
+    eventually("the old member is removed", lambda: "Removed five-daymark-4" in pods[4].log())
+    pods[4].kill()
+    pods[4] = release.member(4)
+    after = voters(ready(pods)[0])
+    assert [after[name] == id for name, id in before.items()] == [True] * 4 + [False], (before, after)
+    for pod in pods:
+        pod.kill()
+
+
+def lose_two_volumes(release: Release, pods: list[Pod]) -> None:
+    """The two would be a quorum of a new cluster. The third is silent at first, and then restarts without a quorum."""
+    pods[0].kill()
+    for index in [1, 2]:
+        lose_volume(pods[index])
+    pods[1:] = [release.member(1), release.member(2)]
+    for pod in pods[1:]:
+        waits(pod, r"no data, but daymark-0 has not \([^;]*\)\. ")
+    pods[0] = release.member(0)
+    for pod in pods[1:]:
+        waits(pod, "daymark-0 has data.*restore a backup")
+    assert not pods[0].is_initializing
+
+
+def scale_replicas(without: Release, pods: list[Pod]) -> None:
     def replicas() -> dict[str, str]:
         members = json.loads(run(*pods[0].inside, "daymark", "member", "list", "-w", "json"))["members"]
         return {member["name"]: member["id"] for member in members if member["role"] == "replica"}
 
     release = Release("daymark", *SECURE, "readReplicas.count=2")
-    assert release.stateful_set["spec"] == voters.stateful_set["spec"], "replicas would restart the voters"
+    assert release.stateful_set["spec"] == without.stateful_set["spec"], "replicas would restart the voters"
     first, second = ready([release.member(index, is_replica=True) for index in range(2)])
     holds(release, [first, second], "hello")
     before = replicas()
@@ -162,10 +289,11 @@ def back_up_and_restore(release: Release, pods: list[Pod]) -> None:
     saved = re.compile(r"^daymark_backup_last_success_timestamp_seconds [1-9]", re.MULTILINE)
     eventually("a backup", lambda: saved.search(backup.get("metrics", "/metrics") or ""))
     etcdctl(release, pods[0], "put", "greeting", "wrong")
-    values = [*SECURE, "storage.directory=restored", "clusterState=existing"]
+    values = [*SECURE, "storage.directory=restored", f"{LOG_APART}-restored", "clusterState=existing"]
     restoring = Release("daymark", *values, f"restore.revision={revision}")
     assert [each["spec"]["replicas"] for each in [restoring.stateful_set, *restoring.all("Deployment")]] == [0, 0]
     backup.delete()
+    lose_two_volumes(release, pods)
     for pod in pods:
         pod.kill()
     for job in restoring.pods("Job"):
@@ -176,12 +304,16 @@ def back_up_and_restore(release: Release, pods: list[Pod]) -> None:
 prepare_network()
 wrong_values_are_refused()
 one_member_grows()
+one_founder_goes_ahead()
+a_replica_has_the_last_copy()
+a_quorum_is_not_enough()
 secure = Release("daymark", *SECURE)
 issue_certificates(secure)
-members = secure.members()
+members = found_with_a_late_pod(secure)
 etcdctl(secure, members[0], "put", "greeting", "hello")
 holds(secure, members, "hello")
 succeeds_eventually(*members[0].inside, "daymark", "status")
 scale_replicas(secure, members)
-lose_a_pod_and_a_volume(secure, members)
+clients_cannot_pose_as_members(members[0])
+lose_a_volume(secure, members)
 back_up_and_restore(secure, members)

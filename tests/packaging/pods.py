@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import subprocess
+import threading
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -17,12 +18,13 @@ from sandbox import (
     run,
     start_container,
     stop,
-    succeeds_eventually,
     unpack_image,
 )
 
 Manifest = dict[str, Any]
 HOSTS, VOLUMES, SECRETS = WORK / "hosts", WORK / "volumes", WORK / "secrets"
+# The variables in secrets, by the name of the secret.
+SECRET_VARIABLES: dict[str, dict[str, str]] = {}
 IMAGE_ROOT, IMAGE = unpack_image()
 numbers = itertools.count(2)
 addresses = {"localhost": "127.0.0.1"}
@@ -69,16 +71,44 @@ class Pod:
         def inside(variables: dict[str, str]) -> list[str | Path]:
             return ["nsenter", f"--net=/run/netns/{network}", *enter(root, user, variables, IMAGE["WorkingDir"])]
 
-        for container in spec.get("initContainers", []):
-            # They run in the files of the main container, so they must not rely on a volume that they do not mount.
+        def command(container: Manifest) -> list[str | Path]:
             variables = self.variables(container, config_maps)
-            arguments = [expand(argument, variables) for argument in container["args"]]
+            return [*inside(variables), *IMAGE["Entrypoint"], *(expand(each, variables) for each in container.get("args", []))]
+
+        init_containers = spec.get("initContainers", [])
+        for container in init_containers:
+            # They run in the files of the main container, so they must not rely on a volume that they do not mount.
             mounted = tuple(mount["mountPath"] for mount in container["volumeMounts"])
-            paths = [text.split("=")[-1] for text in [*arguments, *variables.values()]]
+            paths = [str(text).split("=")[-1] for text in command(container)]
             assert all(path.startswith(mounted) for path in paths if path.startswith(("/etc/", "/var/"))), paths
-            succeeds_eventually(*inside(variables), *IMAGE["Entrypoint"], *arguments)
         self.inside = inside(self.variables(self.container, config_maps))
-        self.process: subprocess.Popen[bytes] = start_container(name, [*self.inside, *IMAGE["Entrypoint"], *self.container.get("args", [])])
+        self.log_start = self.log_path().stat().st_size if self.log_path().exists() else 0
+        self.is_deleted, self.turn = threading.Event(), threading.Lock()
+        self.is_initializing = bool(init_containers)
+        containers = [*init_containers, self.container]
+        self.process: subprocess.Popen[bytes] = start_container(name, command(containers[0]))
+
+        def kubelet() -> None:
+            """Repeats each init container until it succeeds."""
+            while len(containers) > 1:
+                if self.process.wait() == 0:
+                    containers.pop(0)
+                else:
+                    self.is_deleted.wait(0.5)
+                with self.turn:
+                    if self.is_deleted.is_set():
+                        return
+                    self.process = start_container(name, command(containers[0]))
+                    self.is_initializing = len(containers) > 1
+
+        threading.Thread(target=kubelet, daemon=True).start()
+
+    def log_path(self) -> Path:
+        return WORK / f"{self.name}.log"
+
+    def log(self) -> str:
+        """What the containers of this pod have written, without that of earlier pods of the name."""
+        return self.log_path().read_bytes()[self.log_start:].decode(errors="replace")
 
     def mount(self, root: Path, spec: Manifest) -> Path:
         run("cp", "-al", IMAGE_ROOT, root)
@@ -102,7 +132,11 @@ class Pod:
     def variables(self, container: Manifest, config_maps: dict[str, dict[str, str]]) -> dict[str, str]:
         found = dict(pair.split("=", 1) for pair in IMAGE["Env"])
         for source in container.get("envFrom", []):
-            found |= config_maps[source["configMapRef"]["name"]]
+            if secret := source.get("secretRef"):
+                assert secret.get("optional") or secret["name"] in SECRET_VARIABLES, secret
+                found |= SECRET_VARIABLES.get(secret["name"], {})
+            else:
+                found |= config_maps[source["configMapRef"]["name"]]
         for variable in container.get("env", []):
             if "valueFrom" in variable:
                 found[variable["name"]] = {"metadata.name": self.name}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
@@ -122,9 +156,12 @@ class Pod:
         request = self.container[probe]["httpGet"]
         return self.get(request["port"], request["path"]) is not None
 
-    def delete(self) -> None:
-        stop(self.process)
+    def delete(self, number: int = signal.SIGTERM) -> None:
+        with self.turn:
+            self.is_deleted.set()
+        if self.process.poll() is None:
+            stop(self.process, number, may_fail=self.is_initializing)
 
     def kill(self) -> None:
         """Quicker for the last members of a cluster, which would try for seconds to hand leadership over."""
-        stop(self.process, signal.SIGKILL)
+        self.delete(signal.SIGKILL)

@@ -1,5 +1,6 @@
 """What the checks of a release share. tests/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
 namespaces of its own: mounts, addresses and processes end with it."""
+import contextlib
 import json
 import os
 import signal
@@ -49,12 +50,14 @@ def start(name: str, command: Command) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
-def stop(process: subprocess.Popen[bytes], number: int = signal.SIGTERM) -> None:
+def stop(process: subprocess.Popen[bytes], number: int = signal.SIGTERM, may_fail: bool = False) -> None:
     """Sends a signal to a program, or to the first process of a container."""
-    children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-    os.kill(int(children[0]) if children else process.pid, number)
+    # An init container may end by itself meanwhile.
+    with contextlib.suppress(*([FileNotFoundError, ProcessLookupError] if may_fail else [])):
+        children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+        os.kill(int(children[0]) if children else process.pid, number)
     eventually(f"signal {number} ends {process.args!r}", lambda: process.poll() is not None)
-    assert number == signal.SIGKILL or process.returncode in (0, -number, 128 + number), process
+    assert may_fail or number == signal.SIGKILL or process.returncode in (0, -number, 128 + number), process
 
 
 def start_container(name: str, command: Command) -> subprocess.Popen[bytes]:

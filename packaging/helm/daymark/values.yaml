@@ -9,9 +9,11 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The number of voting members. Changing it adds or removes no member: use `daymark member` first.
+# The number of voting members. A new pod adds itself, and so does one that has lost its volume, while the other voters
+# are healthy. Before you lower the number, run `daymark member remove`. If the cluster has users and the client
+# certificate is not root's, the pods need the secret NAME-root with ETCDCTL_USER.
 replicas: 3
-# What a member with an empty volume does: found the cluster ("new"), or join it after `daymark member add` ("existing").
+# "new": the members found a cluster once all of them run and none has data. "existing": they never found one.
 clusterState: new
 clusterDomain: cluster.local
 # An upgrade fails if its restarts would lose the quorum, because a member is down. To upgrade all the same, give the
@@ -23,7 +25,7 @@ readReplicas:
   # 0 to 32. They are added to the cluster and removed from it as this changes. null: the chart has nothing of theirs,
   # so set 0 first to remove the last ones.
   count: null
-  # A secret with ETCDCTL_USER, if the cluster has users and the client certificate is not root's.
+  # A secret with ETCDCTL_USER, in place of NAME-root.
   secret: ""
   # Empty: as for the voters.
   resources: {}
@@ -74,7 +76,8 @@ backup:
 
 restore:
   # With a time or a revision, members and backups stop, and one job for each member restores the backup into
-  # storage.directory, which has to be new. A restore needs clusterState=existing.
+  # storage.directory, which has to be new. So has settings.ETCD_WAL_DIR, if it is set. A restore needs
+  # clusterState=existing.
   time: ""
   revision: ""
   # With them: the series of backups, as `daymark backup list` names it, if the cluster has had several histories.

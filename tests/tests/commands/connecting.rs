@@ -34,6 +34,9 @@ fn arguments(command: &str, endpoint: &str) -> Option<String> {
         "elect" => "key proposal".into(),
         "role grant-permission" => "role read key".into(),
         "member add" | "member update" => "1 --peer-urls=http://127.0.0.1:1".into(),
+        "member ensure" => {
+            "--peer-urls=http://127.0.0.1:1 --data-dir=data --initial-cluster=a=http://127.0.0.1:1".into()
+        }
         "member ensure-replica" => "--peer-urls=http://127.0.0.1:1 --data-dir=data".into(),
         "member prune-replicas" => "--hosts=h{} --keep=1".into(),
         "restart" => "--dry-run --command={name}".into(),

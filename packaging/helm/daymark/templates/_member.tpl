@@ -12,25 +12,30 @@ which is "member" for a voter, or "replica".
 metadata: {{- include "daymark.podMetadata" (list . $component) | nindent 2 }}
 spec:
   {{- include "daymark.pod" . | nindent 2 }}
-  {{- if $isReplica }}
   initContainers:
     - name: join
-      {{- include "daymark.memberCommand" . | nindent 6 }}
+      {{- include "daymark.memberCommand" (list . $component) | nindent 6 }}
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+      {{- $settings := .Values.settings | default dict }}
       args:
         - member
+        {{- if $isReplica }}
         - ensure-replica
-        - --peer-urls={{ $scheme }}://$(POD).{{ include "daymark.replicaDomain" . }}:2380
-        - --data-dir=/var/lib/daymark/{{ .Values.storage.directory }}
-        {{- with (.Values.settings).ETCD_WAL_DIR }}
-        - --wal-dir={{ . }}
+        {{- else }}
+        - ensure
+        - --initial-cluster={{ $settings.ETCD_INITIAL_CLUSTER | default "$(ETCD_INITIAL_CLUSTER)" }}
+        - --initial-cluster-state={{ $settings.ETCD_INITIAL_CLUSTER_STATE | default "$(ETCD_INITIAL_CLUSTER_STATE)" }}
+        - --listen-metrics=0.0.0.0:2381
+        # Then Kubernetes shows the reason, and starts it again with the newest values.
+        - --wait=15m
         {{- end }}
+        - --peer-urls={{ $scheme }}://{{ replace "ETCD_NAME" "POD" $host }}:2380
+        {{- include "daymark.directoryFlags" . | nindent 8 }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/daymark}
         {{- if .Values.tls.enabled }}
         - {name: client-tls, mountPath: /etc/daymark/client, readOnly: true}
         {{- end }}
-  {{- end }}
   topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
   {{- $members := set (include "daymark.selector" . | fromYaml) "app.kubernetes.io/component" $component }}
   {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $members) }}
@@ -109,19 +114,39 @@ spec:
 {{- end }}
 {{- end -}}
 
-{{/* A container that runs `daymark member` against the voters. It ends with its variables, so that more can follow. */}}
+{{/*
+A container that runs `daymark member` against the voters. It ends with its variables, so that more can follow. Takes a
+list of the chart's context and the component.
+*/}}
 {{- define "daymark.memberCommand" -}}
+{{- $isVoter := eq (last .) "member" }}
+{{- with first . -}}
 {{ include "daymark.container" . }}
 resources: {requests: {cpu: 10m, memory: 32Mi}}
-{{- with .Values.readReplicas.secret }}
 envFrom:
-  - secretRef: {name: {{ quote . }}}
-{{- end }}
+  # Optional, so that it can be made when it is needed, without a restart of the members.
+  - secretRef: {name: {{ include "daymark.name" . }}-root, optional: true}
+  {{- if $isVoter }}
+  - configMapRef: {name: {{ include "daymark.name" . }}-first-start}
+  {{- else if .Values.readReplicas.secret }}
+  - secretRef: {name: {{ quote .Values.readReplicas.secret }}}
+  {{- end }}
 env:
+  {{- if not $isVoter }}
   - {name: ETCDCTL_ENDPOINTS, value: {{ include "daymark.endpoints" . | quote }}}
+  {{- end }}
   {{- if .Values.tls.enabled }}
   {{- include "daymark.clientTlsVariables" . | nindent 2 }}
   {{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* Arguments that name a member's directories. A command that looked elsewhere would take the member's data for lost. */}}
+{{- define "daymark.directoryFlags" -}}
+- --data-dir={{ (.Values.settings).ETCD_DATA_DIR | default (printf "/var/lib/daymark/%s" .Values.storage.directory) }}
+{{- with (.Values.settings).ETCD_WAL_DIR }}
+- --wal-dir={{ . }}
+{{- end }}
 {{- end -}}
 
 {{/* The volume of each member. */}}

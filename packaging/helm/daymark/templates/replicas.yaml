@@ -79,7 +79,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: prune
-          {{- include "daymark.memberCommand" . | nindent 10 }}
+          {{- include "daymark.memberCommand" (list . "prune") | nindent 10 }}
           args:
             - member
             - prune-replicas

@@ -37,7 +37,7 @@ spec:
             {{- with .Values.restore.series }}
             - "--series={{ . }}"
             {{- end }}
-            - --data-dir=/var/lib/daymark/{{ .Values.storage.directory }}
+            {{- include "daymark.directoryFlags" . | nindent 12 }}
             - --name={{ $pod }}
             - --initial-advertise-peer-urls={{ include "daymark.scheme" . }}://{{ $pod }}.{{ include "daymark.domain" . }}:2380
             - --initial-cluster={{ include "daymark.initialCluster" . }}

@@ -12,6 +12,11 @@ metadata:
 data:
   ETCD_INITIAL_CLUSTER: {{ include "daymark.initialCluster" . | quote }}
   ETCD_INITIAL_CLUSTER_STATE: {{ .Values.clusterState }}
+  # With the replicas, because no cluster is founded while one of them has data.
+  ETCDCTL_ENDPOINTS: "{{ include "daymark.endpoints" . }}
+    {{- range $index := until (int (.Values.readReplicas).count) -}}
+    ,{{ include "daymark.scheme" $ }}://{{ $name }}-read-{{ $index }}.{{ include "daymark.replicaDomain" $ }}:2379
+    {{- end }}"
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -79,6 +79,7 @@ fn raft(shared: &Shared, out: &mut Exposition) {
     out.counter("etcd_server_leader_changes_seen_total", "leader changes seen", raft.leader_changes_seen);
     out.gauge("etcd_server_proposals_committed_total", "committed log index", committed);
     out.gauge("etcd_server_proposals_applied_total", "applied log index", applied);
+    out.gauge("daymark_raft_last_index", "index of the newest log entry", applied.max(raft.last_index.unwrap_or(0)));
     let pending = committed.saturating_sub(applied);
     out.gauge("etcd_server_proposals_pending", "committed log entries that are not applied yet", pending);
     let installing = u8::from(shared.raft.is_installing());

@@ -70,7 +70,7 @@ impl HealthArgs {
 }
 
 /// A member is healthy if it has a leader, has no alarm, and serves a linearizable read.
-async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
+pub async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     // The page knows nothing of a tenant.
     if connection.tenant().is_some() {
         return check_by_grpc(connection, endpoint).await;

@@ -13,16 +13,26 @@ use daymark_state::published::members::Role;
 use serde_json::{Value, json};
 
 use super::connection::{Connection, ConnectionArgs, Contact};
+use super::ensure::EnsureArgs;
 use super::member_changes::{self, settled, url};
 use super::output::{self, Form};
-use super::replicas::{EnsureArgs, PruneArgs};
+use super::replicas::{EnsureReplicaArgs, PruneArgs};
 
 #[derive(Args)]
 pub struct MemberArgs {
     #[command(subcommand)]
-    command: Command,
+    command: MemberCommand,
     #[command(flatten)]
     connection: ConnectionArgs,
+}
+
+#[derive(Subcommand)]
+enum MemberCommand {
+    #[command(flatten)]
+    Connected(Command),
+    /// Before each start of a voter: replace it if it has lost its data and the other voters are healthy.
+    #[command(long_about = None)]
+    Ensure(EnsureArgs),
 }
 
 #[derive(Subcommand)]
@@ -58,7 +68,7 @@ enum Command {
         member: String,
     },
     /// Before each start of a replica: add it if its data directory is empty.
-    EnsureReplica(EnsureArgs),
+    EnsureReplica(EnsureReplicaArgs),
     /// After scaling down: remove the replicas with the highest numbers.
     PruneReplicas(PruneArgs),
     /// Change the peer URLs of a member.
@@ -75,14 +85,19 @@ impl MemberArgs {
     /// Runs the sub-command of `daymark member` and prints its result.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         let form = self.connection.write_out;
-        self.connection.run(async |connection| self.command.execute(connection, form).await.map(|()| ExitCode::SUCCESS))
+        match &self.command {
+            MemberCommand::Connected(command) => self
+                .connection
+                .run(async |connection| command.execute(connection, form).await.map(|()| ExitCode::SUCCESS)),
+            MemberCommand::Ensure(arguments) => arguments.run(&self.connection),
+        }
     }
 }
 
 impl Command {
     async fn execute(&self, connection: &Connection, form: Form) -> anyhow::Result<()> {
         if let Self::EnsureReplica(arguments) = self
-            && let Some(owner) = arguments.owner()?
+            && let Some(owner) = arguments.member.owner()?
         {
             return arguments.keep(owner, connection, form).await;
         }

@@ -12,6 +12,8 @@ mod check;
 mod connection;
 mod data;
 mod demo;
+mod ensure;
+mod founding;
 mod health;
 mod http;
 mod maintenance;

@@ -2,8 +2,6 @@
 //! numbered machines or pods, as the Helm chart has it. Both can be repeated, and neither touches a voter or a learner.
 //! A replica has no votes to forget, so one that has lost its data is simply added anew.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
@@ -11,47 +9,33 @@ use daymark_client::cluster::Cluster;
 use daymark_core::messages::member_name;
 use daymark_core::text;
 use daymark_core::values::parse_url;
-use daymark_storage::disk::RealDisk;
-use daymark_storage::wal::{Identity, Wal};
+use daymark_storage::wal::Identity;
 use serde_json::json;
 
 use super::connection::{Connection, Contact};
-use super::member_changes::{settled, url};
+use super::member_changes::{StartingMember, settled};
 use super::output::Form;
 
 #[derive(Args)]
-pub struct EnsureArgs {
-    /// The URLs at which the other members reach the replica. A replica that has run there with other data is removed.
-    #[arg(long, value_name = "URLS", required = true, value_delimiter = ',', value_parser = url)]
-    peer_urls: Vec<String>,
-    /// The replica's --data-dir.
-    #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
-    /// The replica's --wal-dir, if it has one.
-    #[arg(long, value_name = "DIR")]
-    wal_dir: Option<PathBuf>,
+pub struct EnsureReplicaArgs {
+    #[command(flatten)]
+    pub member: StartingMember,
 }
 
-impl EnsureArgs {
-    /// The member whose log is in the directories, if there is one.
-    pub fn owner(&self) -> anyhow::Result<Option<Identity>> {
-        let wal_dir = self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"));
-        Ok(Wal::identity_on_disk(&RealDisk::new(), &wal_dir)?)
-    }
-
+impl EnsureReplicaArgs {
     /// Fails if the cluster does not have `owner`, whose data the directory holds. Passes if no quorum answers, so that
     /// a replica can start while the voters cannot be reached.
     pub async fn keep(&self, owner: Identity, connection: &Connection, form: Form) -> anyhow::Result<()> {
         let Identity { cluster_id, member_id: id } = owner;
         if let Ok(Contact { cluster_id: Some(theirs), members, endpoint, .. }) = connection.members(true).await {
-            let wal_dir = self.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect::<String>();
+            let wal_dir = self.member.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect::<String>();
             // Nothing is deleted here: after a mistake with the voters, this may be the last copy of the data.
             ensure!(
                 theirs == cluster_id && members.iter().any(|member| member.id == id),
                 "the data directory belongs to member {id:x}, which the cluster at {endpoint} does not have: it was \
                  removed, or the cluster was restored or founded anew; if its data is not needed, empty {}{wal_dir} and \
                  repeat this command",
-                self.data_dir.display()
+                self.member.data_dir.display()
             );
         }
         let text = format!("The data directory belongs to member {id:x}.\n");
@@ -67,9 +51,7 @@ impl EnsureArgs {
         form: Form,
     ) -> anyhow::Result<()> {
         let mut text = String::new();
-        if let Some(old) =
-            members.iter().find(|member| member.peer_ur_ls.iter().any(|url| self.peer_urls.contains(url)))
-        {
+        if let Some(old) = self.member.among(members) {
             let (id, old_name) = (old.id, text::name(member_name(old)));
             ensure!(
                 replicas.contains(&id),
@@ -82,7 +64,7 @@ impl EnsureArgs {
             settled(async || cluster.member_remove(id).await).await?;
             text = format!("Removed {old_name} ({id:x}), whose data is gone.\n");
         }
-        let added = settled(async || cluster.replica_add(&self.peer_urls).await).await?;
+        let added = settled(async || cluster.replica_add(&self.member.peer_urls).await).await?;
         let id = added.member.context("the answer names no member")?.id;
         form.print(&format!("{text}Added replica {id:x}.\n"), &json!({ "id": format!("{id:x}"), "added": true }))
     }
