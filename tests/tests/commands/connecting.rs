@@ -194,6 +194,8 @@ fn a_load_and_a_health_check_work_inside_their_tenant() {
     ask("tenant create blue --open --allow-unprotected --quota-bytes=64MiB").expect(0, &[]);
     ask("tenant show blue -w json").expect(0, &["67108864"]);
     ask("health --tenant=blue").expect(0, &["is healthy"]);
+    ask("member add copy --replica --peer-urls=http://127.0.0.1:1").expect(0, &[]);
+    ask("member list --tenant=blue").expect(0, &[&cluster.endpoint(0)]);
     ask("health --tenant=none").expect(1, &["is unhealthy"]);
     for line in ["user add root:word", "user grant-role root root", "auth enable"] {
         ask(&format!("{line} --tenant=blue")).expect(0, &[]);

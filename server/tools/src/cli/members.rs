@@ -104,7 +104,11 @@ impl Command {
         // `member list` must work without a quorum, so only the changes read the list linearizably.
         let Contact { client, members, .. } = connection.members(!matches!(self, Self::List)).await?;
         let cluster = client.cluster();
-        let mut replicas = connection.in_time(member_changes::replicas(&cluster, &members)).await?;
+        let mut replicas = match connection.tenant() {
+            // Only the cluster's own clients may ask for replicas. Those of a tenant see them as learners.
+            Some(_) => Vec::new(),
+            None => connection.in_time(member_changes::replicas(&cluster, &members)).await?,
+        };
         let (done, member) = match self {
             Self::EnsureReplica(arguments) => return arguments.run(&cluster, &members, &replicas, form).await,
             Self::PruneReplicas(arguments) => return arguments.run(&cluster, &members, &replicas, form).await,
