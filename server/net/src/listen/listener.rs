@@ -232,13 +232,17 @@ fn bind_address(address: SocketAddr, options: SocketOptions) -> io::Result<std::
     Ok(socket.into())
 }
 
-/// Opens a unix socket. Replaces the file of a dead process, but fails if another process still listens there.
+/// Opens a unix socket. Replaces the file of a dead process, but fails if another process may still listen there, or
+/// if the file has data.
 fn bind_unix(path: &Path) -> io::Result<StdUnixListener> {
-    if path.exists() {
-        if std::os::unix::net::UnixStream::connect(path).is_ok() {
-            return Err(io::Error::from(io::ErrorKind::AddrInUse));
+    if let Ok(found) = path.metadata() {
+        match std::os::unix::net::UnixStream::connect(path) {
+            Ok(_) => return Err(io::ErrorKind::AddrInUse.into()),
+            // Only this error shows that nobody listens. The socket of another user gives another one.
+            Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => return Err(error),
+            Err(_) if found.len() > 0 => return Err(io::Error::other("a file that is no socket has this name")),
+            Err(_) => std::fs::remove_file(path)?,
         }
-        std::fs::remove_file(path)?;
     }
     let listener = StdUnixListener::bind(path)?;
     listener.set_nonblocking(true)?;
@@ -333,6 +337,17 @@ pub fn set_options(stream: &TcpStream, silence: Duration, interval: Duration) ->
 mod tests {
     use super::*;
     use daymark_core::values::parse_url;
+
+    #[test]
+    fn a_failed_connection_alone_deletes_no_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [live, file] = ["live", "file"].map(|name| dir.path().join(name));
+        // As with the socket of another user, a connection fails although the socket is in use.
+        let _live = std::os::unix::net::UnixDatagram::bind(&live).expect("bound");
+        std::fs::write(&file, "data").expect("written");
+        assert!(bind_unix(&live).is_err() && bind_unix(&file).is_err());
+        assert_eq!(std::fs::read(&file).expect("it is kept"), b"data");
+    }
 
     #[test]
     fn a_taken_port_is_an_error_with_a_remedy() {

@@ -25,13 +25,18 @@ pub(super) fn certificate(
     validity_years: u32,
 ) -> Result<(PathBuf, PathBuf), TlsError> {
     let (certificate, key) = (directory.join("cert.pem"), directory.join("key.pem"));
-    if is_current(&certificate) && key.exists() {
-        return Ok((certificate, key));
-    }
     let refused = |error: &dyn std::fmt::Display| TlsError {
         cause: format!("cannot make a certificate in {}: {error}", directory.display()),
         remedy: REMEDY,
     };
+    // Clients may trust exactly this certificate, so an error of the disk must not replace it.
+    let exists = |path| match fs::read(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        read => read.map(|_| true).map_err(|error| refused(&error)),
+    };
+    if exists(&certificate)? && exists(&key)? && is_current(&certificate) {
+        return Ok((certificate, key));
+    }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(|error| refused(&error))?;
     let (certificate_pem, key_pem) = make(hosts, validity_years).map_err(|error| refused(&error))?;
     // The certificate is written last, so that an interrupted start leaves no valid certificate without its key.
@@ -81,6 +86,19 @@ fn write(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_not_replaced() {
+        for name in ["cert.pem", "key.pem"] {
+            let directory = tempfile::tempdir().expect("directory");
+            let open = || certificate(directory.path(), &["localhost".to_owned()], 1);
+            assert!(open().is_ok());
+            let path = directory.path().join(name);
+            fs::remove_file(&path).expect("removed");
+            std::os::unix::fs::symlink(name, &path).expect("a link to itself");
+            assert!(open().is_err() && path.is_symlink(), "{name}");
+        }
+    }
 
     #[test]
     fn only_an_expired_certificate_is_replaced() {
