@@ -70,10 +70,11 @@ impl Repair {
     /// to others at once.
     #[cfg(feature = "rocksdb")]
     pub fn before_start(&self) -> Result<(), StartError> {
-        if let Some(damage) = self.notes.damage() {
+        if let Some(damage) = self.notes.damage()? {
             fetch::replace_state(&self.config, &self.notes, &damage)?;
         }
-        let repairs = self.notes.repairs();
+        // These are only for metrics.
+        let repairs = self.notes.repairs().unwrap_or_default();
         REPAIRS.store(repairs.len() as u64, Ordering::Relaxed);
         LAST_REPAIR_SECS.store(repairs.last().copied().unwrap_or(0), Ordering::Relaxed);
         Ok(())
@@ -142,14 +143,16 @@ impl Repair {
             return false;
         }
         let now = unix_secs();
-        let repairs = self.notes.repairs().into_iter().filter(|at| at.abs_diff(now) < REPAIRS_PERIOD_SECS).count();
+        let report =
+            |error: &daymark_storage::StorageError| tracing::error!(%error, "the damaged state cannot be repaired");
+        let Ok(repairs) = self.notes.repairs().inspect_err(report) else { return false };
+        let repairs = repairs.into_iter().filter(|at| at.abs_diff(now) < REPAIRS_PERIOD_SECS).count();
         if repairs >= REPAIRS_MAX {
             let remedy = "replace the disk, and then this member";
             tracing::error!(repairs, remedy, "the state is damaged again within a day, and is not repaired any more");
             return false;
         }
-        let noted = self.notes.set_damage(&failure.facts);
-        noted.inspect_err(|error| tracing::error!(%error, "the damaged state cannot be repaired")).is_ok()
+        self.notes.set_damage(&failure.facts).inspect_err(report).is_ok()
     }
 
     /// A repair does not help against damage of the log.

@@ -1,11 +1,12 @@
 //! The small text files beside the state that a repair needs, because it cannot rely on the database: the other
 //! members, the damage that was found, and the times of earlier repairs. See `docs/formats/snapshot.md`.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use daymark_storage::Result;
 use daymark_storage::disk::{Disk, OpenMode, RealDisk};
 use daymark_storage::wal::Wal;
+use daymark_storage::{Result, StorageError};
 
 use crate::bootstrap::identity;
 use crate::config::Config;
@@ -18,7 +19,7 @@ const REPAIRS_FILE: &str = "repairs";
 /// The id of another member, and one of its peer URLs.
 pub(super) type Peer = (u64, String);
 
-/// The notes of one member. A file that cannot be read counts as missing.
+/// The notes of one member.
 pub(super) struct Notes {
     dir: PathBuf,
 }
@@ -33,13 +34,14 @@ impl Notes {
         &self.dir
     }
 
-    /// The other members, as the last run knew them, the best source for a snapshot first.
+    /// The other members, as the last run knew them, the best source for a snapshot first. `None` if the file is
+    /// missing or cannot be read.
     pub(super) fn peers(&self) -> Option<Vec<Peer>> {
         let peer = |line: &str| {
             let (id, url) = line.split_once(' ')?;
             Some((u64::from_str_radix(id, 16).ok()?, url.to_owned()))
         };
-        self.read(PEERS_FILE)?.lines().map(peer).collect()
+        self.read(PEERS_FILE).ok()??.lines().map(peer).collect()
     }
 
     pub(super) fn set_peers(&self, peers: &[Peer]) -> Result<()> {
@@ -57,7 +59,7 @@ impl Notes {
     }
 
     /// The error for which a repair is due.
-    pub(super) fn damage(&self) -> Option<String> {
+    pub(super) fn damage(&self) -> Result<Option<String>> {
         self.read(DAMAGE_FILE)
     }
 
@@ -72,17 +74,24 @@ impl Notes {
     }
 
     /// The times of all repairs in seconds since 1970, oldest first.
-    pub(super) fn repairs(&self) -> Vec<u64> {
-        self.read(REPAIRS_FILE).unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect()
+    pub(super) fn repairs(&self) -> Result<Vec<u64>> {
+        Ok(self.read(REPAIRS_FILE)?.unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect())
     }
 
     pub(super) fn add_repair(&self, now_secs: u64) -> Result<()> {
-        let times = self.repairs().into_iter().chain([now_secs]);
+        let times = self.repairs()?.into_iter().chain([now_secs]);
         self.write(REPAIRS_FILE, &times.map(|at| format!("{at}\n")).collect::<String>())
     }
 
-    fn read(&self, name: &str) -> Option<String> {
-        Some(String::from_utf8_lossy(&std::fs::read(self.dir.join(name)).ok()?).into_owned())
+    /// Only a file that is missing gives `None`. Otherwise a failing disk would let a member serve a state that it knows
+    /// to be damaged, or replace its state without a limit.
+    fn read(&self, name: &str) -> Result<Option<String>> {
+        let path = self.dir.join(name);
+        match std::fs::read(&path) {
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            Err(error) => Err(StorageError::io("reading", &path, error)),
+        }
     }
 
     /// Replaces a file durably. A crash leaves either the old one or the new one.
@@ -96,5 +105,21 @@ impl Notes {
         file.sync_all()?;
         disk.rename(&unfinished, &self.dir.join(name))?;
         disk.sync_dir(&self.dir)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_that_cannot_be_read_is_not_missing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let notes = Notes { dir: dir.path().into() };
+        assert_eq!((notes.damage().expect("missing"), notes.repairs().expect("missing")), (None, Vec::new()));
+        for name in [DAMAGE_FILE, REPAIRS_FILE] {
+            std::os::unix::fs::symlink(name, dir.path().join(name)).expect("a link to itself");
+        }
+        assert!(notes.damage().is_err() && notes.repairs().is_err() && notes.add_repair(1).is_err());
     }
 }
