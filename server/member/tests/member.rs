@@ -132,6 +132,7 @@ impl TestMember {
         let published = Published::with_tokens(keyspace, CLUSTER, MEMBER, vec![Mailbox::new(1 << 20)], tokens);
         let progress = AppliedProgress::default();
         let applier = Applier::open(writer, published.clone(), progress.clone()).expect("the state opens");
+        let registry = applier.registry();
         let (queue, apply_thread) = apply::start(applier, on_fatal()).expect("a thread");
         let me = MemberInfo {
             id: MEMBER,
@@ -158,7 +159,7 @@ impl TestMember {
         let raft_fatal = on_fatal();
         let on_end = Box::new(move |end: End| raft_fatal(end.to_string().into()));
         let raft = daymark_raft::start(options, Box::new(GatedApply(gate)), on_end).expect("raft starts");
-        let mut snapshots = Snapshots::new(Arc::new(disk.clone()), "/data".into(), 0);
+        let mut snapshots = Snapshots::new(Arc::new(disk.clone()), "/data".into(), 0, registry);
         // Tests would have to wait for this.
         snapshots.low_space_max = Duration::from_millis(300);
         let lessor = Lessor::new(published.clone(), settings.election);

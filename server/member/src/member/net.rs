@@ -113,7 +113,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         lessor,
         passwords: Passwords::default(),
         answers: answers.clone(),
-        snapshots: Arc::new(storage::snapshots(config, parts.disk.clone())),
+        snapshots: Arc::new(storage::snapshots(config, parts.disk.clone(), parts.registry.clone())),
         work: SharedWork::default(),
         on_fatal: parts.on_fatal.clone(),
     });

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use daymark_core::failure::{Failure, OnFatal};
 use daymark_core::limits::{self, MemorySplit};
+use daymark_state::apply::registry::Registry;
 use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::published::Published;
 use daymark_storage::LogId;
@@ -218,9 +219,9 @@ pub(super) fn state_snapshots(
 /// Creates the service that exports snapshots to clients (`etcdctl snapshot save`). The service keeps its temporary
 /// files in the data directory. It leaves a reserve of free space on that volume, so that the member still accepts
 /// writes.
-pub(super) fn snapshots(config: &Config, disk: Arc<dyn Disk>) -> Snapshots {
+pub(super) fn snapshots(config: &Config, disk: Arc<dyn Disk>, registry: Arc<Registry>) -> Snapshots {
     let dir = config.data_dir.clone();
     let reserve_bytes = directory(&*disk, dir.clone()).reserve_bytes;
     // What is written until the next check must not reach the reserve.
-    Snapshots::new(disk, dir, reserve_bytes + limits::EXPORT_SORT_BYTES as u64)
+    Snapshots::new(disk, dir, reserve_bytes + limits::EXPORT_SORT_BYTES as u64, registry)
 }

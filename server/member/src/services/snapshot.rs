@@ -17,6 +17,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::Sink;
 use daymark_core::version::CLUSTER_VERSION;
+use daymark_state::apply::registry::Registry;
 use daymark_state::published::{DiskSpace, Published, tenancy};
 use daymark_state::snapshot_writer::{Export, Exported};
 use daymark_storage::disk::Disk;
@@ -60,6 +61,8 @@ pub struct Snapshots {
     pub free_bytes_min: u64,
     /// A running snapshot is aborted if disk space stays low for this long.
     pub low_space_max: Duration,
+    /// The tenants, which a snapshot of the cluster includes.
+    registry: Arc<Registry>,
     of_host: Turns,
     of_tenants: Turns,
 }
@@ -72,10 +75,10 @@ struct Turns {
 
 impl Snapshots {
     /// Creates the settings. Temporary files go into `dir`, and must leave `free_bytes_min` bytes free on that volume.
-    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, free_bytes_min: u64) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, free_bytes_min: u64, registry: Arc<Registry>) -> Self {
         let turns = |count| Turns { permits: Semaphore::new(count), waiting: AtomicUsize::new(0) };
         let (of_host, of_tenants) = (turns(SNAPSHOTS_MAX), turns(SNAPSHOTS_OF_TENANTS_MAX));
-        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, of_host, of_tenants }
+        Self { disk, dir, free_bytes_min, low_space_max: SNAPSHOT_LOW_SPACE_MAX, registry, of_host, of_tenants }
     }
 }
 
@@ -154,8 +157,15 @@ impl Maintenance {
     async fn report_preparing(&self, sink: &Sink) {
         while !sink.is_closed() {
             tokio::time::sleep(PREPARING_INTERVAL).await;
-            push(sink, Bytes::new(), self.published.size.data_bytes().max(1));
+            push(sink, Bytes::new(), self.estimated_bytes().max(1));
         }
+    }
+
+    /// The size of the data that a snapshot has. A tenant that is not open yet does not count.
+    fn estimated_bytes(&self) -> u64 {
+        let tenants = if self.published.tenant.is_none() { self.snapshots.registry.all() } else { Vec::new() };
+        let stores = tenants.iter().filter_map(|slot| slot.opened()).chain([&self.published]);
+        stores.map(|store| store.size.data_bytes()).sum()
     }
 
     /// Completes once a snapshot that begins now may keep more than the tenant's quota in the files: the tenant has
