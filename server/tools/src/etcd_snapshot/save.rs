@@ -91,13 +91,17 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
 pub type PieceWriter<'a> = dyn FnMut(&[u8], u64) -> std::io::Result<()> + 'a;
 
 /// Calls `fill` with a function that writes to `output`, and returns the result of `fill`. The file is kept only if
-/// `fill` succeeds. The first write fails if the disk has too little space for the whole file.
+/// `fill` succeeds. A write fails early if the disk has too little space for the rest of the file. The first size that
+/// `fill` announces may be an estimate, so each larger one is checked, too.
 pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let mut has_begun = false;
+    let (mut written_bytes, mut checked_bytes) = (0, 0);
     let filled = fill(&mut |piece, remaining| {
-        if !std::mem::replace(&mut has_begun, true) {
-            check_disk_space(&output, piece.len() as u64 + remaining)?;
+        let unwritten_bytes = remaining.saturating_add(piece.len() as u64);
+        if unwritten_bytes.saturating_add(written_bytes) > checked_bytes {
+            check_disk_space(&output, unwritten_bytes)?;
+            checked_bytes = unwritten_bytes.saturating_add(written_bytes);
         }
+        written_bytes += piece.len() as u64;
         output.writer().write_all(piece)
     });
     match filled {
@@ -167,5 +171,21 @@ impl Tail {
         ensure!(self.bytes % 512 == CHECKSUM_BYTES as u64, "sha256 checksum not found [bytes: {}]", self.bytes);
         ensure!(self.hasher.finish().as_ref() == self.held, "what was received is not what was sent: save it again");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_after_an_estimate_is_checked_too() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let output = Output::open(&dir.path().join("file")).expect("opened");
+        let saved = save_to(output, |write| {
+            write(b"", 4_134).expect("the estimate fits");
+            Ok(write(b"data", 1 << 62)?)
+        });
+        assert!(saved.expect_err("no disk is so large").to_string().contains("are free in"));
     }
 }
