@@ -5,6 +5,7 @@
 mod backup;
 mod disasters;
 mod encryption;
+mod large;
 mod migration;
 mod mirror;
 mod pairing;
@@ -492,6 +493,9 @@ fn what_must_not_be_restored_is_refused_with_cause_and_remedy() {
     assert!(restore(&other, &[]).contains("is packed: unpack it first, with gunzip"));
     with(b"");
     assert!(restore(&other, &[]).contains("is empty"));
+    with("no snapshot at all\n".repeat(1000).as_bytes());
+    let said = restore(&other, &[]);
+    assert!(said.contains("it is no snapshot of etcd's form") && !said.contains("--skip-hash-check"), "{said}");
     with(b"no snapshot at all");
     assert!(restore(&other, &["--skip-hash-check"]).contains("it is no snapshot of etcd's form"));
     assert!(fails(&["status", path(&other)]).contains("it is no snapshot of etcd's form"));

@@ -517,3 +517,44 @@ fn many_tenants_go_encrypted_to_an_object_store() {
         );
     });
 }
+
+/// Runs `command` while each read of `file` fails, and returns its refusal.
+async fn refusal_without(file: &Path, command: &mut Command) -> String {
+    let bytes = fs::read(file).expect("a file");
+    fs::remove_file(file).and_then(|()| fs::create_dir(file)).expect("replaced");
+    let said = run(command).await.expect_err("it cannot tell");
+    fs::remove_dir(file).and_then(|()| fs::write(file, bytes)).expect("put back");
+    said
+}
+
+#[test]
+fn a_failed_read_does_not_restore_another_state() {
+    block_on(async || {
+        let host = BackedUpHost::start(&[]).await;
+        let (cluster, mut place) = (Path::new(&host.place), PathBuf::new());
+        // Two tenants have the name, one after the other.
+        for _ in 0..2 {
+            host.create_with_keys("blue").await;
+            host.once(&[]).await;
+            place = host.place_of("blue").await;
+            let tenant = host.root.tenants().get("blue").await.expect("listed").and_then(|it| it.tenant);
+            host.root.tenants().delete_exactly("blue", tenant.expect("it exists").id).await.expect("deleted");
+        }
+        let (before, with_blue) = (revision(&host.root).await, files(cluster, ".changes").pop().expect("a file"));
+        host.root.kv().put("outside", "later").await.expect("put");
+        host.once(&[]).await;
+
+        let of_blue = files(&place, ".changes").pop().expect("a file");
+        let mut one = host.backup(&["restore", "--tenant=blue", "--to-snapshot", &host.file("blue.db")]);
+        assert!(refusal_without(&of_blue, &mut one).await.contains("could not read"));
+        assert!(refusal_without(&with_blue, &mut one).await.contains("the last settings of the tenant are unknown"));
+        run(&mut one).await.expect("restored");
+
+        let mut all = host.backup(&["restore", "--data-dir", &host.file("restored")]);
+        assert!(refusal_without(&of_blue, &mut all).await.contains("the revisions that tenants have used are unknown"));
+        let beyond = files(cluster, &format!("-{before}-{}.changes", before + 1)).pop().expect("a file");
+        let mut earlier =
+            host.backup(&["restore", "--data-dir", &host.file("earlier"), &format!("--revision={before}")]);
+        assert!(refusal_without(&beyond, &mut earlier).await.contains("the tenants of that time are unknown"));
+    });
+}

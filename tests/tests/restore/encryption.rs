@@ -205,6 +205,8 @@ fn other_keys_begin_a_series_and_no_key_is_refused() {
         let before = vault.files("");
         refused(&mut vault.once(&server, &[]), &["are encrypted: give --encrypt-to"]).await;
         assert_eq!(vault.files(""), before);
+        fs::write(vault.files(".changes").last().expect("a file"), "").expect("emptied");
+        refused(&mut vault.once(&server, &[]), &["are encrypted: give --encrypt-to"]).await;
     });
 }
 
@@ -253,6 +255,27 @@ fn a_large_etcd_is_continued_only_by_the_same_run() {
         let said = run(&mut vault.once(&server, &["--encrypt-to", &key.public])).await.expect("backed up");
         assert!(said.contains("has no hash of all keys") && said.contains("saved the full backup"), "{said}");
         vault.assert_restores(&mut vault.restore(&["--identity", &key.file]), &server).await;
+    });
+}
+
+#[test]
+fn files_of_keys_are_read_as_editors_save_them() {
+    let Some(vault) = Vault::new("files_of_keys_are_read_as_editors_save_them") else { return };
+    let (server, key) = (Server::start(&Program::daymark(), &[]), vault.key("a", &[]));
+    let (private, file) = (fs::read_to_string(&key.file).expect("a file"), vault.dir.path().join("saved"));
+    let forms: [fn(&str) -> Vec<u8>; 3] = [
+        |text| format!("\u{feff}# One.\r\n\u{feff}{}", text.replace('\n', "\r\n")).into(),
+        |text| format!("\u{feff}{}", text.replace('\n', "\r\n")).encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        |text| text.replace('\n', " \t\n  ").into(),
+    ];
+    runtime().block_on(async {
+        for form in forms {
+            fs::write(&file, form(&format!("{}\n", key.public))).expect("written");
+            run(&mut vault.once(&server, &["--encrypt-to", path(&file)])).await.expect("backed up");
+            fs::write(&file, form(&private)).expect("written");
+            let verify = ["backup", "verify", "--from", path(&vault.place), "--identity", path(&file)];
+            run(&mut daymark(&verify)).await.expect("verified");
+        }
     });
 }
 

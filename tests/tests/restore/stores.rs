@@ -1,7 +1,9 @@
 //! `daymark backup` with object stores: addresses, credentials, and stores that fail.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Mutex;
 
 use daymark_tests::pki::Authority;
@@ -10,7 +12,7 @@ use daymark_tests::wire::runtime;
 use futures_util::future::{join, join_all};
 
 use super::path;
-use super::running::{client, keys, run};
+use super::running::{client, daymark, keys, run};
 use super::store_servers::{Minio, Mock, Request, answer, not_restored, refused, restored};
 
 const EMPTY_BUCKET: &str = "<ListBucketResult><IsTruncated>false</IsTruncated></ListBucketResult>";
@@ -299,4 +301,131 @@ fn bad_places_and_settings_send_no_request() {
             assert!(store.seen().is_empty(), "{args:?}");
         }
     });
+}
+
+#[test]
+fn foreign_names_in_a_listing_are_ignored() {
+    const FULL: &str = "20260101T000000.000Z-0000000a-7.db";
+    const CHANGES: &str = "20260101T000001.000Z-0000000a-7-9.changes";
+    let listing = |request: Request| {
+        let is_azure = request.line.contains("comp=list");
+        let object = |name: &str| match is_azure {
+            true => format!(
+                "<Blob><Name>{name}</Name><Properties><Last-Modified>Thu, 01 Jan 2026 00:00:00 GMT</Last-Modified>\
+                 <Content-Length>50</Content-Length><Content-Type>a/b</Content-Type></Properties></Blob>"
+            ),
+            false => format!(
+                "<Contents><Key>{name}</Key><Size>50</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+            ),
+        };
+        let prefix = |name: &str| match is_azure {
+            true => format!("<BlobPrefix><Name>{name}/</Name></BlobPrefix>"),
+            false => format!("<CommonPrefixes><Prefix>{name}/</Prefix></CommonPrefixes>"),
+        };
+        let lookalike = "20260101T000002.000Z-0000000a-9-11.changes ";
+        let foreign =
+            ["", ".", "..", ". ", "a\tb", "a\u{1}", "&#x1;", "&#0;", "&#13;", "\u{ffff}", "é&amp;", lookalike];
+        let foreign = foreign.map(|name| format!("a/{name}"));
+        // The first page has only one of the backups, so it must keep its way to the second one.
+        let (own, next) = match (request.line.contains("=page-2"), is_azure) {
+            (true, _) => (CHANGES, ""),
+            (false, true) => (FULL, "<NextMarker>page-2</NextMarker>"),
+            (false, false) => {
+                (FULL, "<IsTruncated>true</IsTruncated><NextContinuationToken>page-2</NextContinuationToken>")
+            }
+        };
+        let objects = foreign.iter().map(|name| object(name)).collect::<String>();
+        let prefixes = foreign.iter().map(|name| prefix(name)).collect::<String>();
+        let entries = format!("{objects}{}{objects}{prefixes}", object(&format!("a/{own}")));
+        let body = match (request.line.contains("tenants"), is_azure) {
+            (true, true) => EMPTY_CONTAINER.to_owned(),
+            (true, false) => EMPTY_BUCKET.to_owned(),
+            (false, true) => format!("\u{feff}<EnumerationResults><Blobs>{entries}</Blobs>{next}</EnumerationResults>"),
+            (false, false) => format!("\n<?xml version=\"1.0\"?><ListBucketResult>{next}{entries}</ListBucketResult>"),
+        };
+        answer(200, &body)
+    };
+    let store = Mock::start(None, move |request| match request.line.contains("comp=list") || is_listing(&request) {
+        true => listing(request),
+        false => cloud(request),
+    });
+    runtime().block_on(async {
+        for scheme in ["s3", "gs", "az"] {
+            let mut list = store.backup(&["list", "-w", "json", "--from", &format!("{scheme}://bucket/a")]);
+            let listed: serde_json::Value = serde_json::from_str(&run(&mut list).await.expect(scheme)).expect("JSON");
+            let span = &listed["spans"][0];
+            assert!(span["from"]["revision"] == 7 && span["to"]["revision"] == 9, "{listed}");
+        }
+    });
+}
+
+#[test]
+fn foreign_names_in_a_directory_are_ignored() {
+    let (server, dir) = (Server::start(&Program::daymark(), &[]), tempfile::tempdir().expect("a directory"));
+    let place = dir.path().join("backups");
+    fs::create_dir_all(place.join("bundles")).expect("made");
+    let files = [&b"a\n\x01"[..], b"\xff.db", b"...", b"tenants", b"bundles/20200101T000000.000Z-notes.bundle"];
+    let files = files.map(|name| place.join(OsStr::from_bytes(name)));
+    files.iter().for_each(|file| fs::write(file, "a note").expect("written"));
+    for (link, target) in [("loop", "loop"), ("dangling", "missing"), ("through-a-file", "tenants/a")] {
+        std::os::unix::fs::symlink(target, place.join(link)).expect("a link");
+    }
+    runtime().block_on(async {
+        client(&server).kv().put("a", "b").await.expect("put");
+        let once = ["backup", "run", "--once", "--to", path(&place), "--endpoints", &server.endpoint()];
+        run(&mut daymark(&once)).await.expect("backed up");
+        let copy = restored(&mut daymark(&["backup", "restore", "--from", path(&place)]), dir.path()).await;
+        assert_eq!(keys(&client(&copy), 0).await, keys(&client(&server), 0).await);
+    });
+    assert!(files.iter().all(|file| file.exists()));
+}
+
+#[test]
+fn nothing_is_written_in_the_clear_after_a_failed_read() {
+    const LISTING: &str = "<ListBucketResult><Contents><Key>20260101T000000.000Z-0000000a-7.db</Key><Size>50</Size>\
+                           <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>";
+    let server = Server::start(&Program::daymark(), &[]);
+    let store = Mock::start(None, |request| match is_listing(&request) {
+        true => answer(200, LISTING),
+        false => answer(403, "<Error><Code>InvalidObjectState</Code></Error>"),
+    });
+    let mut once = store.backup_with_key(&["run", "--once", "--to=s3://bucket", "--endpoints", &server.endpoint()]);
+    let said = runtime().block_on(refused(&mut once, &["nothing is written in the clear", "the file is archived"]));
+    assert!(!said.contains("AWS_ACCESS_KEY_ID") && store.seen().iter().all(|it| it.line.starts_with("GET")), "{said}");
+}
+
+#[test]
+fn a_key_of_kms_alone_makes_the_store_encrypt() {
+    let server = Server::start(&Program::daymark(), &[]);
+    let store = Mock::start(None, |request| match is_listing(&request) {
+        true => answer(200, EMPTY_BUCKET),
+        false => b"HTTP/1.1 200 -\r\nconnection: close\r\netag: 0\r\ncontent-length: 0\r\n\r\n".to_vec(),
+    });
+    let mut once = store.backup_with_key(&["run", "--once", "--to=s3://bucket", "--endpoints", &server.endpoint()]);
+    once.envs([("AWS_SSE_KMS_KEY_ID", "the-key"), ("AWS_MAX_ATTEMPTS", "3")]);
+    let said = runtime().block_on(run(&mut once)).expect("backed up");
+    assert!(said.contains("have no effect on Daymark: AWS_MAX_ATTEMPTS\n"), "{said}");
+    let uploads = Vec::from_iter(store.seen().into_iter().filter(|request| request.line.starts_with("PUT")));
+    assert!(uploads.len() > 1);
+    for upload in uploads {
+        assert_eq!(upload.header("x-amz-server-side-encryption"), "aws:kms");
+        assert_eq!(upload.header("x-amz-server-side-encryption-aws-kms-key-id"), "the-key");
+    }
+}
+
+#[test]
+fn a_variable_that_is_no_text_does_not_count_as_unset() {
+    let (store, server) = (Mock::start(None, cloud), Server::start(&Program::daymark(), &[]));
+    runtime().block_on(async {
+        for (place, name) in [
+            ("s3://bucket", "DAYMARK_BACKUP_ENCRYPT_TO"),
+            ("s3://bucket", "AWS_SERVER_SIDE_ENCRYPTION"),
+            ("gs://bucket", "GOOGLE_SERVICE_ACCOUNT_KEY"),
+            ("az://bucket", "AZURE_STORAGE_KEY"),
+        ] {
+            let mut once = store.backup(&["run", "--once", "--to", place, "--endpoints", &server.endpoint()]);
+            refused(once.env(name, OsStr::from_bytes(b"\xff\xfea")), &[name, "is not text"]).await;
+        }
+    });
+    assert!(store.seen().is_empty());
 }

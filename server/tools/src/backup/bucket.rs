@@ -15,14 +15,11 @@ use http::StatusCode;
 use object_store::path::Path;
 use object_store::{CredentialProvider, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt};
 
-use super::answer::Failure;
+use super::answer::{Failure, is_xml};
+use super::parts::{PART_BYTES, PartSizes};
 use crate::blocking::Background;
 use crate::etcd_snapshot::save::PieceWriter;
 
-/// Files are sent and received in parts of this size, so a failure repeats only one part. S3 demands at least 5 MiB.
-const PART_BYTES: u64 = 8 << 20;
-/// A file that would need more parts than this gets larger parts, to stay safely below the 10,000 that S3 allows.
-const PARTS_MAX: u64 = 9_000;
 /// A download asks for this many parts at once, so that the network is busy while the reader works.
 const PARTS_AHEAD: usize = 3;
 
@@ -87,7 +84,7 @@ impl Bucket {
         let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
         ensure!(!name.is_empty(), "{scheme}://{location} names no bucket");
         // Some stores resolve dots when they write, but not when they list.
-        let is_bad = |part: &str| matches!(part, "." | "..") || part.contains(char::is_control);
+        let is_bad = |part: &str| matches!(part, "." | "..") || part.contains(|c: char| c.is_control() || !is_xml(c));
         if let Some(part) = location.split('/').find(|part| is_bad(part)) {
             anyhow::bail!("{scheme}://{location} has the part {part:?}, which object stores mistake: leave it out");
         }
@@ -137,7 +134,7 @@ impl Bucket {
     /// The file appears in the bucket only if `fill` succeeds.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let mut upload =
-            Upload { bucket: self, path: self.path(name)?, parts: None, part: Vec::new(), part_bytes: None };
+            Upload { bucket: self, path: self.path(name)?, parts: None, part: Vec::new(), sizes: PartSizes::new() };
         let filled = fill(&mut |piece, remaining| {
             upload.add(piece, remaining).map_err(|error| io::Error::other(format!("{error:#}")))
         });
@@ -269,16 +266,16 @@ struct Upload<'a> {
     /// The multipart upload, once it has begun. Each request on the runtime's thread borrows it.
     parts: Option<Arc<tokio::sync::Mutex<Box<dyn MultipartUpload>>>>,
     part: Vec<u8>,
-    /// The size of all parts but the last. Some stores demand that they are equal.
-    part_bytes: Option<usize>,
+    sizes: PartSizes,
 }
 
 impl Upload<'_> {
     fn add(&mut self, piece: &[u8], remaining: u64) -> anyhow::Result<()> {
-        let part_bytes = *self.part_bytes.get_or_insert(usize::try_from(PART_BYTES.max(remaining / PARTS_MAX))?);
         self.part.extend_from_slice(piece);
-        while self.part.len() > part_bytes {
-            let rest = self.part.split_off(part_bytes);
+        self.sizes.announce(remaining.saturating_add(self.part.len() as u64));
+        while self.part.len() > self.sizes.next_bytes() {
+            let rest = self.part.split_off(self.sizes.next_bytes());
+            self.sizes.advance()?;
             let part = std::mem::replace(&mut self.part, rest);
             self.send_part(part)?;
         }

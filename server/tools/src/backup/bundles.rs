@@ -242,5 +242,6 @@ impl Bundles {
 
 /// The time in the name of a bundle; `None` for any other file.
 fn time_of(name: &str) -> Option<Time> {
-    Time::from_name(name.strip_suffix(".bundle")?.split_once('-')?.0)
+    let (time, id) = name.strip_suffix(".bundle")?.split_once('-')?;
+    Time::from_name(time).filter(|_| id.len() == 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }

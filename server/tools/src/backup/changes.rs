@@ -16,6 +16,7 @@ use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use prost::Message;
 
 use super::catalog::Entry;
+use super::encryption::Unreadable;
 use super::place::Place;
 use super::roster::Roster;
 use crate::source::ANY_KEY;
@@ -118,11 +119,16 @@ impl Position {
     /// Reads the position after the file of changes `entry`. Of an encrypted file, this is its
     /// [note](Self::to_note), which needs no private key.
     pub fn read(place: &Place, entry: &Entry) -> anyhow::Result<Self> {
-        match place.note(&entry.name())? {
+        Self::try_read(place, entry).map_err(Unreadable::into_error)
+    }
+
+    /// Like [`Position::read`], but tells a damaged file from one that could not be fetched.
+    pub(super) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
+        match place.note(&entry.name()).map_err(Unreadable::Failed)? {
             Some(note) => {
                 Ok(Self::decode(&note[..]).ok().filter(|it| it.revision == entry.revision()).unwrap_or_default())
             }
-            None => Ok(Changes::read(place, entry)?.position),
+            None => Ok(Changes::try_read(place, entry)?.position),
         }
     }
 }
@@ -154,12 +160,15 @@ impl Changes {
     /// Reads the file `entry` from `place`. Fails if the file is damaged, has an unknown format, or does not end at the
     /// revision in its name.
     pub fn read(place: &Place, entry: &Entry) -> anyhow::Result<Self> {
-        let read = || {
-            let mut packed = Vec::new();
-            place.read(&entry.name(), &mut |piece| packed.write_all(piece))?;
-            Self::from_packed(&packed, entry)
-        };
-        read().with_context(|| format!("could not read {} in {place}", entry.name()))
+        Self::try_read(place, entry).map_err(Unreadable::into_error)
+    }
+
+    /// Like [`Changes::read`], but tells a damaged file from one that could not be fetched.
+    pub(super) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
+        let mut packed = Vec::new();
+        let read = place.read(&entry.name(), &mut |piece| packed.write_all(piece));
+        let read = read.and_then(|()| Self::from_packed(&packed, entry).map_err(Unreadable::Damaged));
+        read.map_err(|error| error.context(format!("could not read {} in {place}", entry.name())))
     }
 
     /// Decodes the content of the file `entry`, as [`Changes::read`] does.

@@ -6,7 +6,7 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 
 use super::bucket::Store;
-use super::transport::{self, RETRIES, Transport, parse_url, variable};
+use super::transport::{self, RETRIES, Transport, long_variable, parse_url, variable};
 
 /// The variables of Azure that the library interprets.
 const AZURE_VARIABLES: [&str; 6] = [
@@ -31,7 +31,7 @@ pub fn google(bucket: &str, transport: Transport) -> anyhow::Result<Store> {
         builder = builder.with_base_url(parse_url(&url)?.as_str().trim_end_matches('/'));
     }
     // The key itself, for a secret of Kubernetes that becomes variables. JSON may have line breaks.
-    if let Some(key) = std::env::var("GOOGLE_SERVICE_ACCOUNT_KEY").ok().filter(|key| !key.is_empty()) {
+    if let Some(key) = long_variable("GOOGLE_SERVICE_ACCOUNT_KEY")? {
         builder = builder.with_service_account_key(key);
     } else if let Some(path) = variable(&["GOOGLE_APPLICATION_CREDENTIALS"])? {
         builder = builder.with_application_credentials(path);

@@ -8,8 +8,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, BufRead, Write};
-use std::path::PathBuf;
+use std::io::{self, BufRead, Read, Write};
+use std::path::{Path, PathBuf};
 
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, IdentityFile, Recipient};
@@ -19,10 +19,12 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use clap::Args;
 use sha2::{Digest, Sha256};
 
+use super::transport::long_variable;
 use crate::etcd_snapshot::save::PieceWriter;
+use crate::saved_text;
 
 /// How each encrypted file begins. No snapshot and no gzip file begins so.
-const MAGIC: &[u8] = b"age-encryption.org/";
+pub const MAGIC: &[u8] = b"age-encryption.org/";
 /// The type of the stanza that holds a [`Label`].
 const LABEL_TAG: &str = "daymark-backup";
 /// A label names each public key by this many of its first characters, which hold at least 80 bits of it.
@@ -32,6 +34,8 @@ const KEY_NAME_CHARS: usize = 24;
 const RECIPIENTS_MAX: usize = 64;
 /// No header is larger.
 pub const HEADER_BYTES_MAX: u64 = 128 << 10;
+/// No file of keys is larger. This is the limit of age.
+const KEY_FILE_BYTES_MAX: u64 = 16 << 20;
 /// age adds a tag of 16 bytes to each 64 KiB.
 const BYTES_PER_TAG_BYTE: u64 = 4096;
 
@@ -131,10 +135,10 @@ impl Recipients {
     pub fn from_flags(flags: &EncryptFlags) -> anyhow::Result<Option<Self>> {
         let mut given = flags.encrypt_to.clone();
         if given.is_empty() {
-            let Some(list) = std::env::var("DAYMARK_BACKUP_ENCRYPT_TO").ok().filter(|list| !list.is_empty()) else {
+            let Some(list) = long_variable("DAYMARK_BACKUP_ENCRYPT_TO")? else {
                 return Ok(None);
             };
-            given = list.split(',').map(|key| key.trim().to_owned()).collect();
+            given = list.split(',').map(|key| trim(key).to_owned()).collect();
         }
         let mut recipients = Self(BTreeMap::new());
         for text in &given {
@@ -142,9 +146,10 @@ impl Recipients {
                 recipients.add(text).context("--encrypt-to")?;
                 continue;
             }
-            let file = fs::read_to_string(text);
-            let file = file.with_context(|| format!("--encrypt-to: {text:?} is neither a key, age1..., nor a file"))?;
-            let lines = (1..).zip(file.lines().map(str::trim));
+            let file = read_key_file(Path::new(text));
+            let file =
+                file.with_context(|| format!("--encrypt-to: {text:?} is neither a key, age1..., nor a file of keys"))?;
+            let lines = (1..).zip(file.lines().map(trim));
             let keys: Vec<_> = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).collect();
             ensure!(!keys.is_empty(), "--encrypt-to: {text} has no public key; age-keygen -y prints one");
             for (number, key) in keys {
@@ -207,6 +212,18 @@ impl Recipients {
     }
 }
 
+fn read_key_file(path: &Path) -> anyhow::Result<String> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(KEY_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= KEY_FILE_BYTES_MAX, "it is too large for a file of keys");
+    saved_text::decode(&bytes)
+}
+
+/// Removes blanks, and the byte order mark of a file that was appended to another one.
+fn trim(line: &str) -> &str {
+    line.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
+}
+
 fn is_private(key: &str) -> bool {
     key.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
 }
@@ -223,11 +240,13 @@ impl Write for Appender<'_> {
     }
 }
 
-/// Why a file cannot be decrypted.
+/// Why a file cannot be read.
 pub enum Unreadable {
     /// The file is damaged. Another file may serve instead.
     Damaged(anyhow::Error),
-    /// The key is wrong or missing, or the file could not be fetched.
+    /// The private key is wrong or missing.
+    NoKey(anyhow::Error),
+    /// The file could not be fetched, so nothing is known about it.
     Failed(anyhow::Error),
 }
 
@@ -246,9 +265,18 @@ impl Unreadable {
         Self::Damaged(anyhow!("it is damaged: {how}; {remedy}"))
     }
 
+    /// Adds `context` to the message.
+    pub fn context(self, context: String) -> Self {
+        match self {
+            Self::Damaged(error) => Self::Damaged(error.context(context)),
+            Self::NoKey(error) => Self::NoKey(error.context(context)),
+            Self::Failed(error) => Self::Failed(error.context(context)),
+        }
+    }
+
     /// The message.
     pub fn into_error(self) -> anyhow::Error {
-        let (Self::Damaged(error) | Self::Failed(error)) = self;
+        let (Self::Damaged(error) | Self::NoKey(error) | Self::Failed(error)) = self;
         error
     }
 }
@@ -267,20 +295,21 @@ impl Identities {
         let mut identities = Self::default();
         for path in &flags.identity {
             ensure!(!is_private(&path.to_string_lossy()), "--identity takes the name of a file, not the key itself");
-            let read =
-                fs::File::open(path).map_err(Into::into).and_then(|file| identities.add(io::BufReader::new(file)));
+            let read = read_key_file(path).and_then(|text| identities.add(&text));
             read.with_context(|| format!("--identity {}", path.display()))?;
         }
-        let text = std::env::var("DAYMARK_BACKUP_IDENTITY").ok();
-        if let Some(text) = text.filter(|text| !text.is_empty() && flags.identity.is_empty()) {
-            identities.add(text.as_bytes()).context("DAYMARK_BACKUP_IDENTITY")?;
+        if flags.identity.is_empty()
+            && let Some(text) = long_variable("DAYMARK_BACKUP_IDENTITY")?
+        {
+            identities.add(&text).context("DAYMARK_BACKUP_IDENTITY")?;
         }
         Ok(identities)
     }
 
-    fn add(&mut self, text: impl BufRead) -> anyhow::Result<()> {
+    fn add(&mut self, text: &str) -> anyhow::Result<()> {
         const EXPECTED: &str = "a private key of age-keygen is expected, AGE-SECRET-KEY-..., without a passphrase";
-        let file = IdentityFile::from_buffer(text).map_err(|error| anyhow!("{error}; {EXPECTED}"))?;
+        let text = Vec::from_iter(text.lines().map(trim)).join("\n");
+        let file = IdentityFile::from_buffer(text.as_bytes()).map_err(|error| anyhow!("{error}; {EXPECTED}"))?;
         let mut public = Vec::new();
         file.write_recipients_file(&mut public).map_err(|_| anyhow!("it has no key; {EXPECTED}"))?;
         self.names.extend(str::from_utf8(&public)?.lines().map(key_name));
@@ -300,7 +329,7 @@ impl Identities {
             // If the label names one of our keys, then the stanza of that key is damaged.
             DecryptError::NoMatchingKeys if !wanted.iter().any(|name| self.names.contains(name)) => {
                 let to = if wanted.is_empty() { String::new() } else { format!(" to {}...", wanted.join("..., ")) };
-                Unreadable::Failed(match &self.names[..] {
+                Unreadable::NoKey(match &self.names[..] {
                     [] => anyhow!("it is encrypted{to}; give the file of the private key with --identity"),
                     names => anyhow!(
                         "it is encrypted{to}, and the given private keys belong to {}...; give the right one with \

@@ -14,6 +14,7 @@
 //! backup. `docs/formats/backup.md` describes the files. Each tenant has such files of its own, see `roster.rs`.
 
 mod answer;
+mod aws_variables;
 mod bucket;
 #[doc(hidden)]
 pub mod bundle;
@@ -31,6 +32,7 @@ mod expiry;
 mod list;
 mod metrics;
 mod newest;
+mod parts;
 mod place;
 mod recorder;
 mod replay;

@@ -17,7 +17,7 @@ use super::bucket::Bucket;
 use super::bundles::Bundles;
 use super::decrypted::Decrypted;
 use super::encryption::{
-    DecryptFlags, EncryptFlags, HEADER_BYTES_MAX, Identities, Label, Recipients, Unreadable, is_encrypted,
+    DecryptFlags, EncryptFlags, HEADER_BYTES_MAX, Identities, Label, MAGIC, Recipients, Unreadable, is_encrypted,
 };
 use super::roster::TenantKey;
 use super::storage::{READ_BYTES, Storage};
@@ -118,11 +118,18 @@ impl Place {
         self.storage.create(self.is_inner)
     }
 
-    /// Fails if the place would write in the clear although the backup `newest` is encrypted. A forgotten flag must not
-    /// publish a cluster's secrets. A file that cannot be read stops no backup.
-    pub fn check_stays_encrypted(&self, newest: &str) -> anyhow::Result<()> {
+    /// Fails if the place would write in the clear although its newest backup is encrypted, or cannot be read. A
+    /// forgotten flag must not publish a cluster's secrets. `files` has the names and sizes of the backups, the newest
+    /// first.
+    pub fn check_stays_encrypted(&self, mut files: impl Iterator<Item = (String, u64)>) -> anyhow::Result<()> {
+        // A file that was cut to nearly nothing does not tell.
+        let newest = files.find(|(_, bytes)| *bytes >= MAGIC.len() as u64);
+        let Some((newest, _)) = newest.filter(|_| !self.encrypts()) else { return Ok(()) };
+        let beginning = self.beginning(&newest).with_context(|| {
+            format!("nothing is written in the clear to {self} until {newest} shows that its backups are not encrypted")
+        })?;
         ensure!(
-            self.encrypts() || !self.beginning(newest).is_ok_and(|bytes| is_encrypted(&bytes)),
+            !is_encrypted(&beginning),
             "the backups in {self} are encrypted: give --encrypt-to, or another place for backups in the clear"
         );
         Ok(())
@@ -198,11 +205,6 @@ impl Place {
         Ok(())
     }
 
-    /// Reads the file `name` and passes its content to `take`, in one or more pieces.
-    pub fn read(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> anyhow::Result<()> {
-        self.read_content(name, take).map_err(Unreadable::into_error)
-    }
-
     /// Opens the file `name`, which is a full backup (an etcd snapshot) of size `bytes`. A file that is in
     /// a bucket is first copied to a temporary file in `temporary_dir`. The outer error means that the download has
     /// failed or the key is wrong, the inner one that the file is unusable.
@@ -213,7 +215,7 @@ impl Place {
         let opened = match &self.storage {
             Storage::Bucket(_) => {
                 let (copy, progress) = (TemporaryFile::create(temporary_dir)?, Progress::begin("downloading", bytes));
-                let copied = self.read_content(name, &mut |piece| {
+                let copied = self.read(name, &mut |piece| {
                     progress.add(piece.len() as u64);
                     copy.write(piece)
                 });
@@ -230,7 +232,9 @@ impl Place {
         match opened {
             Ok(opened) => Ok(opened.map(|(file, _)| file)),
             Err(Unreadable::Damaged(error)) => Ok(Err(error)),
-            Err(Unreadable::Failed(error)) => Err(error.context(format!("could not read {name} in {self}"))),
+            Err(Unreadable::NoKey(error) | Unreadable::Failed(error)) => {
+                Err(error.context(format!("could not read {name} in {self}")))
+            }
         }
     }
 
@@ -257,7 +261,8 @@ impl Place {
         }
     }
 
-    fn read_content(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Unreadable> {
+    /// Reads the file `name` and passes its content to `take`, in one or more pieces.
+    pub fn read(&self, name: &str, take: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Unreadable> {
         let failed = |error: io::Error| Unreadable::Failed(error.into());
         let mut file: Box<dyn BufRead + '_> = match self.bundled(name, u64::MAX).map_err(Unreadable::Failed)? {
             Some(bytes) => Box::new(io::Cursor::new(bytes)),

@@ -179,8 +179,8 @@ impl Recorder {
 
     fn with(Source { runtime, reach, endpoints, client, schedule }: Source, place: Place) -> anyhow::Result<Self> {
         let catalog = Catalog::read(&place)?;
-        let newest = catalog.series_in_order().last().and_then(|&id| catalog.series(id).next_back());
-        newest.map_or(Ok(()), |newest| place.check_stays_encrypted(&newest.name()))?;
+        let newest_first = catalog.series_in_order().into_iter().rev().flat_map(|id| catalog.series(id).rev());
+        place.check_stays_encrypted(newest_first.map(|entry| (entry.name(), entry.bytes)))?;
         let last_success = Arc::new(AtomicI64::new(restorable_secs(&catalog)));
         Ok(Self {
             runtime,

@@ -1,6 +1,7 @@
 //! The settings of `s3://BUCKET/PREFIX`, for Amazon S3 and compatible object stores: the flags, the `AWS_*` variables,
 //! and the address of the bucket.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -20,11 +21,12 @@ use object_store::client::{
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use url::Url;
 
+use super::aws_variables::AwsVariables;
 use super::bucket::Store;
-use super::transport::{self, RETRIES, Transport, parse_url, variable};
+use super::transport::{self, RETRIES, Transport, parse_url};
 
 /// The variables that the library interprets. Its other ones are for its own HTTP client, or contradict our flags.
-const VARIABLES: [&str; 11] = [
+const VARIABLES: [&str; 10] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
@@ -34,9 +36,12 @@ const VARIABLES: [&str; 11] = [
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-    "AWS_SERVER_SIDE_ENCRYPTION",
-    "AWS_SSE_KMS_KEY_ID",
+    "AWS_REQUEST_PAYER",
 ];
+
+/// What to do if no variable gives credentials, and the role of the machine fails.
+const MACHINE_ADVICE: &str =
+    "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role with rights to the bucket";
 
 /// The characters that a signature of S3 has encoded in a path.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -83,17 +88,36 @@ impl Flags {
 
     /// Creates the client of `bucket`. The `AWS_*` variables supply the credentials, and the settings without a flag.
     pub fn open(&self, bucket: &str) -> anyhow::Result<Store> {
-        let region = self.s3_region.clone().or(variable(&["AWS_REGION", "AWS_DEFAULT_REGION"])?);
+        let Settings { builder, client, advice, ignored } = self.settings(bucket, std::env::vars_os())?;
+        if !ignored.is_empty() {
+            errln!("warning: these variables have no effect on Daymark: {}", ignored.join(", "));
+        }
+        let store = builder.build().map_err(|error| anyhow!("{error}; check the variables AWS_*"))?;
+        let credentials = client.credentials.get_or_init(|| store.credentials().clone()).clone();
+        Ok(Store::new(store, credentials, advice))
+    }
+
+    fn settings(
+        &self,
+        bucket: &str,
+        environment: impl Iterator<Item = (OsString, OsString)>,
+    ) -> anyhow::Result<Settings> {
+        let mut variables = AwsVariables::new(environment);
+        let region = self.s3_region.clone().or(variables.first(&["AWS_REGION", "AWS_DEFAULT_REGION"])?);
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         ensure!(!region.contains(char::is_control), "{region:?} is no region");
-        let style = match (self.s3_addressing_style, variable(&["AWS_S3_ADDRESSING_STYLE"])?) {
+        let style = match (self.s3_addressing_style, variables.first(&["AWS_S3_ADDRESSING_STYLE"])?) {
             (Some(style), _) => style,
             (None, None) => AddressingStyle::Auto,
             (None, Some(text)) => AddressingStyle::from_str(&text, true)
                 .map_err(|_| anyhow!("AWS_S3_ADDRESSING_STYLE is {text:?}, and must be auto, path or virtual"))?,
         };
-        let endpoint = self.s3_endpoint.clone().or(variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])?);
-        let cacert = self.s3_cacert.clone().or(variable(&["AWS_CA_BUNDLE"])?.map(PathBuf::from));
+        let uses_urls = !variables.is_true("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")?;
+        let mut url_of = |service| anyhow::Ok(variables.first(&[service, "AWS_ENDPOINT_URL"])?.filter(|_| uses_urls));
+        let (endpoint, sts) =
+            (self.s3_endpoint.clone().or(url_of("AWS_ENDPOINT_URL_S3")?), url_of("AWS_ENDPOINT_URL_STS")?);
+        let has_endpoint = endpoint.is_some();
+        let cacert = self.s3_cacert.clone().or(variables.first(&["AWS_CA_BUNDLE"])?.map(PathBuf::from));
         let client = WithMd5 { transport: Transport::new(cacert), region: region.clone(), credentials: Arc::default() };
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
@@ -107,28 +131,79 @@ impl Flags {
             .with_retry(RETRIES)
             .with_http_connector(client.clone());
         for name in VARIABLES {
-            if let Some(value) = variable(&[name])? {
+            if let Some(value) = variables.first(&[name])? {
                 builder = builder.with_config(name.to_ascii_lowercase().parse()?, value);
             }
         }
-        let sts = variable(&["AWS_ENDPOINT_URL_STS"])?;
-        if let Some(url) = sts.or(region.starts_with("cn-").then(|| format!("https://sts.{region}.amazonaws.com.cn"))) {
+        let asks_sts = has(&builder, "AWS_WEB_IDENTITY_TOKEN_FILE") && !has(&builder, "AWS_ACCESS_KEY_ID");
+        for name in ["AWS_USE_FIPS_ENDPOINT", "AWS_USE_DUALSTACK_ENDPOINT"] {
+            if variables.is_true(name)? {
+                ensure!(has_endpoint, "{name} is not supported: name that endpoint with --s3-endpoint");
+                ensure!(
+                    !asks_sts || sts.is_some(),
+                    "{name} is not supported: name that endpoint in AWS_ENDPOINT_URL_STS"
+                );
+            }
+        }
+        let sts = sts.or(region.starts_with("cn-").then(|| format!("https://sts.{region}.amazonaws.com.cn")));
+        if let Some(url) = sts.filter(|_| asks_sts) {
             builder = builder.with_config(Key::StsEndpoint, without_slash(&parse_url(&url)?));
         }
-        if let Some(url) = variable(&["AWS_EC2_METADATA_SERVICE_ENDPOINT"])? {
+        if let Some(url) = variables.first(&["AWS_EC2_METADATA_SERVICE_ENDPOINT"])? {
             builder = builder.with_metadata_endpoint(without_slash(&parse_url(&url)?));
         }
+        let builder = with_encryption(builder, &mut variables)?;
         let advice = credentials_advice(&builder)?;
-        let store = builder.build().map_err(|error| anyhow!("{error}; check the variables AWS_*"))?;
-        let credentials = client.credentials.get_or_init(|| store.credentials().clone()).clone();
-        Ok(Store::new(store, credentials, advice))
+        // Other programs take any other value for false.
+        let is_disabled =
+            variables.first(&["AWS_EC2_METADATA_DISABLED"])?.is_some_and(|it| it.eq_ignore_ascii_case("true"));
+        let ignored = variables.ignored(advice.is_some(), has_endpoint)?;
+        ensure!(
+            advice.is_some() || !(is_disabled || has(&builder, "AWS_SESSION_TOKEN")),
+            "the object store needs the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        );
+        Ok(Settings { builder, client, advice: advice.unwrap_or(MACHINE_ADVICE), ignored })
     }
 }
 
-/// What to do about the credentials that the library will use. Fails if their variables are incomplete: the library
-/// would go on to the role of the machine, which may be somebody else's.
-fn credentials_advice(builder: &AmazonS3Builder) -> anyhow::Result<&'static str> {
-    let has = |name: &str| name.to_ascii_lowercase().parse().is_ok_and(|key| builder.get_config_value(&key).is_some());
+/// What the flags and the variables ask for.
+struct Settings {
+    builder: AmazonS3Builder,
+    client: WithMd5,
+    /// What to do if the credentials fail.
+    advice: &'static str,
+    /// The variables that have no effect.
+    ignored: Vec<String>,
+}
+
+/// Whether the library has got the variable `name`.
+fn has(builder: &AmazonS3Builder, name: &str) -> bool {
+    name.to_ascii_lowercase().parse().is_ok_and(|key| builder.get_config_value(&key).is_some())
+}
+
+/// Asks the store to encrypt, if a variable says so. The library would drop a key of KMS that comes without a method.
+fn with_encryption(mut builder: AmazonS3Builder, variables: &mut AwsVariables) -> anyhow::Result<AmazonS3Builder> {
+    let (key, bucket_key) =
+        (variables.first(&["AWS_SSE_KMS_KEY_ID"])?, variables.first(&["AWS_SSE_BUCKET_KEY_ENABLED"])?);
+    let method = variables.first(&["AWS_SERVER_SIDE_ENCRYPTION"])?.or(key.as_ref().map(|_| "aws:kms".to_owned()));
+    ensure!(
+        method.as_ref().is_some_and(|method| method.starts_with("aws:kms")) || (key.is_none() && bucket_key.is_none()),
+        "AWS_SSE_KMS_KEY_ID and AWS_SSE_BUCKET_KEY_ENABLED need AWS_SERVER_SIDE_ENCRYPTION=aws:kms"
+    );
+    for (name, value) in
+        [("server_side_encryption", method), ("sse_kms_key_id", key), ("sse_bucket_key_enabled", bucket_key)]
+    {
+        if let Some(value) = value {
+            builder = builder.with_config(name.parse()?, value);
+        }
+    }
+    Ok(builder)
+}
+
+/// What to do about the credentials that the variables give, or `None` if they give none. Fails if they are incomplete:
+/// the library would go on to the role of the machine, which may be somebody else's.
+fn credentials_advice(builder: &AmazonS3Builder) -> anyhow::Result<Option<&'static str>> {
+    let has = |name: &str| has(builder, name);
     let sources: [(&[&str], _); 4] = [
         (
             &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
@@ -136,7 +211,8 @@ fn credentials_advice(builder: &AmazonS3Builder) -> anyhow::Result<&'static str>
         ),
         (
             &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
-            "check AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN, and the trust policy and the rights of that role",
+            "check AWS_WEB_IDENTITY_TOKEN_FILE, AWS_ROLE_ARN and AWS_ENDPOINT_URL_STS, and the trust policy and the \
+             rights of that role",
         ),
         (&["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"], "check the role of this task, and its rights"),
         (
@@ -147,12 +223,10 @@ fn credentials_advice(builder: &AmazonS3Builder) -> anyhow::Result<&'static str>
     if let Some((names, advice)) = sources.iter().find(|(names, _)| names.iter().any(|name| has(name))) {
         return match names.iter().find(|name| !has(name)) {
             Some(missing) => Err(anyhow!("the object store needs the variable {missing}")),
-            None => Ok(advice),
+            None => Ok(Some(advice)),
         };
     }
-    let is_disabled = variable(&["AWS_EC2_METADATA_DISABLED"])?.is_some_and(|text| text.eq_ignore_ascii_case("true"));
-    ensure!(!is_disabled, "the object store needs the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
-    Ok("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role with rights to the bucket")
+    Ok(None)
 }
 
 /// The URL of the bucket.
@@ -220,6 +294,52 @@ impl HttpConnector for WithMd5 {
 mod tests {
     use super::AddressingStyle::{Auto, Path, Virtual};
     use super::*;
+
+    const KEY: &str = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=s";
+    const WEB: &str = "AWS_WEB_IDENTITY_TOKEN_FILE=token AWS_ROLE_ARN=role";
+
+    /// No client is made, so nothing is sent anywhere.
+    fn settings(variables: &str) -> anyhow::Result<Settings> {
+        let flags = Flags { s3_endpoint: None, s3_region: None, s3_addressing_style: None, s3_cacert: None };
+        let pairs = variables.split_whitespace().map(|pair| pair.split_once('=').expect("a pair"));
+        flags.settings("b", pairs.map(|(name, value)| (name.into(), value.into())))
+    }
+
+    #[test]
+    fn the_token_goes_where_the_variables_say() {
+        let (all, own) = ("AWS_ENDPOINT_URL=https://all.localhost", "AWS_ENDPOINT_URL_STS=https://own.localhost");
+        for (variables, expected) in [
+            (all.to_owned(), Some("https://all.localhost")),
+            (format!("{all} {own}"), Some("https://own.localhost")),
+            ("AWS_ENDPOINT_URL_S3=https://store.localhost".to_owned(), None),
+            (format!("{all} {own} AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true"), None),
+        ] {
+            let builder = settings(&format!("{WEB} {variables}")).expect("accepted").builder;
+            assert_eq!(builder.get_config_value(&Key::StsEndpoint).as_deref(), expected, "{variables}");
+        }
+    }
+
+    #[test]
+    fn no_variable_is_ignored_in_silence() {
+        let store = "AWS_ENDPOINT_URL_S3=https://store.localhost";
+        for (others, variable, remedy) in [
+            ("", "AWS_PROFILE=backup", "unset it to use the role"),
+            ("", "AWS_SESSION_TOKEN=t", "needs the variables AWS_ACCESS_KEY_ID"),
+            (KEY, "AWS_ENDPOINT=https://store.localhost", "give --s3-endpoint"),
+            (KEY, "AWS_USE_FIPS_ENDPOINT=true", "with --s3-endpoint"),
+            (KEY, "AWS_USE_FIPS_ENDPOINT=yes", "true or false"),
+            (&format!("{WEB} {store}"), "AWS_USE_DUALSTACK_ENDPOINT=true", "in AWS_ENDPOINT_URL_STS"),
+            (KEY, "AWS_SSE_CUSTOMER_KEY_BASE64=a2V5", "or --encrypt-to"),
+            ("AWS_SERVER_SIDE_ENCRYPTION=AES256", "AWS_SSE_KMS_KEY_ID=k", "=aws:kms"),
+            (KEY, "AWS_SSE_BUCKET_KEY_ENABLED=true", "=aws:kms"),
+        ] {
+            let error = settings(&format!("{others} {variable}")).err().expect(variable).to_string();
+            assert!(error.contains(remedy), "{variable}: {error}");
+        }
+        let quiet = "AWS_STS_REGIONAL_ENDPOINTS=regional AWS_REGION=a AWS_DEFAULT_REGION=a AWS_PAGER=less AWS_NEW= A=b";
+        let all = format!("{KEY} {store} {quiet} AWS_USE_FIPS_ENDPOINT=true AWS_PROFILE=a AWS_MAX_ATTEMPTS=3");
+        assert_eq!(settings(&all).expect("accepted").ignored, ["AWS_MAX_ATTEMPTS", "AWS_PROFILE"]);
+    }
 
     #[test]
     fn amazon_has_the_bucket_in_the_host_and_others_in_the_path() {

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
@@ -54,15 +55,18 @@ impl Storage {
         };
         let mut files = Vec::new();
         let entries = match fs::read_dir(dir) {
-            Err(error) if may_be_missing && error.kind() == io::ErrorKind::NotFound => return Ok(files),
+            // A foreign file may have the name.
+            Err(error) if may_be_missing && matches!(error.kind(), NotFound | NotADirectory) => return Ok(files),
             entries => entries?,
         };
         for entry in entries {
             let entry = entry?;
-            match fs::metadata(entry.path()) {
+            // A link that cannot be followed is listed as it is. If it has the name of a backup, reading it fails.
+            let or_link = |error: io::Error| if error.kind() == NotFound { Err(error) } else { entry.metadata() };
+            match fs::metadata(entry.path()).or_else(or_link) {
                 Ok(found) => files.push((entry.file_name().to_string_lossy().into_owned(), found.len())),
                 // It was renamed or has expired meanwhile.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) if error.kind() == NotFound => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -102,7 +106,7 @@ impl Storage {
     pub fn delete(&self, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Directory(dir) => match fs::remove_file(dir.join(name)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+                Err(error) if error.kind() != NotFound => Err(error.into()),
                 _ => Ok(()),
             },
             Self::Bucket(bucket) => bucket.delete(name),

@@ -4,6 +4,7 @@
 //! the time, the tenant comes from the cluster's full backup, which has all tenants of its moment. Every tenant that is
 //! older than asked for, or missing, gets a warning.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -13,6 +14,7 @@ use super::catalog::{Catalog, Span, Time};
 use super::changes::{Changes, Position};
 use super::choice::{Choice, MARK_AGE_MAX, Wanted, marks_around};
 use super::compare::Compared;
+use super::encryption::Unreadable;
 use super::place::Place;
 use super::replay::{Checks, Later, REVISION_GAP, TooNew, raised, replay};
 use super::roster::{Roster, TenantKey, TenantRecord, in_parallel};
@@ -66,11 +68,16 @@ impl<'a> Tenants<'a> {
         let has_tenants = !TenantKey::all_in(cluster)?.is_empty();
         let mut found = Self { cluster, roster: None, time: wanted.time, lost_at: None };
         for (place, file) in files.iter().enumerate().take(end).rev().take(2) {
-            let changes = match Changes::read(cluster, file) {
+            let changes = match Changes::try_read(cluster, file) {
                 Ok(changes) => changes,
                 // A restore goes up to a damaged file, and needs none without events.
-                Err(_) if Some(place) == beyond || !has_tenants => continue,
-                Err(error) => return Err(error.context("the tenants of that time are unknown: choose another --time")),
+                Err(Unreadable::Damaged(_) | Unreadable::NoKey(_)) if Some(place) == beyond => continue,
+                Err(_) if !has_tenants => continue,
+                Err(error) => {
+                    return Err(error
+                        .into_error()
+                        .context("the tenants of that time are unknown: choose another --time"));
+                }
             };
             found.roster = changes.roster()?;
             if wanted.time.is_none() && beyond.is_some() {
@@ -265,7 +272,7 @@ impl State {
         }
         let tenant = match record {
             Some(record) => Some(record.tenant.clone()),
-            None => last_record(cluster, &of_cluster, key, &catalog),
+            None => last_record(cluster, &of_cluster, key, &catalog)?,
         };
         Ok(Self { place, catalog, wanted, tenant, lack: None })
     }
@@ -306,10 +313,21 @@ impl State {
 pub const CHOOSE_ONE: &str = "this is the backup of a cluster with tenants: choose one with --tenant, or restore \
                               all of them into a --data-dir";
 
-/// The last name that the backups of a tenant have for it. This needs no private key.
+/// The last name that the backups of a tenant have for it. This needs no private key. Damaged files are passed over, so
+/// that they stop no restore of another tenant. A file that cannot be fetched is an error, because it may have any name.
 pub fn name_in(place: &Place, catalog: &Catalog) -> anyhow::Result<Option<String>> {
-    let last = catalog.series_in_order().into_iter().rev().find_map(|series| catalog.last_changes(series));
-    last.map(|last| Ok(Position::read(place, last)?.tenant_name)).transpose()
+    for series in catalog.series_in_order().into_iter().rev() {
+        let last = catalog.last_changes(series);
+        let earlier = catalog.series(series).rev().filter(|file| !file.is_full() && Some(*file) != last);
+        for file in last.into_iter().chain(earlier) {
+            match Position::try_read(place, file) {
+                Ok(position) if !position.tenant_name.is_empty() => return Ok(Some(position.tenant_name)),
+                Err(Unreadable::Failed(error)) => return Err(error),
+                _ => {}
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// The newest revision in the backups of each name. Several tenants may have had it, one after the other, and its
@@ -318,8 +336,9 @@ pub fn revisions_of_names(cluster: &Place) -> anyhow::Result<BTreeMap<String, i6
     let look = |key: &TenantKey| {
         let place = key.place(cluster);
         let catalog = Catalog::read(&place)?;
-        // The damaged file of another tenant must not stop this restore.
-        Ok(name_in(&place, &catalog).ok().flatten().map(|name| (name, catalog.newest_revision())))
+        let name = name_in(&place, &catalog)
+            .context("the revisions that tenants have used are unknown: try again, or give --bump-revision")?;
+        Ok(name.map(|name| (name, catalog.newest_revision())))
     };
     let mut newest = BTreeMap::new();
     for (name, revision) in in_parallel(&TenantKey::all_in(cluster)?, look)?.into_iter().flatten() {
@@ -330,16 +349,26 @@ pub fn revisions_of_names(cluster: &Place) -> anyhow::Result<BTreeMap<String, i6
 
 /// The last record of the deleted tenant `key`, whose files are those of `own`. The rosters of the cluster have it from
 /// before its last file until its deletion, so a bisection finds the last one.
-fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Catalog) -> Option<Tenant> {
+fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Catalog) -> anyhow::Result<Option<Tenant>> {
     let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
+    let failure = OnceCell::new();
     let record = |place: usize| {
-        let records = Changes::read(cluster, files.get(place)?).ok()?.roster().ok()??.records;
+        let changes = match Changes::try_read(cluster, files.get(place)?) {
+            // An earlier record would bring back client names that were removed since.
+            Err(Unreadable::Failed(error)) => {
+                failure.get_or_init(|| error);
+                return None;
+            }
+            changes => changes.ok()?,
+        };
+        let records = changes.roster().ok()??.records;
         records.into_iter().filter(|record| record.key() == key).max_by_key(|record| record.since_millis)
     };
-    let written = own.entries().last()?.time;
+    let Some(written) = own.entries().last().map(|entry| entry.time) else { return Ok(None) };
     let after = files.partition_point(|entry| entry.time < written);
     let later = Vec::from_iter(after..files.len()).partition_point(|place| record(*place).is_some());
-    record((after + later).checked_sub(1)?).map(|record| record.tenant)
+    let found = (after + later).checked_sub(1).and_then(record).map(|record| record.tenant);
+    failure.into_inner().map_or(Ok(found), |error| Err(error.context("the last settings of the tenant are unknown")))
 }
 
 /// Of the tenants whose last name was `name`, and that have `series`, the one that was backed up last.
@@ -347,9 +376,8 @@ fn last_with_name(cluster: &Place, name: &str, series: Option<u32>) -> anyhow::R
     let look = |key: &TenantKey| {
         let place = key.place(cluster);
         let catalog = Catalog::read(&place)?;
-        // The damaged file of another tenant must not stop this restore.
         let fits = series.is_none_or(|series| catalog.series(series).next().is_some())
-            && name_in(&place, &catalog).is_ok_and(|found| found.is_some_and(|found| found == name));
+            && name_in(&place, &catalog)?.is_some_and(|found| found == name);
         Ok(catalog.entries().last().filter(|_| fits).map(|last| (last.time, *key)))
     };
     let found = in_parallel(&TenantKey::all_in(cluster)?, look)?.into_iter().flatten().max();

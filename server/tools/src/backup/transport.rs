@@ -4,12 +4,13 @@
 //! A [`Transport`] receives each answer whole and [judges](judge) it, before the library sees it. So the library
 //! retries an answer that is cut short like any other failure.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use daymark_client::config::Tls;
@@ -63,10 +64,25 @@ pub fn parse_url(text: &str) -> anyhow::Result<Url> {
 
 /// The first of these environment variables that is set and not empty. Its value has to fit into a header.
 pub fn variable(names: &[&str]) -> anyhow::Result<Option<String>> {
-    let found = names.iter().find_map(|name| Some((name, std::env::var(name).ok().filter(|text| !text.is_empty())?)));
-    let Some((name, value)) = found else { return Ok(None) };
+    let found = names.iter().find_map(|name| Some((name, std::env::var_os(name).filter(|text| !text.is_empty())?)));
+    found.map(|(name, value)| text_of(name, value)).transpose()
+}
+
+/// The `value` of the variable `name`, which has to fit into a header.
+pub fn text_of(name: &str, value: OsString) -> anyhow::Result<String> {
+    let value = utf8(name, value)?;
     ensure!(!value.contains(char::is_control), "the variable {name} has a line break or another control character");
-    Ok(Some(value))
+    Ok(value)
+}
+
+/// An environment variable that may have several lines, if it is set and not empty.
+pub fn long_variable(name: &str) -> anyhow::Result<Option<String>> {
+    std::env::var_os(name).filter(|text| !text.is_empty()).map(|value| utf8(name, value)).transpose()
+}
+
+/// A value that is no text must not count as unset: the backup would be in the clear, or would go elsewhere.
+fn utf8(name: &str, value: OsString) -> anyhow::Result<String> {
+    value.into_string().map_err(|_| anyhow!("the variable {name} is not text in UTF-8"))
 }
 
 /// Sends requests over HTTP/1.1, and keeps idle connections. Clones share these.
@@ -176,7 +192,7 @@ impl Transport {
         let make = || {
             let cacert = self.shared.cacert.clone().or_else(|| Tls::system_roots()?.cacert);
             let cacert = cacert.context("this machine has no CA certificates")?;
-            let verifier = Verifier::new(Authorities::read(&cacert).map_err(|error| anyhow::anyhow!("{error}"))?);
+            let verifier = Verifier::new(Authorities::read(&cacert).map_err(|error| anyhow!("{error}"))?);
             let builder = ClientConfig::builder_with_provider(Arc::new(daymark_tls::provider()));
             let builder = builder.with_safe_default_protocol_versions()?.dangerous();
             anyhow::Ok(Arc::new(builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
@@ -212,7 +228,7 @@ impl HttpService for Transport {
         let host = uri.authority().map_or("", |authority| authority.as_str());
         let answer = timeout(REQUEST_TIMEOUT, self.send(request, host)).await;
         let answer = answer.unwrap_or_else(|_| Err(unreachable(host, "no answer")));
-        match answer.and_then(|answer| judge(&method, &uri, &answer).map(|()| answer)) {
+        match answer.and_then(|mut answer| judge(&method, &uri, &mut answer).map(|()| answer)) {
             Ok(mut answer) => {
                 if is_range {
                     mark_as_range(&mut answer);

@@ -105,11 +105,14 @@ impl EtcdFile {
         refuse_packed(&*file, path)?;
         let has_checksum = length % SECTOR_BYTES == CHECKSUM_BYTES;
         let database = if has_checksum { length - CHECKSUM_BYTES } else { length };
-        ensure!(
-            has_checksum || matches!(checksum, Checksum::IfPresent | Checksum::Ignored),
-            "snapshot missing hash but --skip-hash-check=false; a file that was copied out of a data directory has none, \
-             give --skip-hash-check for one"
-        );
+        if !has_checksum && !matches!(checksum, Checksum::IfPresent | Checksum::Ignored) {
+            // The flag helps only with a whole database.
+            BboltReader::of(pages, path, database)?;
+            bail!(
+                "snapshot missing hash but --skip-hash-check=false; a file that was copied out of a data directory has \
+                 none, give --skip-hash-check for one"
+            );
+        }
         let integrity = match has_checksum && checksum != Checksum::Ignored {
             true => Integrity::Checked,
             false => Integrity::Unknown,
