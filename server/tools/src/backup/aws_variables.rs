@@ -8,18 +8,6 @@ use anyhow::{bail, ensure};
 
 use super::transport::text_of;
 
-/// Other programs take credentials from these. Without them, the role of the machine would be used.
-const OF_CREDENTIALS: [&str; 9] = [
-    "AWS_PROFILE",
-    "AWS_DEFAULT_PROFILE",
-    "AWS_CONFIG_FILE",
-    "AWS_SHARED_CREDENTIALS_FILE",
-    "AWS_ACCESS_KEY",
-    "AWS_SECRET_KEY",
-    "AWS_SECURITY_TOKEN",
-    "AWS_TOKEN",
-    "AWS_CONTAINER_AUTHORIZATION_TOKEN",
-];
 /// Other programs take the address of the store from these. Without them, the backups would go to Amazon.
 const OF_ENDPOINT: [&str; 4] = ["AWS_ENDPOINT", "AWS_ENDPOINTS", "AWS_S3_ENDPOINT", "AWS_S3_ENDPOINT_URL"];
 /// These ask nothing of a client of S3. Amazon's platforms set some of them.
@@ -57,15 +45,10 @@ impl AwsVariables {
     }
 
     /// Returns the names of the variables that nobody has asked for. Fails if a backup without one of them would go
-    /// elsewhere, with other credentials, or unencrypted. The arguments say what the obeyed settings have given.
-    pub fn ignored(self, has_credentials: bool, has_endpoint: bool) -> anyhow::Result<Vec<String>> {
+    /// elsewhere, or be unencrypted. `has_endpoint` says whether the obeyed settings name the store.
+    pub fn ignored(self, has_endpoint: bool) -> anyhow::Result<Vec<String>> {
         let mut ignored = Vec::new();
         for (name, (value, _)) in self.0.into_iter().filter(|(_, (_, is_asked))| !is_asked) {
-            ensure!(
-                has_credentials || !OF_CREDENTIALS.contains(&name.as_str()),
-                "{name} is not supported: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or unset it to use the \
-                 role of this machine"
-            );
             ensure!(
                 has_endpoint || !OF_ENDPOINT.contains(&name.as_str()),
                 "{name} is not supported: give --s3-endpoint or AWS_ENDPOINT_URL, or unset it to use Amazon S3"

@@ -116,6 +116,9 @@ impl Flags {
         let mut url_of = |service| anyhow::Ok(variables.first(&[service, "AWS_ENDPOINT_URL"])?.filter(|_| uses_urls));
         let (endpoint, sts) =
             (self.s3_endpoint.clone().or(url_of("AWS_ENDPOINT_URL_S3")?), url_of("AWS_ENDPOINT_URL_STS")?);
+        // Amazon's endpoints of S3, such as a private one, issue no credentials.
+        let sts =
+            sts.filter(|url| !(url.contains(".amazonaws.com") && url.split(['/', '.', '-']).any(|it| it == "s3")));
         let has_endpoint = endpoint.is_some();
         let cacert = self.s3_cacert.clone().or(variables.first(&["AWS_CA_BUNDLE"])?.map(PathBuf::from));
         let client = WithMd5 { transport: Transport::new(cacert), region: region.clone(), credentials: Arc::default() };
@@ -157,7 +160,7 @@ impl Flags {
         // Other programs take any other value for false.
         let is_disabled =
             variables.first(&["AWS_EC2_METADATA_DISABLED"])?.is_some_and(|it| it.eq_ignore_ascii_case("true"));
-        let ignored = variables.ignored(advice.is_some(), has_endpoint)?;
+        let ignored = variables.ignored(has_endpoint)?;
         ensure!(
             advice.is_some() || !(is_disabled || has(&builder, "AWS_SESSION_TOKEN")),
             "the object store needs the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -312,6 +315,7 @@ mod tests {
             (all.to_owned(), Some("https://all.localhost")),
             (format!("{all} {own}"), Some("https://own.localhost")),
             ("AWS_ENDPOINT_URL_S3=https://store.localhost".to_owned(), None),
+            ("AWS_ENDPOINT_URL=https://bucket.vpce-1.s3.eu-west-1.vpce.amazonaws.com".to_owned(), None),
             (format!("{all} {own} AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true"), None),
         ] {
             let builder = settings(&format!("{WEB} {variables}")).expect("accepted").builder;
@@ -323,7 +327,6 @@ mod tests {
     fn no_variable_is_ignored_in_silence() {
         let store = "AWS_ENDPOINT_URL_S3=https://store.localhost";
         for (others, variable, remedy) in [
-            ("", "AWS_PROFILE=backup", "unset it to use the role"),
             ("", "AWS_SESSION_TOKEN=t", "needs the variables AWS_ACCESS_KEY_ID"),
             (KEY, "AWS_ENDPOINT=https://store.localhost", "give --s3-endpoint"),
             (KEY, "AWS_USE_FIPS_ENDPOINT=true", "with --s3-endpoint"),
@@ -339,6 +342,7 @@ mod tests {
         let quiet = "AWS_STS_REGIONAL_ENDPOINTS=regional AWS_REGION=a AWS_DEFAULT_REGION=a AWS_PAGER=less AWS_NEW= A=b";
         let all = format!("{KEY} {store} {quiet} AWS_USE_FIPS_ENDPOINT=true AWS_PROFILE=a AWS_MAX_ATTEMPTS=3");
         assert_eq!(settings(&all).expect("accepted").ignored, ["AWS_MAX_ATTEMPTS", "AWS_PROFILE"]);
+        assert_eq!(settings("AWS_PROFILE=a").expect("the machine's role, as in 0.3.0").ignored, ["AWS_PROFILE"]);
     }
 
     #[test]

@@ -50,6 +50,7 @@ const LONG_RUNNING: [&[&str]; 6] =
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
     /// Try it out: three members with the console on this machine, until Ctrl-C.
     Demo(demo::DemoArgs),

@@ -61,7 +61,10 @@ impl RestartArgs {
         let names_member = PLACEHOLDERS.iter().any(|placeholder| self.command.contains(placeholder));
         ensure!(names_member, "--command must name the member by one of {}", PLACEHOLDERS.join(", "));
         self.connection.run(async |connection| {
-            ensure!(connection.tenant().is_none(), "a restart concerns all tenants: leave out --tenant and its variable");
+            ensure!(
+                connection.tenant().is_none(),
+                "a restart concerns all tenants: leave out --tenant and its variable"
+            );
             let mut rollout =
                 Rollout { arguments: self, connection, endpoints: Vec::new(), pending: Vec::new(), done: Vec::new() };
             let outcome = rollout.run().await;
