@@ -9,11 +9,12 @@ from pathlib import Path, PurePosixPath
 
 @dataclasses.dataclass(frozen=True)
 class Entry:
-    """A file, or a directory if it has no content."""
+    """A file, or without content a symbolic link to `target` or a directory."""
 
     content: bytes | None
     mode: int
     owner: int = 0
+    target: str = ""
 
 
 class Tree:
@@ -26,6 +27,10 @@ class Tree:
         for parent in PurePosixPath(path).parents[:-1]:
             self.entries.setdefault(str(parent), Entry(None, 0o755))
         self.entries[path] = Entry(content.encode() if isinstance(content, str) else content, mode, owner)
+
+    def add_link(self, path: str, target: str) -> None:
+        self.add(path, None)
+        self.entries[path] = Entry(None, 0o777, target=target)
 
     def add_directory(self, path: str, source: Path) -> None:
         """Adds all files below `source`, except hidden ones."""
@@ -46,6 +51,8 @@ class Tree:
             for path, entry in entries:
                 header = tarfile.TarInfo(path)
                 header.type = tarfile.DIRTYPE if entry.content is None else tarfile.REGTYPE
+                if entry.target:
+                    header.type, header.linkname = tarfile.SYMTYPE, entry.target
                 header.size, header.mode, header.mtime = len(entry.content or b""), entry.mode, time
                 header.uid = header.gid = entry.owner
                 header.uname = header.gname = "" if entry.owner else "root"

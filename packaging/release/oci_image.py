@@ -35,6 +35,8 @@ def smaller_program(inputs: Inputs) -> bytes:
 def root_files(inputs: Inputs, licences: str) -> Tree:
     tree = Tree()
     tree.add("usr/bin/daymark", smaller_program(inputs), 0o755)
+    # The packages have no such link, because a real etcdctl may be installed beside them.
+    tree.add_link("usr/bin/etcdctl", "daymark")
     for library in [inputs.loader, *inputs.libraries]:
         tree.add(str(library.relative_to("/")), library.read_bytes(), 0o755)
     # Not this machine's bundle, to which its owner may have added authorities.

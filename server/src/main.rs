@@ -2,12 +2,14 @@
 //!
 //! If the command line names a sub-command such as `status` or `snapshot`, the program runs that sub-command and exits.
 //! Otherwise the program starts one cluster member with etcd's flags, and runs until it receives SIGTERM or SIGINT.
+//! Under the name `etcdctl`, the program is always the sub-command of that name.
 //! This file also handles the concerns of the whole process: the allocator, the panic hook, signals, exit codes and the
 //! notification of systemd.
 
 #![deny(clippy::unwrap_used)]
 
 use std::ffi::{CStr, c_char};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +40,9 @@ const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_de
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });
 
 fn main() -> ExitCode {
-    let given: Vec<_> = std::env::args_os().skip(1).collect();
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().and_then(|path| Some(Path::new(&path).file_name()?.to_owned()));
+    let given: Vec<_> = name.filter(|name| name == "etcdctl").into_iter().chain(arguments).collect();
     match cli::read(&given, std::env::vars_os()) {
         Invocation::Member(flags) => member(flags),
         Invocation::Command(command) => command.run(),

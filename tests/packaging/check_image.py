@@ -28,7 +28,7 @@ def image() -> None:
     archive = released("*-image-*.tar")
     as_docker = json.loads(run("skopeo", "--tmpdir", WORK, "inspect", "--config", "--raw", f"docker-archive:{archive}"))
     assert as_docker["config"] == config
-    unpacked = sum(file.stat().st_size for file in root.rglob("*") if file.is_file())
+    unpacked = sum(file.stat().st_size for file in root.rglob("*") if file.is_file() and not file.is_symlink())
     print(f"the image has {archive.stat().st_size / 1e6:.1f} MB, unpacked {unpacked / 1e6:.1f} MB")
     assert archive.stat().st_size < IMAGE_BYTES_MAX
     # A program from elsewhere may not be optimised.
@@ -51,6 +51,8 @@ def image() -> None:
     member = start_container("image", [*inside, *config["Entrypoint"], "--log-level=warn"])
     succeeds_eventually(*inside, *health)
     assert run("etcdctl", "get", "greeting", "--print-value-only") == "hello\n"
+    assert (root / "usr/bin/etcdctl").readlink() == Path("daymark")
+    assert run(*inside, "/usr/bin/etcdctl", "member", "list") == run("etcdctl", "member", "list")
     stop(member)
 
 

@@ -271,6 +271,16 @@ fn settle(name: &str, left: &mut Side, right: &mut Side) {
 
 /// Runs a script on both sides; the differences, each with its line number.
 pub fn differences(script: &Script, left: &mut Side, right: &mut Side) -> Vec<String> {
+    differences_by(script, left, right, Answer::eq)
+}
+
+/// Like [`differences`], but `agree` decides whether two answers count as the same.
+pub fn differences_by(
+    script: &Script,
+    left: &mut Side,
+    right: &mut Side,
+    agree: fn(&Answer, &Answer) -> bool,
+) -> Vec<String> {
     let mut found = Vec::new();
     for (line, step) in &script.steps {
         match step {
@@ -279,7 +289,7 @@ pub fn differences(script: &Script, left: &mut Side, right: &mut Side) -> Vec<St
             _ => {}
         }
         let (a, b) = (left.run(step), right.run(step));
-        if a != b {
+        if !agree(&a, &b) {
             found.push(format!("line {line}: {step:?}\n  {}: {a:#?}\n  {}: {b:#?}", left.label, right.label));
         }
     }

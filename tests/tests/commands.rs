@@ -4,6 +4,7 @@ mod check;
 mod connecting;
 mod data;
 mod demo;
+mod etcdctl;
 pub mod fleet;
 mod maintenance;
 mod manual;

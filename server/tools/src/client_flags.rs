@@ -180,7 +180,7 @@ impl ClientFlags {
         output.with_context(|| format!("the {limit:?} of --command-timeout have passed"))
     }
 
-    /// Fails unless the flags name exactly one member. `daymark snapshot save` requires that.
+    /// Fails unless the flags name exactly one member. `etcdctl snapshot save` requires that.
     pub fn check_one_member(&self) -> anyhow::Result<()> {
         if let Some(domain) = self.domain() {
             bail!(

@@ -15,12 +15,12 @@ use rustix::process::Signal;
 
 use super::fleet::{Fleet, daymark, eventually, runtime};
 
-/// Runs a line of bash in which `ctl` is `program` with the output format `format`.
+/// Runs a line of bash in which `ctl` is `program` with the output format `format`, and `$FILES` is a directory.
 pub fn shell(fleet: &Fleet, program: &Path, format: &str, line: &str) -> Output {
     let mut bash = Command::new("bash");
     clear_settings(&mut bash);
     let script = format!(r#"set -o pipefail; ctl() {{ "$0" -w {format} --command-timeout=1m "$@"; }}; {line}"#);
-    bash.env("ETCDCTL_ENDPOINTS", fleet.endpoint(0)).arg("-c").arg(script).arg(program);
+    bash.env("ETCDCTL_ENDPOINTS", fleet.endpoint(0)).env("FILES", fleet.home()).arg("-c").arg(script).arg(program);
     bash.stdin(Stdio::null()).output().expect("bash runs")
 }
 
@@ -32,16 +32,20 @@ pub fn ours(fleet: &Fleet, line: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn etcdctl(test: &str) -> Option<Etcdctl> {
+pub fn etcdctl(test: &str) -> Option<Etcdctl> {
     etcd::etcdctls(test).into_iter().find(|ctl| ctl.version == "3.7.1")
 }
 
-/// Both programs talk to the same member, which starts anew for each. So even ids and revisions are the same.
-fn prints_what_etcdctl_prints(format: &str) {
-    let Some(etcdctl) = etcdctl(&format!("commands::data, -w {format}")) else { return };
-    let lines: Vec<_> = include_str!("data.txt").lines().filter(|line| !line.starts_with('#')).collect();
+/// The lines of a script, without its comments.
+pub fn lines_of(script: &str) -> Vec<&str> {
+    script.lines().filter(|line| !line.starts_with('#')).collect()
+}
+
+/// The outputs of two programs for each line. Both talk to the same member, which starts anew for each. So even ids and
+/// revisions are the same.
+pub fn outputs(programs: [&Path; 2], format: &str, lines: &[&str]) -> [Vec<Output>; 2] {
     let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
-    let [theirs, ours] = [etcdctl.binary, Program::daymark().binary].map(|program| {
+    programs.map(|program| {
         fleet.spawn(0);
         fleet.wait_healthy();
         runtime().block_on(async {
@@ -49,11 +53,17 @@ fn prints_what_etcdctl_prints(format: &str) {
                 fleet.client().lease().grant(5550, id).await.expect("a lease");
             }
         });
-        let outputs: Vec<_> = lines.iter().map(|line| shell(&fleet, &program, format, line)).collect();
+        let outputs: Vec<_> = lines.iter().map(|line| shell(&fleet, program, format, line)).collect();
         fleet.stop(0, Signal::KILL);
         fleet.wipe(0);
         outputs
-    });
+    })
+}
+
+fn prints_what_etcdctl_prints(format: &str) {
+    let Some(etcdctl) = etcdctl(&format!("commands::data, -w {format}")) else { return };
+    let lines = lines_of(include_str!("data.txt"));
+    let [theirs, ours] = outputs([&etcdctl.binary, &Program::daymark().binary], format, &lines);
     assert!(theirs.iter().filter(|output| output.status.success()).count() > lines.len() / 2, "{theirs:?}");
     let differences = lines.iter().zip(theirs).zip(ours).filter_map(|((line, theirs), ours)| {
         let [their_errors, our_errors] = [&theirs, &ours].map(|output| String::from_utf8_lossy(&output.stderr));

@@ -13,6 +13,7 @@ mod connection;
 mod data;
 mod demo;
 mod ensure;
+mod etcdctl;
 mod founding;
 mod health;
 mod http;
@@ -96,6 +97,8 @@ pub enum Command {
     Man,
     /// Show versions.
     Version,
+    /// Be etcdctl, with its commands, output and exit codes. So is this program under that name.
+    Etcdctl(etcdctl::EtcdctlArgs),
 }
 
 impl Command {
@@ -104,7 +107,7 @@ impl Command {
         let done = |()| ExitCode::SUCCESS;
         let outcome = match self {
             Self::Demo(arguments) => arguments.run().map(done),
-            Self::Data(command) => command.run().map(done),
+            Self::Data(command) => command.run(data::Dialect::Daymark).map(done),
             Self::Status(arguments) => arguments.run(),
             Self::Health(arguments) => arguments.run(),
             Self::Top(arguments) => arguments.run(),
@@ -124,6 +127,7 @@ impl Command {
             Self::Completion { shell } => output::print(&manual::completion(tree(), shell)).map(done),
             Self::Man => manual::page(tree()).and_then(|page| output::print(&page)).map(done),
             Self::Version => output::print(&version::text()).map(done),
+            Self::Etcdctl(arguments) => Ok(arguments.run()),
         };
         outcome.unwrap_or_else(|error| {
             errln!("Error: {error:#}");
@@ -148,6 +152,10 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
     let mut tree = tree();
     let arguments = match command_first(&tree, given) {
         Some(arguments) if arguments == ["help"] => return help(),
+        Some(arguments) if arguments[0] == "etcdctl" => {
+            let arguments = etcdctl::EtcdctlArgs::new(&arguments[1..], variables);
+            return Invocation::Command(Box::new(Command::Etcdctl(arguments)));
+        }
         Some(arguments) if arguments[0] != "snapshot" => with_environment(&tree, arguments, variables),
         _ => match etcd_snapshot::cli::arguments(given, variables) {
             Some(arguments) => [vec!["snapshot".into()], arguments].concat(),
@@ -269,9 +277,11 @@ fn member(given: &[OsString]) -> Invocation {
             let is_first = given.first().is_some_and(|first| *first == *argument);
             let form = match (argument.chars().next().and_then(lookalike), similar_command(&argument)) {
                 (Some(name), _) => format!("it begins with {name}: type --"),
-                _ if is_first && argument == "endpoint" => "see `daymark status` and `daymark health`".into(),
+                _ if is_first && argument == "endpoint" => {
+                    "see `daymark status`, `daymark health` and `daymark etcdctl endpoint`".into()
+                }
                 _ if is_first && ["lock", "elect", "move-leader"].contains(&argument.as_str()) => {
-                    format!("`etcdctl {argument}` works with Daymark")
+                    format!("did you mean `daymark etcdctl {argument}`?")
                 }
                 (None, Some(command)) if is_first => format!("did you mean `daymark {command}`?"),
                 _ => "flags begin with dashes and take values as --name=value".into(),

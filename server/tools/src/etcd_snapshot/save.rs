@@ -33,7 +33,7 @@ pub struct SaveArgs {
     /// The output: a file, which is replaced, a pipe, or - for standard output.
     file: PathBuf,
     #[command(flatten)]
-    reach: ClientFlags,
+    pub reach: ClientFlags,
     /// Without effect, as with etcdctl.
     #[arg(short, long, hide = true, value_enum, default_value = "simple")]
     write_out: Form,

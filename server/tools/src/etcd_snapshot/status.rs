@@ -115,22 +115,27 @@ impl Status {
     pub fn table(&self) -> String {
         let heads = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION", "TENANTS"];
         let row = self.row();
-        let widths: Vec<usize> = heads.iter().zip(&row).map(|(head, cell)| head.len().max(cell.len())).collect();
-        let line = |[left, middle, right]: [&str; 3]| {
-            let bars: Vec<_> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-            format!("{left}{}{right}", bars.join(middle))
-        };
-        let centred: Vec<_> = heads.iter().zip(&widths).map(|(head, width)| format!(" {head:^width$} ")).collect();
-        let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| format!(" {cell:>width$} ")).collect();
-        let rows = [
-            line(["┌", "┬", "┐"]),
-            format!("│{}│", centred.join("│")),
-            line(["├", "┼", "┤"]),
-            format!("│{}│", cells.join("│")),
-            line(["└", "┴", "┘"]),
-        ];
-        rows.join("\n")
+        bordered_table(&heads[..row.len()], &[row])
     }
+}
+
+/// Formats a table as etcd's tools do, without a final line feed. Each row has a cell for each head.
+pub fn bordered_table(heads: &[&str], rows: &[Vec<String>]) -> String {
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).fold(heads[column].len(), usize::max);
+    let widths: Vec<usize> = (0..heads.len()).map(width).collect();
+    let border = |[left, middle, right]: [&str; 3]| {
+        let bars: Vec<_> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
+        format!("{left}{}{right}", bars.join(middle))
+    };
+    let centred: String = heads.iter().zip(&widths).map(|(head, width)| format!("│ {head:^width$} ")).collect();
+    let mut lines = vec![border(["┌", "┬", "┐"]), centred + "│"];
+    lines.extend((!rows.is_empty()).then(|| border(["├", "┼", "┤"])));
+    for row in rows {
+        lines.push(row.iter().zip(&widths).map(|(cell, width)| format!("│ {cell:>width$} ")).collect::<String>() + "│");
+    }
+    lines.push(border(["└", "┴", "┘"]));
+    lines.join("\n")
 }
 
 /// Formats a number of bytes with a decimal unit: `25 kB`, `1.2 MB`.

@@ -84,7 +84,7 @@ pub(super) fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
     }
 }
 
-pub(super) fn bytes(argument: &OsStr) -> Bytes {
+pub fn bytes(argument: &OsStr) -> Bytes {
     Bytes::copy_from_slice(argument.as_encoded_bytes())
 }
 

@@ -11,6 +11,7 @@ use daymark_client::KeyRange;
 use daymark_core::text;
 
 use super::arguments::RangeArgs;
+use super::exit::Exit;
 use super::formats::Done;
 use super::printer::Page;
 use super::session::Session;
@@ -77,6 +78,10 @@ impl PromptArgs {
             let line = std::io::stdin().lines().next().transpose().context("cannot read the password")?;
             return line.filter(|line| !line.is_empty()).context("standard input has no password");
         }
+        Self::ask(user).map_err(|error| Exit::BadArguments.because(error))
+    }
+
+    fn ask(user: &str) -> anyhow::Result<String> {
         let (terminal, user) = (console::Term::stderr(), text::name(user));
         ensure!(terminal.is_term(), "cannot prompt for the password, because stderr is no terminal");
         let ask = |prompt: String| terminal.write_str(&prompt).and_then(|()| terminal.read_secure_line());
@@ -96,6 +101,7 @@ impl UserArgs {
                 let (name, password) = match (flag, name.split_once(':')) {
                     _ if *no_password => (name.as_str(), String::new()),
                     (Some(password), _) => (name.as_str(), password.clone()),
+                    (None, Some(("", _))) => return Err(Exit::BadArguments.because("empty user name is not allowed")),
                     (None, Some((name, password))) => (name, password.to_owned()),
                     (None, None) => (name.as_str(), prompt.password(name)?),
                 };

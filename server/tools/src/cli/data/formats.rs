@@ -31,12 +31,12 @@ impl Display for Json {
 }
 
 impl Json {
-    fn always(mut self, name: &str, json: impl Display) -> Self {
+    pub fn always(mut self, name: &str, json: impl Display) -> Self {
         self.0.push(format!("\"{name}\":{json}"));
         self
     }
 
-    fn optional(self, name: &str, json: Option<impl Display>) -> Self {
+    pub fn optional(self, name: &str, json: Option<impl Display>) -> Self {
         match json {
             Some(json) => self.always(name, json),
             None => self,
@@ -44,7 +44,7 @@ impl Json {
     }
 
     /// Adds a number or a boolean, unless it is 0 or false.
-    fn scalar<T: Display + Default + PartialEq>(self, name: &str, value: T) -> Self {
+    pub fn scalar<T: Display + Default + PartialEq>(self, name: &str, value: T) -> Self {
         self.optional(name, (value != T::default()).then_some(value))
     }
 
@@ -52,7 +52,12 @@ impl Json {
         self.optional(name, (!bytes.is_empty()).then(|| base64(bytes)))
     }
 
-    fn list(self, name: &str, items: impl Iterator<Item = impl Display>) -> Self {
+    /// Adds a string, unless it is empty.
+    pub fn text(self, name: &str, text: &str) -> Self {
+        self.optional(name, (!text.is_empty()).then(|| string(text)))
+    }
+
+    pub fn list(self, name: &str, items: impl Iterator<Item = impl Display>) -> Self {
         self.optional(name, array(items))
     }
 
@@ -62,7 +67,7 @@ impl Json {
         ids.scalar("revision", header.revision).scalar("raft_term", header.raft_term)
     }
 
-    fn with_header(header: Option<pb::ResponseHeader>) -> Self {
+    pub fn with_header(header: Option<pb::ResponseHeader>) -> Self {
         Self::default().optional("header", header.map(|_| Self::of_header(header)))
     }
 
@@ -78,7 +83,7 @@ impl Json {
 }
 
 /// Returns `None` if there are no items.
-fn array(items: impl Iterator<Item = impl Display>) -> Option<String> {
+pub fn array(items: impl Iterator<Item = impl Display>) -> Option<String> {
     let items: Vec<_> = items.map(|item| item.to_string()).collect();
     (!items.is_empty()).then(|| format!("[{}]", items.join(",")))
 }
@@ -88,7 +93,7 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 /// A JSON string, with the escapes that Go adds for the sake of HTML.
-fn string(text: &str) -> String {
+pub fn string(text: &str) -> String {
     let json = serde_json::Value::from(text).to_string();
     let escape = |json: String, sign: char| json.replace(sign, &format!("\\u{:04x}", u32::from(sign)));
     ['<', '>', '&', '\u{2028}', '\u{2029}'].into_iter().fold(json, escape)
@@ -102,9 +107,23 @@ pub struct Fields {
 }
 
 impl Fields {
-    fn add(&mut self, name: &str, value: impl Display) -> &mut Self {
+    pub fn add(&mut self, name: &str, value: impl Display) -> &mut Self {
         self.text += &format!("\"{name}\" : {value}\n");
         self
+    }
+
+    /// Adds the id of a member or a cluster.
+    pub fn id(&mut self, name: &str, id: u64) -> &mut Self {
+        self.add(name, if self.is_hex { format!("{id:x}") } else { id.to_string() })
+    }
+
+    pub fn quoted(&mut self, name: &str, text: &str) -> &mut Self {
+        self.add(name, quote(text.as_bytes()))
+    }
+
+    /// Ends one item of a list with an empty line.
+    pub fn end_item(&mut self) {
+        self.text.push('\n');
     }
 
     fn lease(&mut self, name: &str, id: i64) -> &mut Self {
@@ -116,11 +135,9 @@ impl Fields {
         self.text += &format!("\"{name}\" :{quoted}\n");
     }
 
-    fn header(&mut self, header: Option<pb::ResponseHeader>) -> &mut Self {
+    pub fn header(&mut self, header: Option<pb::ResponseHeader>) -> &mut Self {
         let header = header.unwrap_or_default();
-        for (name, id) in [("ClusterID", header.cluster_id), ("MemberID", header.member_id)] {
-            self.add(name, if self.is_hex { format!("{id:x}") } else { id.to_string() });
-        }
+        self.id("ClusterID", header.cluster_id).id("MemberID", header.member_id);
         if header.revision > 0 {
             self.add("Revision", header.revision);
         }

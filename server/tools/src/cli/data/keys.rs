@@ -12,6 +12,7 @@ use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_client::kv::GetOptions;
 
 use super::arguments::{RangeArgs, bytes, key_range, lease_id};
+use super::exit::Exit;
 use super::formats::Done;
 use super::go_strings::quote;
 use super::printer::{DecodeArgs, Format};
@@ -68,7 +69,8 @@ fn value_of_stdin() -> anyhow::Result<Bytes> {
     let mut value = Vec::new();
     std::io::stdin().read_to_end(&mut value).context("cannot read the value from standard input")?;
     // A program before the pipe may have failed.
-    ensure!(!value.is_empty(), "no value is given, and standard input is empty; give '' for an empty value");
+    let reason = "no value is given, and standard input is empty; give '' for an empty value";
+    ensure!(!value.is_empty(), Exit::BadArguments.because(reason));
     Ok(value.into())
 }
 
@@ -147,7 +149,7 @@ impl GetCommand {
         let (request, printer) = (self.query.request()?, session.printer.decoding(&self.decode)?);
         ensure!(
             !self.print_value_only || printer.format == Format::Simple,
-            "--print-value-only is only for `--write-out=simple`"
+            Exit::BadArguments.because("--print-value-only is only for `--write-out=simple`")
         );
         let response =
             if self.stream { stream(&session, request).await? } else { session.read("KV/Range", request).await? };
@@ -185,7 +187,10 @@ impl GetArgs {
         let revision = |given: Option<i64>| given.unwrap_or(0).max(0);
         let bounds = |kind: &str, min, max| {
             let (min, max) = (revision(min), revision(max));
-            ensure!(max == 0 || min <= max, "--min-{kind}-rev is above --max-{kind}-rev");
+            ensure!(
+                max == 0 || min <= max,
+                Exit::BadFeature.because(format!("--min-{kind}-rev is above --max-{kind}-rev"))
+            );
             Ok((min, max))
         };
         let (min_create_revision, max_create_revision) = bounds("create", self.min_create_rev, self.max_create_rev)?;

@@ -10,7 +10,7 @@ use daymark_client::ClientError;
 use super::arguments::lease_id;
 use super::formats::{Done, lease_text};
 use super::printer::Format;
-use super::session::Session;
+use super::session::{Dialect, Session};
 
 /// The pause after a renewal has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -76,6 +76,7 @@ impl LeaseArgs {
             }
             Command::KeepAlive { id, once: true } => {
                 let renewal = renew(&session, id).await?;
+                ensure!(renewal.ttl > 0 || session.dialect == Dialect::Daymark, ClientError::LeaseNotFound(id));
                 ensure!(renewal.ttl > 0, "etcdserver: requested lease not found; it has expired, or never existed");
                 print_renewal(&session, &renewal)
             }

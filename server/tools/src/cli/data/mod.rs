@@ -6,20 +6,23 @@
 
 pub mod arguments;
 mod auth;
-mod formats;
-mod go_strings;
+pub mod exit;
+pub mod formats;
+pub mod go_strings;
 mod history;
 mod keys;
 mod lease;
 pub mod printer;
-mod session;
+pub mod session;
 mod txn;
 mod values;
 mod watch;
 
 use clap::{Args, Subcommand};
 
-use session::SessionArgs;
+use printer::Format;
+pub use session::Dialect;
+use session::{NEEDS_ROOT, Session, SessionArgs};
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -48,7 +51,7 @@ pub enum Command {
     /// Turn authentication on or off, or show whether it is on.
     #[command(infer_subcommands = true)]
     Auth(Connected<auth::AuthArgs>),
-    /// Like compact, with the arguments and the output that etcd's tool has.
+    /// Give up the history before a revision, with the arguments and the output of etcd's tool.
     Compaction(Connected<keys::CompactionArgs>),
 }
 
@@ -56,30 +59,48 @@ pub enum Command {
 #[command(allow_negative_numbers = true)]
 pub struct Connected<T: Args> {
     #[command(flatten)]
-    own: T,
+    pub own: T,
     #[command(flatten)]
-    session: SessionArgs,
+    pub session: SessionArgs,
 }
 
 impl Command {
     /// Runs the command. The result goes to stdout.
-    pub fn run(self) -> anyhow::Result<()> {
+    pub fn run(self, dialect: Dialect) -> anyhow::Result<()> {
         const KEYS: &str = "no role of this user has a permission for these keys; see `daymark role get`";
-        const ROOT: &str = "this command needs a user with the role root";
+        let (session, who_may) = match &self {
+            Self::Put(Connected { session, .. })
+            | Self::Get(Connected { session, .. })
+            | Self::Del(Connected { session, .. })
+            | Self::Watch(Connected { session, .. })
+            | Self::History(Connected { session, .. })
+            | Self::Txn(Connected { session, .. }) => (session, KEYS),
+            Self::Lease(Connected { session, .. }) => (session, "this needs permissions for all keys of the lease"),
+            Self::User(Connected { session, .. })
+            | Self::Role(Connected { session, .. })
+            | Self::Auth(Connected { session, .. })
+            | Self::Compaction(Connected { session, .. }) => (session, NEEDS_ROOT),
+        };
+        session.run(dialect, who_may, &|session| Box::pin(self.execute(session)))
+    }
+
+    async fn execute(&self, session: Session) -> anyhow::Result<()> {
+        // What these two change, they report in the same words in all formats.
+        if !matches!(self, Self::Auth(_) | Self::Compaction(_)) {
+            session.printer.refuse(&[Format::Table])?;
+        }
         match self {
-            Self::Put(Connected { own, session }) => session.run(KEYS, &|session| Box::pin(own.run(session))),
-            Self::Get(Connected { own, session }) => session.run(KEYS, &|session| Box::pin(own.run(session))),
-            Self::Del(Connected { own, session }) => session.run(KEYS, &|session| Box::pin(own.run(session))),
-            Self::Watch(Connected { own, session }) => session.run(KEYS, &|session| Box::pin(own.run(session))),
-            Self::History(Connected { own, session }) => session.run(KEYS, &|session| Box::pin(own.run(session))),
-            Self::Txn(Connected { own, session }) => session.run(KEYS, &|session| Box::pin(own.run(session))),
-            Self::Lease(Connected { own, session }) => {
-                session.run("this needs permissions for all keys of the lease", &|session| Box::pin(own.run(session)))
-            }
-            Self::User(Connected { own, session }) => session.run(ROOT, &|session| Box::pin(own.run(session))),
-            Self::Role(Connected { own, session }) => session.run(ROOT, &|session| Box::pin(own.run(session))),
-            Self::Auth(Connected { own, session }) => session.run(ROOT, &|session| Box::pin(own.run(session))),
-            Self::Compaction(Connected { own, session }) => session.run(ROOT, &|session| Box::pin(own.run(session))),
+            Self::Put(Connected { own, .. }) => own.run(session).await,
+            Self::Get(Connected { own, .. }) => own.run(session).await,
+            Self::Del(Connected { own, .. }) => own.run(session).await,
+            Self::Watch(Connected { own, .. }) => own.run(session).await,
+            Self::History(Connected { own, .. }) => own.run(session).await,
+            Self::Txn(Connected { own, .. }) => own.run(session).await,
+            Self::Lease(Connected { own, .. }) => own.run(session).await,
+            Self::User(Connected { own, .. }) => own.run(session).await,
+            Self::Role(Connected { own, .. }) => own.run(session).await,
+            Self::Auth(Connected { own, .. }) => own.run(session).await,
+            Self::Compaction(Connected { own, .. }) => own.run(session).await,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! A pipe or a file gets exactly the bytes that etcdctl writes. A terminal gets escaped text, and Kubernetes objects in
 //! a readable form.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
 use clap::{Args, ValueEnum};
@@ -10,6 +11,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_core::text;
 
+use super::exit::Exit;
 use super::formats::{Fields, Formats};
 use super::values;
 
@@ -20,7 +22,7 @@ pub enum Format {
     Json,
     Fields,
     Protobuf,
-    // etcdctl knows it, but has it for none of these commands.
+    // Only commands of `daymark etcdctl` have it.
     #[value(hide = true)]
     Table,
 }
@@ -38,8 +40,8 @@ pub struct DecodeArgs {
 /// Decides how responses are written.
 #[derive(Copy, Clone)]
 pub struct Printer {
-    pub(super) format: Format,
-    is_hex: bool,
+    pub format: Format,
+    pub is_hex: bool,
     is_terminal: bool,
     decodes: bool,
     shows_secrets: bool,
@@ -65,25 +67,46 @@ impl Printer {
         Ok(Self { decodes: self.decodes || is_asked, shows_secrets: flags.show_secrets, ..self })
     }
 
+    /// Fails if the format is one of these. A command asks before it changes something.
+    pub fn refuse(self, formats: &[Format]) -> anyhow::Result<()> {
+        if formats.contains(&self.format) { Err(self.unsupported()) } else { Ok(()) }
+    }
+
+    /// The error of a command that does not have this format.
+    pub fn unsupported(self) -> anyhow::Error {
+        let format = self.format.to_possible_value().unwrap_or_else(|| "this".into());
+        Exit::BadFeature.because(format!("{} not supported as output format", format.get_name()))
+    }
+
     /// Prints a response. `simple` writes it in the format of that name.
-    pub(super) fn print(self, response: &impl Formats, simple: impl FnOnce(&mut Page)) -> anyhow::Result<()> {
-        let bytes = match self.format {
-            Format::Simple | Format::Table => return self.print_text(simple),
-            Format::Json if self.is_terminal => text::json(&format!("{}\n", response.json())).into_bytes(),
-            Format::Json => format!("{}\n", response.json()).into_bytes(),
-            Format::Fields => {
-                let mut fields = Fields { text: String::new(), is_hex: self.is_hex };
-                response.fields(&mut fields);
-                fields.text.into_bytes()
-            }
-            Format::Protobuf if self.is_terminal => (text::name(response.encode_to_vec()) + "\n").into_bytes(),
-            Format::Protobuf => response.encode_to_vec(),
-        };
-        write(&bytes)
+    pub fn print(self, response: &impl Formats, simple: impl FnOnce(&mut Page)) -> anyhow::Result<()> {
+        match self.format {
+            Format::Simple => self.print_text(simple),
+            Format::Json => self.print_json(response.json()),
+            Format::Fields => self.print_fields(|fields| response.fields(fields)),
+            Format::Protobuf => self.print_protobuf(response),
+            Format::Table => Err(self.unsupported()),
+        }
+    }
+
+    pub fn print_json(self, json: impl Display) -> anyhow::Result<()> {
+        let line = format!("{json}\n");
+        write(if self.is_terminal { text::json(&line) } else { line }.as_bytes())
+    }
+
+    pub fn print_fields(self, fill: impl FnOnce(&mut Fields)) -> anyhow::Result<()> {
+        let mut fields = Fields { text: String::new(), is_hex: self.is_hex };
+        fill(&mut fields);
+        write(fields.text.as_bytes())
+    }
+
+    pub fn print_protobuf(self, response: &impl prost::Message) -> anyhow::Result<()> {
+        let bytes = response.encode_to_vec();
+        if self.is_terminal { write((text::name(bytes) + "\n").as_bytes()) } else { write(&bytes) }
     }
 
     /// Prints what is the same in all formats.
-    pub(super) fn print_text(self, fill: impl FnOnce(&mut Page)) -> anyhow::Result<()> {
+    pub fn print_text(self, fill: impl FnOnce(&mut Page)) -> anyhow::Result<()> {
         let mut page = Page { printer: self, bytes: Vec::new() };
         fill(&mut page);
         write(&page.bytes)
@@ -103,7 +126,7 @@ pub(super) fn write(bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 /// Output in the simple format. Whatever comes from the user or the cluster goes through `name`, `value` or `pairs`.
-pub(super) struct Page {
+pub struct Page {
     printer: Printer,
     bytes: Vec<u8>,
 }

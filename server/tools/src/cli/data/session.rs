@@ -1,18 +1,26 @@
 //! The connection of one command: its flags, its calls with their timeout, and the remedies for its errors.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, IsTerminal};
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use bytes::Bytes;
 use clap::Args;
-use daymark_client::{Client, ClientError};
+use daymark_client::{Client, ClientError, Config};
+use daymark_core::error::Error as ServerError;
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
+use super::exit::Exit;
 use super::printer::{Format, Printer};
 use crate::blocking::Background;
-use crate::client_flags::{ClientFlags, new_client};
+use crate::client_flags::{Caller, ClientFlags, new_client, server_error};
+
+/// The longest pause of etcdctl's dialect between two attempts to reach a member.
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The remedy for "permission denied" of most commands that touch no keys.
+pub const NEEDS_ROOT: &str = "this command needs a user with the role root";
 
 /// Parts of the server's refusals, and what the user can do about each.
 const REMEDIES: [(&str, &str); 6] = [
@@ -23,6 +31,15 @@ const REMEDIES: [(&str, &str); 6] = [
     ("key is not provided", "the key is empty; for all keys, give '' with --prefix"),
     ("etcdserver: key not found", "--ignore-value and --ignore-lease need a key that exists"),
 ];
+
+/// Under which name a command runs. Its results are the same under both.
+#[derive(Copy, Clone, PartialEq)]
+pub enum Dialect {
+    /// An error names its remedy, and an unreachable cluster is reported at once.
+    Daymark,
+    /// An error has etcdctl's words and exit code, and a call waits for an unreachable cluster until its timeout.
+    Etcdctl,
+}
 
 #[derive(Args)]
 #[command(mut_arg("command_timeout", |flag| flag.help("How long the cluster may take to respond. Default: 5s")))]
@@ -39,20 +56,27 @@ impl SessionArgs {
     /// Runs `command`, which may block on its input and output. `who_may` is the remedy for "permission denied".
     pub fn run<'a>(
         &self,
+        dialect: Dialect,
         who_may: &'static str,
         command: &dyn Fn(Session) -> LocalBoxFuture<'a, anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        ensure!(self.write_out != Format::Table, "table not supported as output format; use simple, fields or json");
         let (mut config, caller) = self.flags.settings()?;
         let timeout = self.flags.answer_timeout();
         config.request_timeout = Some(timeout);
+        if dialect == Dialect::Etcdctl {
+            // Scripts start a member, and send it the first command without waiting.
+            (config.read_retries, config.backoff_max) = (u32::MAX, RETRY_PAUSE_MAX);
+        }
+        let logs_in = config.credentials.is_some();
         let printer = Printer::new(self.write_out, self.flags.is_hex());
         let outcome = Background::start()?.wait(async {
-            let client = new_client(config, caller)?;
-            command(Session { client, timeout, printer }).await
+            let client = new_client(config.clone(), caller)?;
+            let (flags, token) = (self.flags.clone(), caller.token.map(str::to_owned));
+            command(Session { client, timeout, printer, dialect, flags, config, token }).await
         });
         outcome.or_else(|error| match error.downcast::<ClientError>() {
-            Ok(error) => Err(self.explain(error, who_may)),
+            Ok(error) if dialect == Dialect::Daymark => Err(explain(&self.flags, error, who_may)),
+            Ok(error) => Err(exit_of(&error, logs_in).because(etcdctl_text(&self.flags, error, who_may))),
             // A closed pipe, as after `| head`, is no failure.
             Err(error)
                 if error.downcast_ref::<std::io::Error>().is_some_and(|io| io.kind() == ErrorKind::BrokenPipe) =>
@@ -62,19 +86,62 @@ impl SessionArgs {
             Err(error) => Err(error),
         })
     }
+}
 
-    fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
-        let is_silent = error.outcome_unknown() || matches!(error, ClientError::Unreachable(_));
-        let (text, is_of_tenant) = (error.to_string(), error.limit().is_some());
-        let error = self.flags.explain(error, who_may);
-        match REMEDIES.iter().find(|(words, _)| text.contains(words) && !is_of_tenant) {
-            Some((_, remedy)) => anyhow!("{text}; {remedy}"),
-            None if is_silent && error.chain().count() == 1 && !text.ends_with("(Unknown)") => {
-                anyhow!("{text}; check --endpoints, and see `daymark status`")
-            }
-            None => error,
+fn explain(flags: &ClientFlags, error: ClientError, who_may: &'static str) -> anyhow::Error {
+    let is_silent = error.outcome_unknown() || matches!(error, ClientError::Unreachable(_));
+    let (text, is_of_tenant) = (error.to_string(), error.limit().is_some());
+    let error = flags.explain(error, who_may);
+    match REMEDIES.iter().find(|(words, _)| text.contains(words) && !is_of_tenant) {
+        Some((_, remedy)) => anyhow!("{text}; {remedy}"),
+        None if is_silent && error.chain().count() == 1 && !text.ends_with("(Unknown)") => {
+            anyhow!("{text}; check --endpoints, and see `daymark status`")
+        }
+        None => error,
+    }
+}
+
+/// etcdctl logs in while it connects, so a failed login is a bad connection.
+fn exit_of(error: &ClientError, logs_in: bool) -> Exit {
+    match error {
+        ClientError::Config(_) => Exit::BadArguments,
+        ClientError::WatchCanceled(_) | ClientError::Compacted { .. } => Exit::Interrupted,
+        ClientError::Unreachable(_) if logs_in => Exit::BadConnection,
+        _ if server_error(error) == Some(ServerError::AuthenticationFailed) => Exit::BadConnection,
+        _ => Exit::Error,
+    }
+}
+
+/// Returns etcdctl's words for an error, which scripts compare. Prints the explanation first if these words hide the
+/// cause, or if a person reads them.
+fn etcdctl_text(flags: &ClientFlags, error: ClientError, who_may: &'static str) -> String {
+    let is_silent = matches!(error, ClientError::Unreachable(_) | ClientError::TimedOut(_));
+    let canceled = |reason: &str| {
+        errln!("watch was canceled ({reason})");
+        "watch is canceled by the server".to_owned()
+    };
+    let text = match &error {
+        _ if is_silent => "context deadline exceeded".to_owned(),
+        ClientError::Refused { message, .. } | ClientError::Unavailable(message)
+            if message.starts_with("etcdserver: ") =>
+        {
+            message.clone()
+        }
+        ClientError::Refused { code, message } => format!("rpc error: code = {code:?} desc = {message}"),
+        ClientError::Unavailable(message) => format!("rpc error: code = Unavailable desc = {message}"),
+        ClientError::LeaseNotFound(_) => "etcdserver: requested lease not found".to_owned(),
+        ClientError::WatchCanceled(reason) => canceled(reason),
+        ClientError::Compacted { .. } => canceled("etcdserver: mvcc: required revision has been compacted"),
+        other => other.to_string(),
+    };
+    if is_silent || std::io::stderr().is_terminal() {
+        let plain = error.to_string();
+        let explained = format!("{:#}", explain(flags, error, who_may));
+        if explained != plain {
+            errln!("{explained}");
         }
     }
+    text
 }
 
 /// A client of all endpoints, and the printer for its responses.
@@ -83,9 +150,37 @@ pub struct Session {
     /// How long one call may take, with its login and its retries.
     pub timeout: Duration,
     pub printer: Printer,
+    pub dialect: Dialect,
+    flags: ClientFlags,
+    config: Config,
+    token: Option<String>,
 }
 
 impl Session {
+    /// The addresses of the members that this session calls.
+    pub fn endpoints(&self) -> &[String] {
+        &self.config.endpoints
+    }
+
+    /// A session with the same flags that calls only the member at `endpoint`.
+    pub fn at(&self, endpoint: &str) -> Result<Self, ClientError> {
+        let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
+        let client = new_client(config.clone(), Caller { token: self.token.as_deref(), tenant: self.flags.tenant() })?;
+        Ok(Self { client, config, flags: self.flags.clone(), token: self.token.clone(), ..*self })
+    }
+
+    /// Fails if the flags name a tenant. `what` concerns the whole cluster.
+    pub fn refuse_tenant(&self, what: &str) -> anyhow::Result<()> {
+        let Some(tenant) = self.flags.tenant() else { return Ok(()) };
+        let reason = format!("{what} concerns the whole cluster, not the tenant {tenant:?}");
+        Err(Exit::BadArguments.because(reason + ": leave out --tenant and its variable"))
+    }
+
+    /// etcdctl's words for the error of one member, after which the command goes on.
+    pub fn etcdctl_text(&self, error: ClientError) -> String {
+        etcdctl_text(&self.flags, error, NEEDS_ROOT)
+    }
+
     /// Calls a `method` of etcd, such as `KV/Range`, that is safe to repeat.
     pub async fn read<T: Message + Default>(&self, method: &str, request: impl Message) -> Result<T, ClientError> {
         decode(self.call(method, request.encode_to_vec().into(), false).await?)

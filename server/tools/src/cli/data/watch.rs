@@ -14,9 +14,10 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 
 use super::arguments::{WATCH_VARIABLES, bytes, key_range, with_plain_switches};
+use super::exit::Exit;
 use super::go_strings::{quote, words};
 use super::printer::DecodeArgs;
-use super::session::Session;
+use super::session::{Dialect, Session};
 
 #[derive(Args)]
 pub struct WatchArgs {
@@ -77,7 +78,7 @@ impl WatchArgs {
                     Err(error) => errln!("Invalid command {line}: {error:#}"),
                 },
                 Some(ended) = watches.next() => ended?,
-                else => bail!("the input has ended without a watch"),
+                else => bail!(Exit::InvalidInput.because("the input has ended without a watch")),
             }
         }
     }
@@ -121,7 +122,8 @@ impl WatchLine {
         let Self { prev_kv, progress_notify, .. } = *self;
         let options =
             WatchOptions { start_revision: self.rev.unwrap_or(0), prev_kv, progress_notify, ..Default::default() };
-        let started = session.in_time(session.client.watch().requiring_leader().start(self.range()?, options)).await;
+        let range = self.range().map_err(|error| Exit::BadArguments.because(error))?;
+        let started = session.in_time(session.client.watch().requiring_leader().start(range, options)).await;
         if let Err(ClientError::WatchCanceled(_)) = started {
             session.printer.print(&pb::WatchResponse { canceled: true, ..Default::default() }, |_| {})?;
         }
@@ -149,10 +151,11 @@ impl WatchLine {
                 Ok(Some(Update::Progress(revision))) => {
                     session.printer.print_text(|page| page.line(&format!("progress notify: {revision}")))?;
                 }
-                Ok(None) => bail!("the server has canceled the watch"),
+                Ok(None) => bail!(Exit::Interrupted.because("the server has canceled the watch")),
                 Err(error @ ClientError::Compacted { compact_revision }) => {
                     (response.canceled, response.compact_revision) = (true, compact_revision);
                     session.printer.print(&response, |_| {})?;
+                    ensure!(session.dialect == Dialect::Daymark, error);
                     bail!("{error}; read the keys again, or accept the gap and give --rev {compact_revision}");
                 }
                 Err(error) => return Err(error.into()),
