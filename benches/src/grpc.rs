@@ -68,6 +68,7 @@ macro_rules! calls {
 }
 
 calls! {
+    AuthenticateRequest -> AuthenticateResponse: "/etcdserverpb.Auth/Authenticate";
     PutRequest -> PutResponse: "/etcdserverpb.KV/Put";
     RangeRequest -> RangeResponse: "/etcdserverpb.KV/Range";
     TxnRequest -> TxnResponse: "/etcdserverpb.KV/Txn";

@@ -2,13 +2,15 @@
 //! each server's status for the report.
 
 use anyhow::{Context, Result, anyhow};
-use daymark_api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use daymark_client::{Client, ClientError, Config, dial::Dialer};
+use daymark_api::etcdserverpb::AuthenticateRequest;
+use daymark_client::{Client, Config, dial::Dialer};
 use daymark_core::error::Error as ServerError;
-use prost::Message;
 use serde::Serialize;
 
-use crate::{cli::CommonArgs, grpc::Address};
+use crate::{
+    cli::CommonArgs,
+    grpc::{Address, CallError, Connection},
+};
 
 /// The servers, and who the load is there. Connections go to the endpoints in turn.
 #[derive(Clone, Debug)]
@@ -28,8 +30,8 @@ impl Default for Target {
 }
 
 impl Target {
-    fn client(&self, config: Config) -> Result<Client> {
-        let mut builder = Client::builder(config);
+    fn client(&self) -> Result<Client> {
+        let mut builder = Client::builder(self.config.clone());
         if let Some(token) = &self.token {
             builder = builder.token(token);
         }
@@ -40,14 +42,13 @@ impl Target {
     }
 
     /// The token for the calls of the load. `None` without credentials, or if the servers have no authentication.
-    fn log_in(&self) -> Result<Option<String>> {
+    fn log_in(&self, at: &Address) -> Result<Option<String>> {
         let Some(user) = &self.config.credentials else { return Ok(self.token.clone()) };
         let request = AuthenticateRequest { name: user.user.clone(), password: user.password.clone() };
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            let client = self.client(Config { credentials: None, ..self.config.clone() })?;
-            match client.raw().read("/etcdserverpb.Auth/Authenticate", request.encode_to_vec().into()).await {
-                Ok(response) => Ok(Some(AuthenticateResponse::decode(response)?.token)),
-                Err(ClientError::Refused { message, .. })
+            match Connection::open(at).await?.client(None).await.call(&request).await {
+                Ok(response) => Ok(Some(response.token)),
+                Err(CallError::Status { message, .. })
                     if ServerError::of_text(&message) == Some(ServerError::AuthNotEnabled) =>
                 {
                     Ok(None)
@@ -61,24 +62,27 @@ impl Target {
 /// Returns the address of each endpoint, in order. Fails for a bad endpoint, TLS setting, user or tenant.
 pub fn addresses(args: &CommonArgs) -> Result<Vec<Address>> {
     let Target { config, tenant, .. } = &args.target;
+    let mut headers = http::HeaderMap::new();
+    if let Some(tenant) = tenant {
+        headers.insert("daymark-tenant", tenant.parse()?);
+    }
+    let address =
+        |endpoint| Ok(Address { dialer: Dialer::new(endpoint, config.tls.as_ref())?, headers: headers.clone() });
+    let mut addresses = config.endpoints.iter().map(String::as_str).map(address).collect::<Result<Vec<_>>>()?;
     let ask = || {
         if tenant.is_some() {
             // A server without tenants would take the load itself. The client library notices that.
             status(args)?;
         }
-        args.target.log_in()
+        args.target.log_in(addresses.first().context("there is no endpoint")?)
     };
     // The caller may be inside a runtime.
     let token = std::thread::scope(|scope| scope.spawn(ask).join()).map_err(|_| anyhow!("a thread has panicked"))??;
-    let mut headers = http::HeaderMap::new();
-    for (name, value) in [("daymark-tenant", tenant), ("token", &token)] {
-        if let Some(value) = value {
-            headers.insert(name, value.parse()?);
-        }
+    if let Some(token) = token {
+        let token: http::HeaderValue = token.parse()?;
+        addresses.iter_mut().for_each(|address| _ = address.headers.insert("token", token.clone()));
     }
-    let address =
-        |endpoint| Ok(Address { dialer: Dialer::new(endpoint, config.tls.as_ref())?, headers: headers.clone() });
-    config.endpoints.iter().map(String::as_str).map(address).collect()
+    Ok(addresses)
 }
 
 /// The status of one server after a run, from etcd's `Status` call.
@@ -97,7 +101,7 @@ pub fn status(args: &CommonArgs) -> Result<Vec<Member>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let config = &args.target.config;
-        let maintenance = args.target.client(config.clone())?.maintenance();
+        let maintenance = args.target.client()?.maintenance();
         let mut members = Vec::new();
         for endpoint in &config.endpoints {
             let status = maintenance.status(endpoint).await;

@@ -20,7 +20,7 @@ from sandbox import (
 
 HELM, CHART = sys.argv[3], released("daymark-*.tgz")
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-LOG_APART = "settings.ETCD_WAL_DIR=/var/lib/daymark/log"
+LOG_APART = "settings.ETCD_WAL_DIR=/var/lib/daymark/log-$(ETCD_NAME)"
 SECURE = ["tls.enabled=true", "tls.certManager.issuerRef.name=ca", "backup.enabled=true", "backup.every=1s", LOG_APART]
 
 
@@ -253,7 +253,7 @@ def lose_two_volumes(release: Release, pods: list[Pod]) -> None:
         waits(pod, r"no data, but daymark-0 has not \([^;]*\)\. ")
     pods[0] = release.member(0)
     for pod in pods[1:]:
-        waits(pod, "daymark-0 has data.*restore a backup")
+        waits(pod, "daymark-0 has data.*ETCD_FORCE_NEW_CLUSTER.*restore a backup")
     assert not pods[0].is_initializing
 
 

@@ -77,6 +77,20 @@ fn only_the_stranger_logs_a_mismatch_of_cluster_ids() {
 }
 
 #[test]
+fn a_stranger_at_a_learners_address_is_no_mismatch() {
+    let [mut cluster, stranger] = ["one", "other"]
+        .map(|token| Cluster::start(&Program::daymark(), 1, &[&format!("--initial-cluster-token={token}")]));
+    let urls = [stranger.peer_url(0)];
+    runtime().block_on(async { client(&cluster, 0).cluster().member_add(&urls, true).await }).expect("added");
+    cluster.terminate(0);
+    let earlier = cluster.log(0).len();
+    cluster.restart(0);
+    eventually("it has met the stranger", || cluster.log(0)[earlier..].contains("belongs to another cluster"));
+    cluster.terminate(0);
+    assert_eq!(verdicts(&cluster.log(0)), [""; 0]);
+}
+
+#[test]
 fn a_member_logs_that_another_id_has_its_peer_url() {
     let mut cluster = Cluster::start(&Program::daymark(), 1, &["--strict-reconfig-check=false"]);
     let (first, second) = (id_of(&cluster, 0), cluster.prepare_joiner(&[0]));

@@ -186,14 +186,14 @@ impl Context {
         }
     }
 
-    /// Whether this member reaches none of the other voters, and another cluster answers in the place of a member.
+    /// Whether this member reaches none of the other voters, and another cluster answers in the place of one of them.
     fn is_among_strangers(&self) -> bool {
         let (view, unreachable) = (self.shared.leadership.view(), self.unreachable());
         // A member that joins knows no voters yet.
         let voters = if view.voters.is_empty() { self.options.dialer.members() } else { view.voters.to_vec() };
         let is_lost = |id: u64| unreachable.iter().any(|member| member.member_id == id && !member.is_one_way);
-        voters.into_iter().all(|id| id == self.identity.member_id || is_lost(id))
-            && unreachable.iter().any(|member| member.is_of_other_cluster)
+        voters.iter().all(|id| *id == self.identity.member_id || is_lost(*id))
+            && unreachable.iter().any(|member| member.is_of_other_cluster && voters.contains(&member.member_id))
     }
 
     /// Whether a hello from this cluster is meant for a member that has taken over this one's peer URL. A hello for a

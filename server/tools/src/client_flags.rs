@@ -389,7 +389,8 @@ fn typed_password() -> anyhow::Result<String> {
 
 /// Brings an endpoint from any spelling that etcdctl takes into that of the client library, which judges the result.
 pub fn endpoint(given: &str) -> Result<String, Infallible> {
-    let given = given.trim();
+    // etcdctl reads the list as CSV, and Docker's files of variables leave the quotes in a value.
+    let given = given.trim().trim_matches('"');
     let (scheme, address) = match given.split_once("://") {
         // As in Go, the scheme may have capitals, and a path has no meaning.
         Some((scheme, rest)) if ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) => {
@@ -547,6 +548,7 @@ mod tests {
     fn endpoints_are_read_as_etcdctl_reads_them() {
         for (given, read) in [
             (" h:1 ", "h:1"),
+            ("\"h:1\"", "h:1"),
             (":2379", "localhost:2379"),
             ("HTTPS://:2379/v3", "https://localhost:2379"),
             ("[127.0.0.1]:1", "127.0.0.1:1"),

@@ -41,6 +41,12 @@ impl Connection {
         new_client(config, Caller { token: self.token.as_deref(), tenant: self.tenant() })
     }
 
+    /// Like [`Connection::client`], but outside the tenants.
+    pub fn outside(&self, endpoint: &str) -> Result<Client, ClientError> {
+        let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
+        new_client(config, Caller { token: self.token.as_deref(), tenant: None })
+    }
+
     /// The value of `--tenant`.
     pub fn tenant(&self) -> Option<&str> {
         self.tenant.as_deref()

@@ -21,6 +21,8 @@ pub mod etcd_snapshot;
 #[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
 pub mod migrate;
 pub mod saved_text;
+#[allow(clippy::disallowed_methods, reason = "it waits for members")]
+mod silent_members;
 pub mod source;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;

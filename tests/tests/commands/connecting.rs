@@ -197,15 +197,32 @@ fn a_load_and_a_health_check_work_inside_their_tenant() {
     ask("member add copy --replica --peer-urls=http://127.0.0.1:1").expect(0, &[]);
     ask("member list --tenant=blue").expect(0, &[&cluster.endpoint(0)]);
     ask("health --tenant=none").expect(1, &["is unhealthy"]);
-    for line in ["user add root:word", "user grant-role root root", "auth enable"] {
-        ask(&format!("{line} --tenant=blue")).expect(0, &[]);
+    ask("status --tenant=none").expect(1, &["The tenant none does not serve"]);
+    for (place, password) in [("", "host"), (" --tenant=blue --user=root:host", "word")] {
+        for line in [&format!("user add root:{password}"), "user grant-role root root", "auth enable"] {
+            ask(&format!("{line}{place}")).expect(0, &[]);
+        }
     }
+    ask("tenant update blue --open=false --user=root:host").expect(0, &[]);
     let load = "bench put --total=20 --val-size=1KiB --tenant=blue --user=root";
     run(&cluster.endpoint(0), load, b"word\n").expect(0, &["20 operations"]);
     ask("get  --prefix --count-only -w fields --tenant=blue --user=root:word").expect(0, &[r#""Count" : 20"#]);
-    assert_eq!(ask("get  --prefix").stdout, "");
-    ask("tenant suspend blue").expect(0, &[]);
-    ask("health --tenant=blue --user=root:word").expect(1, &["is unhealthy"]);
+    assert_eq!(ask("get  --prefix --user=root:host").expect(0, &[]).stdout, "");
+    ask("health --tenant=blue --user=root:word").expect(0, &["is healthy"]);
+    ask("tenant suspend blue --user=root:host").expect(0, &[]);
+    for password in ["word", "host"] {
+        ask(&format!("health --tenant=blue --user=root:{password}")).expect(1, &["is unhealthy"]);
+    }
+}
+
+#[test]
+fn a_silent_endpoint_does_not_stop_a_write() {
+    let cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let both = format!("{},{}", silent.local_addr().expect("its address"), cluster.endpoint(0));
+    for line in ["put a 1", "etcdctl lock q true", "bookmark create b a", "tenant create blue --allow-unprotected"] {
+        run(&both, &format!("{line} --dial-timeout=1m"), b"").expect(0, &[]);
+    }
 }
 
 #[test]

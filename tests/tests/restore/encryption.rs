@@ -207,6 +207,13 @@ fn other_keys_begin_a_series_and_no_key_is_refused() {
         assert_eq!(vault.files(""), before);
         fs::write(vault.files(".changes").last().expect("a file"), "").expect("emptied");
         refused(&mut vault.once(&server, &[]), &["are encrypted: give --encrypt-to"]).await;
+        fs::write(vault.files(".changes").last().expect("a file"), [0; 100]).expect("damaged");
+        refused(&mut vault.once(&server, &[]), &["are encrypted: give --encrypt-to"]).await;
+        for file in [vault.files(".db"), vault.files(".changes")].concat() {
+            fs::remove_file(&file).expect("removed");
+            std::os::unix::fs::symlink("/a/volume/that/is/not/mounted", &file).expect("a link");
+        }
+        refused(&mut vault.once(&server, &[]), &["nothing is written in the clear"]).await;
     });
 }
 

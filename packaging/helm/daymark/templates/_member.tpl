@@ -30,7 +30,7 @@ spec:
         - --wait=15m
         {{- end }}
         - --peer-urls={{ $scheme }}://{{ replace "ETCD_NAME" "POD" $host }}:2380
-        {{- include "daymark.directoryFlags" . | nindent 8 }}
+        {{- include "daymark.directoryFlags" (list . "$(POD)") | nindent 8 }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/daymark}
         {{- if .Values.tls.enabled }}
@@ -141,11 +141,20 @@ env:
 {{- end }}
 {{- end -}}
 
-{{/* Arguments that name a member's directories. A command that looked elsewhere would take the member's data for lost. */}}
+{{/*
+Arguments that name a member's directories. Takes a list of the chart's context and the member's name. A command that
+looked elsewhere would take the member's data for lost, so no other variable of the member's container is allowed.
+*/}}
 {{- define "daymark.directoryFlags" -}}
-- --data-dir={{ (.Values.settings).ETCD_DATA_DIR | default (printf "/var/lib/daymark/%s" .Values.storage.directory) }}
-{{- with (.Values.settings).ETCD_WAL_DIR }}
-- --wal-dir={{ . }}
+{{- $values := (first .).Values }}
+{{- $data := ($values.settings).ETCD_DATA_DIR | default (printf "/var/lib/daymark/%s" $values.storage.directory) }}
+{{- $wal := ($values.settings).ETCD_WAL_DIR | default "" }}
+{{- if print $data " " $wal | replace "$(ETCD_NAME)" "" | contains "$(" }}
+{{- fail "settings.ETCD_DATA_DIR and settings.ETCD_WAL_DIR may refer to $(ETCD_NAME), but to no other variable" }}
+{{- end -}}
+- --data-dir={{ replace "$(ETCD_NAME)" (last .) $data }}
+{{- if $wal }}
+- --wal-dir={{ replace "$(ETCD_NAME)" (last .) $wal }}
 {{- end }}
 {{- end -}}
 

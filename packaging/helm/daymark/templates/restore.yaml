@@ -37,7 +37,7 @@ spec:
             {{- with .Values.restore.series }}
             - "--series={{ . }}"
             {{- end }}
-            {{- include "daymark.directoryFlags" . | nindent 12 }}
+            {{- include "daymark.directoryFlags" (list . $pod) | nindent 12 }}
             - --name={{ $pod }}
             - --initial-advertise-peer-urls={{ include "daymark.scheme" . }}://{{ $pod }}.{{ include "daymark.domain" . }}:2380
             - --initial-cluster={{ include "daymark.initialCluster" . }}

@@ -109,14 +109,6 @@ mod tests {
         );
     }
 
-    #[test]
-    fn sizes_may_have_units() {
-        let variables = [("ETCD_QUOTA_BACKEND_BYTES", "8GiB"), ("ETCD_MAX_REQUEST_BYTES", "2MB")];
-        let (given, _) = merged(&[], &variables).expect("sizes");
-        assert_eq!([given.text("quota-backend-bytes"), given.text("max-request-bytes")], ["8589934592", "2000000"]);
-        assert!(merged(&[], &[("ETCD_HEARTBEAT_INTERVAL", "1KiB")]).is_err());
-    }
-
     /// Programs read files of variables by different rules, so quotes and spaces may remain.
     #[test]
     fn a_bad_value_names_its_variable_and_what_is_expected() {
@@ -127,7 +119,7 @@ mod tests {
                 "invalid value \"x\" for ETCD_HEARTBEAT_INTERVAL: parse error: expected a whole",
             ),
             ("ETCD_HEARTBEAT_INTERVAL", "100 ", "the space around it"),
-            ("ETCD_QUOTA_BACKEND_BYTES", "8G", "or a size, as in 8GiB"),
+            ("ETCD_QUOTA_BACKEND_BYTES", "8GiB", "expected a whole number without a unit"),
             ("ETCD_WARNING_APPLY_DURATION", "250", "expected a duration with its unit, as in 100ms"),
             ("ETCD_STRICT_RECONFIG_CHECK", "yes", "expected true or false"),
             ("ETCD_LISTEN_PEER_URLS", "\"http://127.0.0.1:1\"", "the quotes are part of the value"),

@@ -123,7 +123,6 @@ impl Reader {
             (Kind::Bool, Node::Bool(value)) => value.to_string(),
             (Kind::Bool, node) => return must("true or false without quotes", &node),
             (Kind::Unsigned | Kind::Unsigned32 | Kind::Signed, Node::Number(digits)) => digits,
-            (_, Node::Text(size)) if flag.is_size() && !size.is_empty() => size,
             (Kind::Unsigned | Kind::Unsigned32 | Kind::Signed, node) => {
                 return must("a whole number without quotes", &node);
             }

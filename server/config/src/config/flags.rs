@@ -100,11 +100,8 @@ impl RawSettings {
     /// Stores a value, or returns what is wrong with its syntax. The value replaces an earlier value of `flag`. Only
     /// the values of `--feature-gates` accumulate.
     pub fn set(&mut self, flag: &'static Flag, value: String) -> Result<(), String> {
-        let bytes = flag.is_size().then(|| values::parse_size(&value)).flatten();
-        let value = bytes.map_or(value, |bytes| bytes.to_string());
         well_formed(flag.kind, &value).map_err(|why| match values::stray(&value) {
             Some(stray) => format!("{why}; {stray}"),
-            None if flag.is_size() => format!("{why}, or a size, as in 8GiB or 500MB"),
             None => why,
         })?;
         let value = match self.values.get(flag.name) {
@@ -148,13 +145,6 @@ pub enum ParseError {
     Flag(String),
     /// An argument that is not a flag, with its text. Exit code 1.
     Positional(String),
-}
-
-impl Flag {
-    /// Whether the value is a number of bytes, and so may have a unit.
-    pub(super) fn is_size(&self) -> bool {
-        self.name.ends_with("-bytes")
-    }
 }
 
 /// Parses the command line of a member. `arguments` do not include the program's name.

@@ -121,18 +121,29 @@ impl Place {
     /// Fails if the place would write in the clear although its newest backup is encrypted, or cannot be read. A
     /// forgotten flag must not publish a cluster's secrets. `files` has the names and sizes of the backups, the newest
     /// first.
-    pub fn check_stays_encrypted(&self, mut files: impl Iterator<Item = (String, u64)>) -> anyhow::Result<()> {
+    pub fn check_stays_encrypted(&self, files: impl Iterator<Item = (String, u64)>) -> anyhow::Result<()> {
+        let mut damaged = None;
         // A file that was cut to nearly nothing does not tell.
-        let newest = files.find(|(_, bytes)| *bytes >= MAGIC.len() as u64);
-        let Some((newest, _)) = newest.filter(|_| !self.encrypts()) else { return Ok(()) };
-        let beginning = self.beginning(&newest).with_context(|| {
-            format!("nothing is written in the clear to {self} until {newest} shows that its backups are not encrypted")
-        })?;
-        ensure!(
-            !is_encrypted(&beginning),
-            "the backups in {self} are encrypted: give --encrypt-to, or another place for backups in the clear"
-        );
-        Ok(())
+        for (name, _) in files.filter(|(_, bytes)| !self.encrypts() && *bytes >= MAGIC.len() as u64) {
+            let beginning = self.beginning(&name).with_context(|| {
+                format!(
+                    "nothing is written in the clear to {self} until {name} shows that its backups are not encrypted"
+                )
+            })?;
+            ensure!(
+                !is_encrypted(&beginning),
+                "the backups in {self} are encrypted: give --encrypt-to, or another place for backups in the clear"
+            );
+            if is_in_the_clear(&beginning) {
+                return Ok(());
+            }
+            damaged.get_or_insert(name);
+        }
+        let Some(name) = damaged else { return Ok(()) };
+        anyhow::bail!(
+            "nothing is written in the clear to {self}, because {name} is damaged and no backup there shows whether they \
+             were encrypted: give --encrypt-to, or another place"
+        )
     }
 
     /// Returns the name and the size in bytes of every file.
@@ -287,4 +298,10 @@ impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.storage.fmt(f)
     }
+}
+
+/// Whether a file begins as gzip, which files of changes are, or as a snapshot. That has bbolt's magic number after the
+/// header of its first page.
+fn is_in_the_clear(beginning: &[u8]) -> bool {
+    beginning.starts_with(b"\x1f\x8b") || beginning.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes())
 }

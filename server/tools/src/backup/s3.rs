@@ -134,6 +134,11 @@ impl Flags {
             .with_retry(RETRIES)
             .with_http_connector(client.clone());
         for name in VARIABLES {
+            // An access key comes first, so the other sources of credentials have no effect beside it.
+            let is_of_role = ["AWS_WEB_", "AWS_ROLE_", "AWS_CONTAINER_"].iter().any(|start| name.starts_with(start));
+            if is_of_role && has(&builder, "AWS_ACCESS_KEY_ID") {
+                continue;
+            }
             if let Some(value) = variables.first(&[name])? {
                 builder = builder.with_config(name.to_ascii_lowercase().parse()?, value);
             }
@@ -189,8 +194,10 @@ fn with_encryption(mut builder: AmazonS3Builder, variables: &mut AwsVariables) -
     let (key, bucket_key) =
         (variables.first(&["AWS_SSE_KMS_KEY_ID"])?, variables.first(&["AWS_SSE_BUCKET_KEY_ENABLED"])?);
     let method = variables.first(&["AWS_SERVER_SIDE_ENCRYPTION"])?.or(key.as_ref().map(|_| "aws:kms".to_owned()));
+    let is_kms = method.as_ref().is_some_and(|method| method.starts_with("aws:kms"));
+    let bucket_key = bucket_key.filter(|value| is_kms || !value.eq_ignore_ascii_case("false"));
     ensure!(
-        method.as_ref().is_some_and(|method| method.starts_with("aws:kms")) || (key.is_none() && bucket_key.is_none()),
+        is_kms || (key.is_none() && bucket_key.is_none()),
         "AWS_SSE_KMS_KEY_ID and AWS_SSE_BUCKET_KEY_ENABLED need AWS_SERVER_SIDE_ENCRYPTION=aws:kms"
     );
     for (name, value) in
@@ -342,6 +349,8 @@ mod tests {
         let quiet = "AWS_STS_REGIONAL_ENDPOINTS=regional AWS_REGION=a AWS_DEFAULT_REGION=a AWS_PAGER=less AWS_NEW= A=b";
         let all = format!("{KEY} {store} {quiet} AWS_USE_FIPS_ENDPOINT=true AWS_PROFILE=a AWS_MAX_ATTEMPTS=3");
         assert_eq!(settings(&all).expect("accepted").ignored, ["AWS_MAX_ATTEMPTS", "AWS_PROFILE"]);
+        let beside = settings(&format!("{KEY} AWS_ROLE_ARN=r AWS_SSE_BUCKET_KEY_ENABLED=false")).expect("accepted");
+        assert_eq!(beside.ignored, ["AWS_ROLE_ARN"]);
         assert_eq!(settings("AWS_PROFILE=a").expect("the machine's role, as in 0.3.0").ignored, ["AWS_PROFILE"]);
     }
 

@@ -62,8 +62,7 @@ impl Storage {
         for entry in entries {
             let entry = entry?;
             // A link that cannot be followed is listed as it is. If it has the name of a backup, reading it fails.
-            let or_link = |error: io::Error| if error.kind() == NotFound { Err(error) } else { entry.metadata() };
-            match fs::metadata(entry.path()).or_else(or_link) {
+            match fs::metadata(entry.path()).or_else(|_| entry.metadata()) {
                 Ok(found) => files.push((entry.file_name().to_string_lossy().into_owned(), found.len())),
                 // It was renamed or has expired meanwhile.
                 Err(error) if error.kind() == NotFound => {}

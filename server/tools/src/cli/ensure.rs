@@ -24,7 +24,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::connection::{Connection, ConnectionArgs, Contact};
-use super::founding::Founding;
+use super::founding::{Founding, LOST_MAJORITY};
 use super::health;
 use super::member_changes::{StartingMember, settled};
 use crate::client_flags::{duration, server_error};
@@ -185,7 +185,7 @@ impl EnsureArgs {
             Ok(contact) => self.join(connection, contact).await.map(Start::Join),
             Err(error) if is_final(&error) => Err(error.into()),
             Err(error) => bail!(
-                "the cluster has no quorum ({error}): {}. If a majority has lost its data, restore a backup",
+                "the cluster has no quorum ({error}): {}. {LOST_MAJORITY}",
                 self.unhealthy_voters(connection, &listed).await.join("; ")
             ),
         }

@@ -20,6 +20,10 @@ const LAST_INDEX: &str = "daymark_raft_last_index";
 /// Only `ensure` has this metric. Its labels say for which member it answers.
 const WAITING: &str = "daymark_member_ensure_waiting";
 
+/// A surviving member has later writes than any backup.
+pub const LOST_MAJORITY: &str = "If a majority has lost its data for good, start one voter that has data once with \
+                                 ETCD_FORCE_NEW_CLUSTER=true; only without such a voter restore a backup";
+
 /// The longest time for which a connection stays open.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -83,10 +87,7 @@ impl Founding {
         let (founders, endpoints) = tokio::join!(join_all(founders), join_all(endpoints));
         if let Some((name, _)) = founders.iter().chain(&endpoints).find(|(_, evidence)| *evidence == Evidence::HasData)
         {
-            return Some(format!(
-                "{name} has data, so the cluster exists and needs its quorum back. If a majority has lost its data, \
-                 restore a backup"
-            ));
+            return Some(format!("{name} has data, so the cluster exists and needs its quorum back. {LOST_MAJORITY}"));
         }
         let unknown = founders.iter().filter_map(|(name, evidence)| match evidence {
             Evidence::Unknown(why) => Some(format!("{name} has not ({why})")),

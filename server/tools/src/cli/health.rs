@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
@@ -72,8 +72,12 @@ impl HealthArgs {
 /// A member is healthy if it has a leader, has no alarm, and serves a linearizable read.
 pub async fn check(connection: &Connection, endpoint: &str) -> anyhow::Result<()> {
     // The page knows nothing of a tenant.
-    if connection.tenant().is_some() {
-        return check_by_grpc(connection, endpoint).await;
+    if let Some(name) = connection.tenant() {
+        check_by_grpc(connection, endpoint).await?;
+        // Only root of the cluster gets this far in a suspended tenant, and only root gets an answer here.
+        let listed = connection.outside(endpoint)?.tenants().get(name).await.ok().flatten();
+        ensure!(!listed.and_then(|it| it.tenant?.settings).is_some_and(|it| it.suspended), "the tenant is suspended");
+        return Ok(());
     }
     let dialer = connection.dialer(endpoint)?;
     let page = http::get(&dialer, dialer.connect().await?, "/health", "daymark-health").await;

@@ -133,7 +133,9 @@ impl Rollout<'_> {
                 bail!("the cluster has users: give --user with a user who has the role root ({why})");
             }
         }
-        let (leader, report) = survey.leader().context("no leader answers; see `daymark status`")?;
+        let (leader, report) = survey
+            .leader()
+            .with_context(|| format!("no leader answers within {:?}; see `daymark status`", self.connection.timeout))?;
         let (mut members, absent): (Vec<_>, Vec<_>) = survey.members.iter().partition(|member| serves(member));
         members.sort_by_key(|member| turn(member));
         let mut commands = BTreeSet::new();

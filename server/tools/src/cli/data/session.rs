@@ -70,7 +70,7 @@ impl SessionArgs {
         let logs_in = config.credentials.is_some();
         let printer = Printer::new(self.write_out, self.flags.is_hex());
         let outcome = Background::start()?.wait(async {
-            let client = new_client(config.clone(), caller)?;
+            let client = new_client(crate::silent_members::left_out(config.clone()).await, caller)?;
             let (flags, token) = (self.flags.clone(), caller.token.map(str::to_owned));
             command(Session { client, timeout, printer, dialect, flags, config, token }).await
         });

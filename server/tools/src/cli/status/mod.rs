@@ -88,6 +88,7 @@ impl StatusArgs {
             if let Some(newest) = &newest_backup {
                 findings.extend(backups::findings(connection, &survey, newest, self.max_backup_age).await);
             }
+            findings.extend(tenants::of_selected(connection, &survey).await);
             let backup = newest_backup.iter().flatten().next();
             findings.sort_by_key(|finding| finding.severity);
             let healthy = findings.iter().all(|finding| finding.severity != Severity::Problem);

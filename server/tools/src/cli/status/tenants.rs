@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
+use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::finding::{count, size};
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::Survey;
@@ -52,6 +53,17 @@ async fn ask(connection: &Connection, report: &Report) -> Option<Vec<ListedTenan
     let request = ListTenantsRequest { serializable: true, ..Default::default() }.encode_to_vec().into();
     let call = async { connection.client(&report.endpoint)?.raw().read("/daymark.v1.Tenants/List", request).await };
     Some(ListTenantsResponse::decode(connection.in_time(call).await.ok()?).ok()?.tenants)
+}
+
+/// A problem if the tenant of `--tenant` does not serve the caller. The other findings are about the whole cluster.
+pub async fn of_selected(connection: &Connection, survey: &Survey) -> Option<Finding> {
+    let (name, (_, report)) = (connection.tenant()?, survey.leader().or_else(|| survey.answers().next())?);
+    let checked = connection.in_time(async { Ok(crate::cli::health::check(connection, &report.endpoint).await) }).await;
+    let cause = checked.unwrap_or_else(|error| Err(error.into())).err()?;
+    let summary = format!("The tenant {} does not serve this caller.", daymark_core::text::name(name));
+    let remedy =
+        "Check --tenant and --user. Root of the cluster sees the state of all tenants with `daymark tenant list`.";
+    Some(Severity::Problem.of("tenant-not-served", summary, format!("{cause:#}."), remedy))
 }
 
 /// The totals and a table, or nothing without tenants.
