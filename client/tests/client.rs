@@ -131,7 +131,8 @@ async fn a_refused_write_is_sent_again() {
 }
 
 /// A way to `server` on whose first connection a GOAWAY says that no call has been looked at.
-async fn leaves_once(server: String) -> String {
+/// In between, `resets` connections end unread, as those do that wait at a listener when it is closed.
+async fn leaves_once(server: String, resets: usize) -> String {
     const HEAD_BYTES: usize = 9;
     const EMPTY_SETTINGS: [u8; HEAD_BYTES] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const GO_AWAY: [u8; HEAD_BYTES + 8] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -150,6 +151,12 @@ async fn leaves_once(server: String) -> String {
             socket.read_exact(&mut vec![0; length as usize]).await.expect("its content");
         }
         socket.write_all(&GO_AWAY).await.expect("it reads");
+        for _ in 0..resets {
+            let (socket, _) = listener.accept().await.expect("the client");
+            socket.readable().await.expect("it writes");
+            // Time for a call to follow the preface.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
         loop {
             let (mut socket, _) = listener.accept().await.expect("the client");
             let mut behind = TcpStream::connect(&server).await.expect("the server");
@@ -161,10 +168,12 @@ async fn leaves_once(server: String) -> String {
 
 #[tokio::test]
 async fn writes_that_a_leaving_server_has_not_taken_are_sent_again() {
-    let (server, calls) = put_server(free_port());
-    let client = Client::new(Config::new([leaves_once(server.address()).await])).expect("valid");
-    put_at_once(&client.kv(), 4).await;
-    assert_eq!(calls.load(Ordering::Relaxed), 4, "each was done once");
+    for resets in [0, 1] {
+        let (server, calls) = put_server(free_port());
+        let client = Client::new(Config::new([leaves_once(server.address(), resets).await])).expect("valid");
+        put_at_once(&client.kv(), 4).await;
+        assert_eq!(calls.load(Ordering::Relaxed), 4, "each was done once");
+    }
 }
 
 /// Answers puts and counts them.

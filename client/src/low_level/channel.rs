@@ -82,7 +82,7 @@ impl Pool {
         let endpoints = config.endpoints.iter().map(|e| endpoint(e, &config, pem)).collect::<Result<Vec<_>>>()?;
         let rounds = config.connections_per_endpoint.max(1);
         let connect = |(endpoint, member): &(Endpoint, Arc<Member>)| {
-            endpoint.connect_with_connector_lazy(Connector(member.clone()))
+            endpoint.connect_with_connector_lazy(Connector::new(member.clone()))
         };
         let connections = (0..rounds).flat_map(|_| endpoints.iter().map(connect)).collect();
         let members = endpoints.into_iter().map(|(_, member)| member).collect();

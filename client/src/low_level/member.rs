@@ -41,6 +41,10 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The first bytes of an HTTP/2 client: the preface and empty settings. A server answers with its own settings.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+/// The greeting before a new connection may take the limit of a connection divided by this. Silence says nothing: a
+/// member that is starting answers later.
+const GREETING_SHARE: u32 = 4;
+
 /// The address and the health of one member. All connections to that member share this value.
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -137,18 +141,20 @@ impl Member {
 
     /// Opens a connection. With `greets` it also waits for the server's first byte, because the system accepts
     /// connections even for a frozen process.
+    async fn open(&self, greets: bool) -> io::Result<Stream> {
+        let mut stream = self.dialer.connect().await?;
+        if greets {
+            stream.write_all(GREETING).await?;
+            stream.read_u8().await?;
+        }
+        Ok(stream)
+    }
+
+    /// Like [`Member::open`], within the time limit. Records the outcome as the member's rank.
     async fn connect(&self, greets: bool) -> io::Result<Stream> {
-        let attempt = || async {
-            let mut stream = self.dialer.connect().await?;
-            if greets {
-                stream.write_all(GREETING).await?;
-                stream.read_u8().await?;
-            }
-            io::Result::Ok(stream)
-        };
         let outcome = loop {
             let begun = Instant::now();
-            let outcome = tokio::time::timeout(self.limit, attempt()).await;
+            let outcome = tokio::time::timeout(self.limit, self.open(greets)).await;
             // Tonic polls an attempt only while a call waits for it. An attempt that was not polled for a while says
             // nothing about the member, so it is repeated.
             if begun.elapsed() <= self.limit.saturating_add(DELAY_MAX) {
@@ -174,7 +180,17 @@ impl Member {
 
 /// The connector that a tonic channel calls whenever it needs a new connection to the member.
 #[derive(Clone, Debug)]
-pub(crate) struct Connector(pub(crate) Arc<Member>);
+pub(crate) struct Connector {
+    member: Arc<Member>,
+    /// Whether the channel has asked for a connection before.
+    is_used: bool,
+}
+
+impl Connector {
+    pub(crate) fn new(member: Arc<Member>) -> Self {
+        Self { member, is_used: false }
+    }
+}
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<Stream>;
@@ -186,7 +202,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let member = self.0.clone();
+        let (member, is_again) = (self.member.clone(), std::mem::replace(&mut self.is_used, true));
         Box::pin(async move {
             // Several calls may wait for one attempt. If it times out, all of them fail, instead of each waiting for
             // another attempt.
@@ -194,7 +210,17 @@ impl Service<Uri> for Connector {
                 return Err(member.too_late());
             }
             // A lost member stays lost until a connection succeeds.
-            let _ = member.rank.compare_exchange(GOOD, CONNECTING, Ordering::Relaxed, Ordering::Relaxed);
+            let was_good = member.rank.compare_exchange(GOOD, CONNECTING, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+            // A member that has ended a connection may be stopping, while its listener still takes new ones for a moment.
+            // A call is sent without waiting for the server, and its outcome would be unknown after the reset. So a
+            // connection without a call goes first.
+            if is_again
+                && was_good
+                && let Ok(Err(error)) = tokio::time::timeout(member.limit / GREETING_SHARE, member.open(true)).await
+            {
+                member.suspect();
+                return Err(error);
+            }
             member.connect(false).await.map(TokioIo::new)
         })
     }
