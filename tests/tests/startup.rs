@@ -399,9 +399,9 @@ fn version_and_help_are_printed_and_succeed() {
     let help = run("--help");
     assert!(help.status.success(), "help is no error");
     assert!(String::from_utf8_lossy(&help.stdout).contains("--listen-client-urls"), "every flag is listed");
-    for command in ["bench", "snapshot"] {
+    for (command, rest) in [("bench", "[OPTIONS] <COMMAND>"), ("snapshot", "<COMMAND>")] {
         let help = Command::new(&binary).args([command, "--help"]).output().expect("runs");
-        let usage = format!("Usage: daymark {command} <COMMAND>");
+        let usage = format!("Usage: daymark {command} {rest}");
         assert!(String::from_utf8_lossy(&help.stdout).contains(&usage), "as it is typed: {usage}");
     }
 }

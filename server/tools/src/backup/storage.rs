@@ -4,7 +4,7 @@
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind::{NotADirectory, NotFound};
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
